@@ -10,10 +10,9 @@ missing row) is raised and must stop the member, because skipping the entry woul
 Results are built only for requests that this member has received since its start, because no other caller waits on this
 member. The exception is a request with an idempotency key: its result is replicated state, stored as a receipt.
 
-There are three paths, from the fastest to the most general: `_apply_plain_puts_fast` for an entry that has only plain
-or guarded puts (plain_puts.py), `try_fast_path` for a single common request, and `_apply_request` for any request. A
-request with an idempotency key passes through `_apply_once`, which looks for its receipt first and stores one
-afterwards.
+There are three paths, from the fastest to the most general: `_apply_plain_puts_fast` for an entry of plain or guarded
+puts (plain_puts.py), `try_fast_path` for a single common request, and `_apply_request` for any request. A request with
+an idempotency key passes through `_apply_once`, which looks for its receipt first and stores one afterwards.
 """
 
 from collections.abc import Callable
@@ -198,6 +197,8 @@ class Applier:
 
     async def _apply_command(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
         runs = [] if self._alarms or group.auth.table.enabled else runs_of(entry.data)
+        if group.feature_level < schema.LEVEL_TRANSACTIONS and any(run.last is not None for run in runs):
+            runs = []  # the general path removes the fields that this level does not have
         if runs and _are_new(group, runs) and (group.quotas is None or not _has_quota(group.quotas, runs)):
             self._begin_entry(group, time_of(entry.data))
             tags = [tag for run in runs for tag in run.tags]
@@ -214,14 +215,15 @@ class Applier:
     def _begin_entry(self, group: WriteGroup, time: int) -> None:
         group.begin_entry(time)
         self.receipts.begin_entry(group.entry_time)
+        self.tasks.begin_entry(group)
 
-    async def _apply_plain_puts_fast(
+    async def _apply_plain_puts_fast(  # noqa: PLR0912
         self, group: WriteGroup, entry: LogEntry, runs: list[Run], revisions: list[int]
     ) -> list[tuple[int, Result]]:
-        """Fast equivalent of `_apply_batch` for an entry with only plain or guarded puts that no quota can refuse.
+        """Fast equivalent of `_apply_batch` for an entry that `runs_of` accepts and that no quota can refuse.
 
-        The revision of each put is appended to `revisions`. They need not be consecutive, because a put over an expired
-        key first deletes that key in a separate revision.
+        The revision after each request is appended to `revisions`. They need not be consecutive, because a put over an
+        expired key first deletes that key in a separate revision.
         """
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
@@ -253,6 +255,12 @@ class Applier:
                     results.append((run.sequences[at], result))
                 if position & _PAUSE_MASK == _PAUSE_MASK and budget.spent():
                     await budget.pause()
+            if run.last is not None:
+                outcome = await self._apply_request(group, run.last, entry.term, len(revisions), ours, origins)
+                revisions.append(group.current_revision)
+                if ours:
+                    results.append((run.sequences[-1], outcome))
+                await budget.pause_if_spent()
             group.see(run.member, (run.boot, run.sequences[-1]))
         if origins:
             group.put_record(encode_record(entry.index, entry.term, group.entry_time, origins))
@@ -262,7 +270,6 @@ class Applier:
         is_current = group.feature_level >= schema.LEVEL_TRANSACTIONS
         batch = parse_batch(entry.data if is_current else without_newer_fields(entry.data))
         self._begin_entry(group, batch.time)
-        self.tasks.begin_entry(group)
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []
         budget = group.budget()
@@ -445,12 +452,12 @@ def _are_new(group: WriteGroup, runs: list[Run]) -> bool:
 
 
 def _tagged_revisions(runs: list[Run], revisions: list[int]) -> list[int]:
-    """Given the revisions of all puts, return those of the puts that have an idempotency tag."""
+    """Given the revisions of all requests, return those of the puts that have an idempotency tag."""
     tagged: list[int] = []
     first = 0
     for run in runs:
         tagged += [revisions[first + at] for at in run.tagged]
-        first += len(run.keys)
+        first += len(run.sequences)
     return tagged
 
 

@@ -3,12 +3,19 @@
 The same goes for guarded puts, with which Kubernetes writes its objects. These are txns that put a key if its mod
 revision is the expected one, and otherwise get that key or do nothing.
 
+The dispatches and acknowledgements of consumer groups usually share their entries with published messages. They are
+parsed by protobuf, and do not keep those puts off the fast path.
+
 Protobuf's objects would take a fifth of the time of a put, and half of that of a txn. Only the usual encoding is
 recognised. Everything else is left to protobuf, so whatever this parser accepts must mean the same to protobuf.
 """
 
 from struct import Struct
 from typing import Final, final
+
+from google.protobuf.message import DecodeError
+
+from kvstore.pb.command_pb2 import Request
 
 _BATCH: Final = b"\x08\x01\x11"  # format 1, and the tag of the time
 _TIME: Final = Struct("<3xq")
@@ -23,6 +30,9 @@ _KEY: Final = 0x0A
 _VALUE: Final = 0x12
 _PUT: Final = 0x82  # the first byte of the tag of Request.put; 0x01 follows
 _TXN: Final = 0x92  # the first byte of the tag of Request.txn; 0x01 follows
+_TASK: Final = 0x82  # the first byte of the tag of Request.task; 0x03 follows
+_ACK: Final = 0x92  # the first byte of the tag of Request.ack; 0x03 follows
+_FEED: Final = 0x72
 _COMPARE: Final = 0x0A
 _COMPARED_KEY: Final = 0x1A
 _MOD_REVISION: Final = 0x30
@@ -58,6 +68,8 @@ class Run:
         self.tags: list[bytes] = []  # the idempotency tags of the puts that have one
         self.tagged: list[int] = []  # the positions in `keys` of the puts that have a tag
         self.guards: dict[int, Guard] = {}  # the compares of the guarded puts, by position in `keys`
+        # A dispatch or an acknowledgement that follows the puts and ends the run. It has the last of `sequences`.
+        self.last: Request | None = None
 
 
 def is_plain_put(raw: bytes) -> bool:
@@ -88,7 +100,7 @@ def runs_of(batch: bytes) -> list[Run]:
     try:
         while _NO < at < len(batch):
             at = _read_request(batch, at, runs)
-    except IndexError:
+    except (IndexError, DecodeError):
         return []
     return runs if at == len(batch) else []
 
@@ -99,7 +111,7 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR091
     if end == _NO:
         return _NO
     first = at
-    if not runs or data[at : at + len(runs[-1].head)] != runs[-1].head:
+    if not runs or runs[-1].last is not None or data[at : at + len(runs[-1].head)] != runs[-1].head:
         boot, after = _number(data, at + 10)
         if data[at] != 0x09 or data[at + 9] != 0x10 or boot == _NO or data[after] != 0x18:  # member, boot, sequence
             return _NO
@@ -108,6 +120,10 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR091
     sequence, at = _number(data, at + len(run.head))
     if sequence <= (run.sequences[-1] if run.sequences else 0):
         return _NO
+    if _is_of_consumer_group(data, at, end):
+        run.sequences.append(sequence)
+        run.last = Request.FromString(data[first:end])
+        return end
     is_guarded = data[at] == _TXN
     if data[at] == _IDEMPOTENCY_TAG:
         start, at = _content(data, at, _IDEMPOTENCY_TAG)
@@ -131,6 +147,12 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR091
     run.keys.append(data[key_start:key_end])
     run.values.append(data[value_start:value_end])
     return end
+
+
+def _is_of_consumer_group(data: bytes, at: int, end: int) -> bool:
+    """Whether data[at:end] is the `op` of a Request that only dispatches or acknowledges messages."""
+    start, op_end = _content(data, at + 1, 0x03)
+    return op_end == end and (data[at] == _ACK or (data[at] == _TASK and _content(data, start, _FEED)[1] == end))
 
 
 def _put(data: bytes, at: int, end: int) -> tuple[int, int, int]:

@@ -6,14 +6,18 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
-from kvstore.pb.command_pb2 import Request, RequestBatch
+from kvstore.pb.command_pb2 import FeatureLevel, Request, RequestBatch
 from kvstore.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteManyRequest, TaskCompleteRequest, TasksFeed
 from kvstore.state.applier import Applier
 from kvstore.state.command import Op, encode_batch, encode_request
 from kvstore.state.plain_puts import is_guarded_put, is_plain_put, runs_of, time_of
 from kvstore.state.txn import is_plain
 from raft.types import Entry
+
+ACK = TaskCompleteManyRequest(is_ack=True, attempts=[TaskCompleteRequest(id="none", token=1)])
 
 
 def test_bytes_accepted_as_a_plain_put_parse_as_one_with_protobuf():
@@ -71,11 +75,15 @@ def batch_of(rng, sequences, most):
         if not rng.randrange(3):
             key = rng.choice([key, b"new%d" % rng.randrange(300)])
             op, request = Op.TXN, guarded(key, value * 4, rng.choice([0, rng.randrange(9)]), rng.randrange(2))
+        elif not rng.randrange(8):
+            op, request = rng.choice([(Op.ACK, ACK), (Op.TASK, TaskCommand(feed=TasksFeed(queue="none")))])
         requests.append(encode_request(op, request.SerializeToString(), member, 1, sequences[member]))
     return encode_batch(rng.getrandbits(60), requests)
 
 
 def request_in(batch, run, at):
+    if at == len(run.keys):
+        return run.last
     request = Request(member=run.member, boot=run.boot, sequence=run.sequences[at])
     if guard := run.guards.get(at):
         gets = Request.FromString(batch[guard.start : guard.end]).txn.failure
@@ -95,7 +103,7 @@ def test_fast_batch_parser_agrees_with_protobuf_even_on_corrupt_batches(rounds):
         raw[at : at + rng.choice([0, 1, 1])] = rng.randbytes(rng.choice([0, 1, 1]))
         if runs := runs_of(bytes(raw)):
             read += 1
-            requests = [request_in(bytes(raw), run, at) for run in runs for at in range(len(run.keys))]
+            requests = [request_in(bytes(raw), run, at) for run in runs for at in range(len(run.sequences))]
             assert RequestBatch.FromString(bytes(raw)) == RequestBatch(
                 format=1, time=time_of(bytes(raw)), requests=requests
             )
@@ -107,6 +115,8 @@ async def test_fast_parser_and_protobuf_produce_the_same_rows_and_results(tmp_pa
     rng, sequences = random.Random(1), Counter()
     batches = [batch_of(rng, sequences, rng.choice([1, 5, 5, 600])) for _ in range(60)]
     assert sum(bool(runs_of(one)) for one in batches) > 30
+    level = FeatureLevel(level=schema.LEVEL_TRANSACTIONS).SerializeToString()
+    batches.insert(20, encode_batch(1, [encode_request(Op.FEATURE_LEVEL, level, 3, 1, 1)]))
     found = []
     for name, reader in (("by hand", runs_of), ("by protobuf", lambda _: [])):
         monkeypatch.setattr("kvstore.state.applier.runs_of", reader)

@@ -20,6 +20,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel, HistoryCommand
 from kvstore.pb.history_pb2 import Erasure
 from kvstore.pb.keys_pb2 import KeysOp
+from kvstore.pb.tasks_pb2 import TaskCompleteManyRequest
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.command import encode_batch, encode_request
@@ -124,6 +125,14 @@ async def test_fast_path_stores_the_same_receipt_as_the_general_path(pair: Pair)
     await pair.apply((PUT, "b"), (pb.DeleteRangeRequest(key=b"none"), ""))
     fast, general = [pair.store.get(row) or b"" for row in pair.rows()[:2]]
     assert fast[:-1] + bytes([5]) == general  # only the revision differs
+
+
+async def test_puts_around_an_acknowledgement_get_receipts_with_their_own_revisions(pair: Pair) -> None:
+    await pair.one(FeatureLevel(level=schema.LEVEL_TRANSACTIONS))
+    ack = (TaskCompleteManyRequest(is_ack=True), "")
+    first = await pair.apply(ack, (PUT, "a"), (PUT, ""), ack, (PUT, "b"), (PUT, "c"))
+    assert [run.tagged for run in runs_of(pair.entries[-1].data)] == [[], [0], [0, 1]]
+    assert await pair.apply((PUT, "a"), (PUT, "b"), (PUT, "c")) == [first[1], *first[4:]]
 
 
 @pytest.mark.parametrize("start", ["one opaque start/", timed_key(START_MS, "")])

@@ -90,7 +90,7 @@ def _check_batch(data: bytes) -> bool:
     batch, expected = RequestBatch.FromString(data), RequestBatch(format=command.FORMAT, time=time_of(data))
     for run in runs:
         tags = dict(zip(run.tagged, run.tags, strict=True))
-        for at, (sequence, key, value) in enumerate(zip(run.sequences, run.keys, run.values, strict=True)):
+        for at, (sequence, key, value) in enumerate(zip(run.sequences, run.keys, run.values, strict=False)):
             assert key
             request = expected.requests.add(
                 member=run.member, boot=run.boot, sequence=sequence, idempotency_tag=tags.get(at)
@@ -101,6 +101,10 @@ def _check_batch(data: bytes) -> bool:
                 assert whole == request
             else:
                 request.put.CopyFrom(PutRequest(key=key, value=value))
+        if run.last is not None:
+            assert (run.last.member, run.last.boot, run.last.sequence) == (run.member, run.boot, run.sequences[-1])
+            assert run.last.HasField("ack") or run.last.task.HasField("feed")
+            expected.requests.append(run.last)
     assert batch == expected
     return True
 
