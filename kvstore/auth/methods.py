@@ -100,6 +100,7 @@ METHODS: Final[dict[str, Rule]] = {
     "/etcdserverpb.KV/Txn": keys,
     "/etcdserverpb.KV/Compact": root,
     "/kvstore.v1.Keys/Put": keys,
+    "/kvstore.v1.Keys/PutMany": keys,
     "/kvstore.v1.Keys/Increment": keys,
     "/kvstore.v1.Keys/Expire": keys,
     "/kvstore.v1.Keys/TimeToLive": keys,

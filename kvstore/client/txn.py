@@ -188,12 +188,18 @@ def message(
     topic: str, value: Bytes, *, key: Bytes = b"", headers: Mapping[str, str] | None = None
 ) -> rpc_pb2.PutRequest:
     """Build an operation that publishes a message. A transaction can publish one message per topic and key."""
+    store_key, body = _encode_message(topic, value, key, headers)
+    return rpc_pb2.PutRequest(key=store_key, value=body)
+
+
+def _encode_message(topic: str, value: Bytes, key: Bytes, headers: Mapping[str, str] | None) -> tuple[bytes, bytes]:
+    """Return the key and the value under which a message is stored."""
     headers = dict(headers) if headers else {}
     for name, text in headers.items():
         if not isinstance(text, str):  # consumers would misread non-string headers as part of the body
             raise InvalidOption(f"the header {name!r} must be a str, not {type(text).__name__}")
     body = topics.encode(_message_part("value", value), headers)
-    return rpc_pb2.PutRequest(key=topics.topic_key(topic, _message_part("key", key)), value=body)
+    return topics.topic_key(topic, _message_part("key", key)), body
 
 
 def submit(task: Task) -> Task:

@@ -16,7 +16,7 @@ _sym_db = _symbol_database.Default()
 from kvstore.pb import rpc_pb2 as etcdserverpb_dot_rpc__pb2
 
 
-DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x15kvstore/v1/keys.proto\x12\nkvstore.v1\x1a\x16\x65tcdserverpb/rpc.proto\"\x9a\x01\n\x0eKeysPutRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\r\n\x05lease\x18\x03 \x01(\x03\x12\x0f\n\x07prev_kv\x18\x04 \x01(\x08\x12\x14\n\x0cignore_value\x18\x05 \x01(\x08\x12\x14\n\x0cignore_lease\x18\x06 \x01(\x08\x12\x10\n\x08keep_ttl\x18\x0e \x01(\x08\x12\x0e\n\x06ttl_ms\x18\x0f \x01(\x03\"\x8b\x01\n\x10IncrementRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0f\n\x02\x62y\x18\x02 \x01(\x03H\x00\x88\x01\x01\x12\x14\n\x07minimum\x18\x03 \x01(\x03H\x01\x88\x01\x01\x12\x14\n\x07maximum\x18\x04 \x01(\x03H\x02\x88\x01\x01\x12\x0e\n\x06ttl_ms\x18\x05 \x01(\x03\x42\x05\n\x03_byB\n\n\x08_minimumB\n\n\x08_maximum\"_\n\x11IncrementResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x12\n\x05value\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\x08\n\x06_value\"=\n\rExpireRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x03\x12\x0f\n\x07persist\x18\x03 \x01(\x08\"N\n\x0e\x45xpireResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0e\n\x06\x65xists\x18\x02 \x01(\x08\" \n\x11TimeToLiveRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"b\n\x12TimeToLiveResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0e\n\x06\x65xists\x18\x02 \x01(\x08\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x03\"0\n\x0e\x46indTtlRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\"L\n\x0f\x46indTtlResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0b\n\x03key\x18\x02 \x01(\x0c\"\x82\x01\n\x0eKeysTxnRequest\x12&\n\x07\x63ompare\x18\x01 \x03(\x0b\x32\x15.etcdserverpb.Compare\x12#\n\x07success\x18\x02 \x03(\x0b\x32\x12.kvstore.v1.KeysOp\x12#\n\x07\x66\x61ilure\x18\x03 \x03(\x0b\x32\x12.kvstore.v1.KeysOp\"\x81\x01\n\x0fKeysTxnResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x11\n\tsucceeded\x18\x02 \x01(\x08\x12-\n\tresponses\x18\x03 \x03(\x0b\x32\x1a.kvstore.v1.KeysResponseOp\"\x9f\x03\n\x06KeysOp\x12\x33\n\rrequest_range\x18\x01 \x01(\x0b\x32\x1a.etcdserverpb.RangeRequestH\x00\x12\x31\n\x0brequest_put\x18\x02 \x01(\x0b\x32\x1a.kvstore.v1.KeysPutRequestH\x00\x12@\n\x14request_delete_range\x18\x03 \x01(\x0b\x32 .etcdserverpb.DeleteRangeRequestH\x00\x12\x31\n\x0brequest_txn\x18\x04 \x01(\x0b\x32\x1a.kvstore.v1.KeysTxnRequestH\x00\x12\x39\n\x11request_increment\x18\x05 \x01(\x0b\x32\x1c.kvstore.v1.IncrementRequestH\x00\x12\x33\n\x0erequest_expire\x18\x06 \x01(\x0b\x32\x19.kvstore.v1.ExpireRequestH\x00\x12=\n\x14request_time_to_live\x18\x07 \x01(\x0b\x32\x1d.kvstore.v1.TimeToLiveRequestH\x00\x42\t\n\x07request\"\xb4\x03\n\x0eKeysResponseOp\x12\x35\n\x0eresponse_range\x18\x01 \x01(\x0b\x32\x1b.etcdserverpb.RangeResponseH\x00\x12\x31\n\x0cresponse_put\x18\x02 \x01(\x0b\x32\x19.etcdserverpb.PutResponseH\x00\x12\x42\n\x15response_delete_range\x18\x03 \x01(\x0b\x32!.etcdserverpb.DeleteRangeResponseH\x00\x12\x33\n\x0cresponse_txn\x18\x04 \x01(\x0b\x32\x1b.kvstore.v1.KeysTxnResponseH\x00\x12;\n\x12response_increment\x18\x05 \x01(\x0b\x32\x1d.kvstore.v1.IncrementResponseH\x00\x12\x35\n\x0fresponse_expire\x18\x06 \x01(\x0b\x32\x1a.kvstore.v1.ExpireResponseH\x00\x12?\n\x15response_time_to_live\x18\x07 \x01(\x0b\x32\x1e.kvstore.v1.TimeToLiveResponseH\x00\x42\n\n\x08response\".\n\nKeysExpiry\x12\r\n\x05limit\x18\x01 \x01(\r\x12\x11\n\tcancelled\x18\x02 \x03(\x0c\x32\xa0\x03\n\x04Keys\x12<\n\x03Put\x12\x1a.kvstore.v1.KeysPutRequest\x1a\x19.etcdserverpb.PutResponse\x12H\n\tIncrement\x12\x1c.kvstore.v1.IncrementRequest\x1a\x1d.kvstore.v1.IncrementResponse\x12?\n\x06\x45xpire\x12\x19.kvstore.v1.ExpireRequest\x1a\x1a.kvstore.v1.ExpireResponse\x12K\n\nTimeToLive\x12\x1d.kvstore.v1.TimeToLiveRequest\x1a\x1e.kvstore.v1.TimeToLiveResponse\x12\x42\n\x07\x46indTtl\x12\x1a.kvstore.v1.FindTtlRequest\x1a\x1b.kvstore.v1.FindTtlResponse\x12>\n\x03Txn\x12\x1a.kvstore.v1.KeysTxnRequest\x1a\x1b.kvstore.v1.KeysTxnResponseb\x06proto3')
+DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x15kvstore/v1/keys.proto\x12\nkvstore.v1\x1a\x16\x65tcdserverpb/rpc.proto\"\x9a\x01\n\x0eKeysPutRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\r\n\x05lease\x18\x03 \x01(\x03\x12\x0f\n\x07prev_kv\x18\x04 \x01(\x08\x12\x14\n\x0cignore_value\x18\x05 \x01(\x08\x12\x14\n\x0cignore_lease\x18\x06 \x01(\x08\x12\x10\n\x08keep_ttl\x18\x0e \x01(\x08\x12\x0e\n\x06ttl_ms\x18\x0f \x01(\x03\"H\n\x0ePutManyRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x12\x18\n\x10idempotency_keys\x18\x03 \x03(\t\"|\n\x0fPutManyResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x11\n\trevisions\x18\x02 \x03(\x03\x12(\n\x08\x66\x61ilures\x18\x03 \x03(\x0b\x32\x16.kvstore.v1.PutFailure\";\n\nPutFailure\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x0c\n\x04\x63ode\x18\x02 \x01(\r\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"\x8b\x01\n\x10IncrementRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0f\n\x02\x62y\x18\x02 \x01(\x03H\x00\x88\x01\x01\x12\x14\n\x07minimum\x18\x03 \x01(\x03H\x01\x88\x01\x01\x12\x14\n\x07maximum\x18\x04 \x01(\x03H\x02\x88\x01\x01\x12\x0e\n\x06ttl_ms\x18\x05 \x01(\x03\x42\x05\n\x03_byB\n\n\x08_minimumB\n\n\x08_maximum\"_\n\x11IncrementResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x12\n\x05value\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\x08\n\x06_value\"=\n\rExpireRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x03\x12\x0f\n\x07persist\x18\x03 \x01(\x08\"N\n\x0e\x45xpireResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0e\n\x06\x65xists\x18\x02 \x01(\x08\" \n\x11TimeToLiveRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"b\n\x12TimeToLiveResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0e\n\x06\x65xists\x18\x02 \x01(\x08\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x03\"0\n\x0e\x46indTtlRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\"L\n\x0f\x46indTtlResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0b\n\x03key\x18\x02 \x01(\x0c\"\x82\x01\n\x0eKeysTxnRequest\x12&\n\x07\x63ompare\x18\x01 \x03(\x0b\x32\x15.etcdserverpb.Compare\x12#\n\x07success\x18\x02 \x03(\x0b\x32\x12.kvstore.v1.KeysOp\x12#\n\x07\x66\x61ilure\x18\x03 \x03(\x0b\x32\x12.kvstore.v1.KeysOp\"\x81\x01\n\x0fKeysTxnResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x11\n\tsucceeded\x18\x02 \x01(\x08\x12-\n\tresponses\x18\x03 \x03(\x0b\x32\x1a.kvstore.v1.KeysResponseOp\"\x9f\x03\n\x06KeysOp\x12\x33\n\rrequest_range\x18\x01 \x01(\x0b\x32\x1a.etcdserverpb.RangeRequestH\x00\x12\x31\n\x0brequest_put\x18\x02 \x01(\x0b\x32\x1a.kvstore.v1.KeysPutRequestH\x00\x12@\n\x14request_delete_range\x18\x03 \x01(\x0b\x32 .etcdserverpb.DeleteRangeRequestH\x00\x12\x31\n\x0brequest_txn\x18\x04 \x01(\x0b\x32\x1a.kvstore.v1.KeysTxnRequestH\x00\x12\x39\n\x11request_increment\x18\x05 \x01(\x0b\x32\x1c.kvstore.v1.IncrementRequestH\x00\x12\x33\n\x0erequest_expire\x18\x06 \x01(\x0b\x32\x19.kvstore.v1.ExpireRequestH\x00\x12=\n\x14request_time_to_live\x18\x07 \x01(\x0b\x32\x1d.kvstore.v1.TimeToLiveRequestH\x00\x42\t\n\x07request\"\xb4\x03\n\x0eKeysResponseOp\x12\x35\n\x0eresponse_range\x18\x01 \x01(\x0b\x32\x1b.etcdserverpb.RangeResponseH\x00\x12\x31\n\x0cresponse_put\x18\x02 \x01(\x0b\x32\x19.etcdserverpb.PutResponseH\x00\x12\x42\n\x15response_delete_range\x18\x03 \x01(\x0b\x32!.etcdserverpb.DeleteRangeResponseH\x00\x12\x33\n\x0cresponse_txn\x18\x04 \x01(\x0b\x32\x1b.kvstore.v1.KeysTxnResponseH\x00\x12;\n\x12response_increment\x18\x05 \x01(\x0b\x32\x1d.kvstore.v1.IncrementResponseH\x00\x12\x35\n\x0fresponse_expire\x18\x06 \x01(\x0b\x32\x1a.kvstore.v1.ExpireResponseH\x00\x12?\n\x15response_time_to_live\x18\x07 \x01(\x0b\x32\x1e.kvstore.v1.TimeToLiveResponseH\x00\x42\n\n\x08response\".\n\nKeysExpiry\x12\r\n\x05limit\x18\x01 \x01(\r\x12\x11\n\tcancelled\x18\x02 \x03(\x0c\x32\xe4\x03\n\x04Keys\x12<\n\x03Put\x12\x1a.kvstore.v1.KeysPutRequest\x1a\x19.etcdserverpb.PutResponse\x12\x42\n\x07PutMany\x12\x1a.kvstore.v1.PutManyRequest\x1a\x1b.kvstore.v1.PutManyResponse\x12H\n\tIncrement\x12\x1c.kvstore.v1.IncrementRequest\x1a\x1d.kvstore.v1.IncrementResponse\x12?\n\x06\x45xpire\x12\x19.kvstore.v1.ExpireRequest\x1a\x1a.kvstore.v1.ExpireResponse\x12K\n\nTimeToLive\x12\x1d.kvstore.v1.TimeToLiveRequest\x1a\x1e.kvstore.v1.TimeToLiveResponse\x12\x42\n\x07\x46indTtl\x12\x1a.kvstore.v1.FindTtlRequest\x1a\x1b.kvstore.v1.FindTtlResponse\x12>\n\x03Txn\x12\x1a.kvstore.v1.KeysTxnRequest\x1a\x1b.kvstore.v1.KeysTxnResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,32 +25,38 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_KEYSPUTREQUEST']._serialized_start=62
   _globals['_KEYSPUTREQUEST']._serialized_end=216
-  _globals['_INCREMENTREQUEST']._serialized_start=219
-  _globals['_INCREMENTREQUEST']._serialized_end=358
-  _globals['_INCREMENTRESPONSE']._serialized_start=360
-  _globals['_INCREMENTRESPONSE']._serialized_end=455
-  _globals['_EXPIREREQUEST']._serialized_start=457
-  _globals['_EXPIREREQUEST']._serialized_end=518
-  _globals['_EXPIRERESPONSE']._serialized_start=520
-  _globals['_EXPIRERESPONSE']._serialized_end=598
-  _globals['_TIMETOLIVEREQUEST']._serialized_start=600
-  _globals['_TIMETOLIVEREQUEST']._serialized_end=632
-  _globals['_TIMETOLIVERESPONSE']._serialized_start=634
-  _globals['_TIMETOLIVERESPONSE']._serialized_end=732
-  _globals['_FINDTTLREQUEST']._serialized_start=734
-  _globals['_FINDTTLREQUEST']._serialized_end=782
-  _globals['_FINDTTLRESPONSE']._serialized_start=784
-  _globals['_FINDTTLRESPONSE']._serialized_end=860
-  _globals['_KEYSTXNREQUEST']._serialized_start=863
-  _globals['_KEYSTXNREQUEST']._serialized_end=993
-  _globals['_KEYSTXNRESPONSE']._serialized_start=996
-  _globals['_KEYSTXNRESPONSE']._serialized_end=1125
-  _globals['_KEYSOP']._serialized_start=1128
-  _globals['_KEYSOP']._serialized_end=1543
-  _globals['_KEYSRESPONSEOP']._serialized_start=1546
-  _globals['_KEYSRESPONSEOP']._serialized_end=1982
-  _globals['_KEYSEXPIRY']._serialized_start=1984
-  _globals['_KEYSEXPIRY']._serialized_end=2030
-  _globals['_KEYS']._serialized_start=2033
-  _globals['_KEYS']._serialized_end=2449
+  _globals['_PUTMANYREQUEST']._serialized_start=218
+  _globals['_PUTMANYREQUEST']._serialized_end=290
+  _globals['_PUTMANYRESPONSE']._serialized_start=292
+  _globals['_PUTMANYRESPONSE']._serialized_end=416
+  _globals['_PUTFAILURE']._serialized_start=418
+  _globals['_PUTFAILURE']._serialized_end=477
+  _globals['_INCREMENTREQUEST']._serialized_start=480
+  _globals['_INCREMENTREQUEST']._serialized_end=619
+  _globals['_INCREMENTRESPONSE']._serialized_start=621
+  _globals['_INCREMENTRESPONSE']._serialized_end=716
+  _globals['_EXPIREREQUEST']._serialized_start=718
+  _globals['_EXPIREREQUEST']._serialized_end=779
+  _globals['_EXPIRERESPONSE']._serialized_start=781
+  _globals['_EXPIRERESPONSE']._serialized_end=859
+  _globals['_TIMETOLIVEREQUEST']._serialized_start=861
+  _globals['_TIMETOLIVEREQUEST']._serialized_end=893
+  _globals['_TIMETOLIVERESPONSE']._serialized_start=895
+  _globals['_TIMETOLIVERESPONSE']._serialized_end=993
+  _globals['_FINDTTLREQUEST']._serialized_start=995
+  _globals['_FINDTTLREQUEST']._serialized_end=1043
+  _globals['_FINDTTLRESPONSE']._serialized_start=1045
+  _globals['_FINDTTLRESPONSE']._serialized_end=1121
+  _globals['_KEYSTXNREQUEST']._serialized_start=1124
+  _globals['_KEYSTXNREQUEST']._serialized_end=1254
+  _globals['_KEYSTXNRESPONSE']._serialized_start=1257
+  _globals['_KEYSTXNRESPONSE']._serialized_end=1386
+  _globals['_KEYSOP']._serialized_start=1389
+  _globals['_KEYSOP']._serialized_end=1804
+  _globals['_KEYSRESPONSEOP']._serialized_start=1807
+  _globals['_KEYSRESPONSEOP']._serialized_end=2243
+  _globals['_KEYSEXPIRY']._serialized_start=2245
+  _globals['_KEYSEXPIRY']._serialized_end=2291
+  _globals['_KEYS']._serialized_start=2294
+  _globals['_KEYS']._serialized_end=2778
 # @@protoc_insertion_point(module_scope)

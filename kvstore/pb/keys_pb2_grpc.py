@@ -22,6 +22,11 @@ class KeysStub:
                 request_serializer=kvstore_dot_v1_dot_keys__pb2.KeysPutRequest.SerializeToString,
                 response_deserializer=etcdserverpb_dot_rpc__pb2.PutResponse.FromString,
                 _registered_method=True)
+        self.PutMany = channel.unary_unary(
+                '/kvstore.v1.Keys/PutMany',
+                request_serializer=kvstore_dot_v1_dot_keys__pb2.PutManyRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_keys__pb2.PutManyResponse.FromString,
+                _registered_method=True)
         self.Increment = channel.unary_unary(
                 '/kvstore.v1.Keys/Increment',
                 request_serializer=kvstore_dot_v1_dot_keys__pb2.IncrementRequest.SerializeToString,
@@ -56,6 +61,16 @@ class KeysServicer:
     def Put(self, request, context):
         """Writes a key that is deleted when its TTL expires.
         Permission and errors: as for KV.Put. INVALID_ARGUMENT unless exactly one of `ttl_ms` and `keep_ttl` is set.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PutMany(self, request, context):
+        """Makes several independent calls of KV.Put, which is cheaper than sending each alone. Each put has its own revision,
+        idempotency key, permission check and outcome. Unlike the other writes here, it needs no feature level.
+        Errors: INVALID_ARGUMENT unless the three lists have the same length, of 1 to 100. UNIMPLEMENTED while the member
+        enforces any rate limit; nothing is written then, and the caller sends each put alone.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -112,6 +127,11 @@ def add_KeysServicer_to_server(servicer, server):
                     request_deserializer=kvstore_dot_v1_dot_keys__pb2.KeysPutRequest.FromString,
                     response_serializer=etcdserverpb_dot_rpc__pb2.PutResponse.SerializeToString,
             ),
+            'PutMany': grpc.unary_unary_rpc_method_handler(
+                    servicer.PutMany,
+                    request_deserializer=kvstore_dot_v1_dot_keys__pb2.PutManyRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_keys__pb2.PutManyResponse.SerializeToString,
+            ),
             'Increment': grpc.unary_unary_rpc_method_handler(
                     servicer.Increment,
                     request_deserializer=kvstore_dot_v1_dot_keys__pb2.IncrementRequest.FromString,
@@ -166,6 +186,33 @@ class Keys:
             '/kvstore.v1.Keys/Put',
             kvstore_dot_v1_dot_keys__pb2.KeysPutRequest.SerializeToString,
             etcdserverpb_dot_rpc__pb2.PutResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PutMany(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Keys/PutMany',
+            kvstore_dot_v1_dot_keys__pb2.PutManyRequest.SerializeToString,
+            kvstore_dot_v1_dot_keys__pb2.PutManyResponse.FromString,
             options,
             channel_credentials,
             insecure,

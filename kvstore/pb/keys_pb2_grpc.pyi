@@ -42,6 +42,12 @@ class KeysStub:
     """Writes a key that is deleted when its TTL expires.
     Permission and errors: as for KV.Put. INVALID_ARGUMENT unless exactly one of `ttl_ms` and `keep_ttl` is set.
     """
+    PutMany: _grpc.UnaryUnaryMultiCallable[_keys_pb2.PutManyRequest, _keys_pb2.PutManyResponse]
+    """Makes several independent calls of KV.Put, which is cheaper than sending each alone. Each put has its own revision,
+    idempotency key, permission check and outcome. Unlike the other writes here, it needs no feature level.
+    Errors: INVALID_ARGUMENT unless the three lists have the same length, of 1 to 100. UNIMPLEMENTED while the member
+    enforces any rate limit; nothing is written then, and the caller sends each put alone.
+    """
     Increment: _grpc.UnaryUnaryMultiCallable[_keys_pb2.IncrementRequest, _keys_pb2.IncrementResponse]
     """Atomically adds to a counter, and returns the new value.
     Permission: read and write on the key.
@@ -74,6 +80,12 @@ class KeysAsyncStub(KeysStub):
     Put: _aio.UnaryUnaryMultiCallable[_keys_pb2.KeysPutRequest, _rpc_pb2.PutResponse]  # type: ignore[assignment]
     """Writes a key that is deleted when its TTL expires.
     Permission and errors: as for KV.Put. INVALID_ARGUMENT unless exactly one of `ttl_ms` and `keep_ttl` is set.
+    """
+    PutMany: _aio.UnaryUnaryMultiCallable[_keys_pb2.PutManyRequest, _keys_pb2.PutManyResponse]  # type: ignore[assignment]
+    """Makes several independent calls of KV.Put, which is cheaper than sending each alone. Each put has its own revision,
+    idempotency key, permission check and outcome. Unlike the other writes here, it needs no feature level.
+    Errors: INVALID_ARGUMENT unless the three lists have the same length, of 1 to 100. UNIMPLEMENTED while the member
+    enforces any rate limit; nothing is written then, and the caller sends each put alone.
     """
     Increment: _aio.UnaryUnaryMultiCallable[_keys_pb2.IncrementRequest, _keys_pb2.IncrementResponse]  # type: ignore[assignment]
     """Atomically adds to a counter, and returns the new value.
@@ -110,6 +122,18 @@ class KeysServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_rpc_pb2.PutResponse, _abc.Awaitable[_rpc_pb2.PutResponse]]:
         """Writes a key that is deleted when its TTL expires.
         Permission and errors: as for KV.Put. INVALID_ARGUMENT unless exactly one of `ttl_ms` and `keep_ttl` is set.
+        """
+
+    @_abc_1.abstractmethod
+    def PutMany(
+        self,
+        request: _keys_pb2.PutManyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_keys_pb2.PutManyResponse, _abc.Awaitable[_keys_pb2.PutManyResponse]]:
+        """Makes several independent calls of KV.Put, which is cheaper than sending each alone. Each put has its own revision,
+        idempotency key, permission check and outcome. Unlike the other writes here, it needs no feature level.
+        Errors: INVALID_ARGUMENT unless the three lists have the same length, of 1 to 100. UNIMPLEMENTED while the member
+        enforces any rate limit; nothing is written then, and the caller sends each put alone.
         """
 
     @_abc_1.abstractmethod

@@ -24,6 +24,7 @@ from kvstore.services.lock_queue import Waiters
 from kvstore.services.maintenance import MaintenanceService
 from kvstore.services.peers import PeersService
 from kvstore.services.permissions import is_only_learner
+from kvstore.services.put_many import PutManyService
 from kvstore.services.quotas import QuotaService
 from kvstore.services.range_stream import RangeStreamService
 from kvstore.services.tasks.jobs import MemberJobs
@@ -73,6 +74,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     subscriptions = SubscriptionService(server, services.tasks)
     for service in (services.kv, services.keys, services.watch, services.lease, services.tasks, subscriptions):
         service.register(rpc)
+    PutManyService(server, rpc).register()
     RangeStreamService(server).register(rpc)
     for_locks = (rpc.local, server.auth, services.waiters)
     rpc.add_servicer(rpc_pb2_grpc.add_ClusterServicer_to_server, _make(ClusterService, server))

@@ -15,6 +15,7 @@ from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_clien
 from kvstore.client.calls.hedge import slow_seconds
 from kvstore.client.calls.idempotency import KeySource, Limits, check_key, takes_key
 from kvstore.client.calls.keyed_write import KeyedWrite
+from kvstore.client.calls.put_batches import PUT_BYTES_MAX, PUT_OVERHEAD_BYTES, PutBatch
 from kvstore.client.errors import (
     CLIENT_CLOSED,
     DeadlineExceeded,
@@ -23,6 +24,7 @@ from kvstore.client.errors import (
     UpgradeRequired,
 )
 from kvstore.pb.peer_pb2 import FeaturesRequest
+from kvstore.pb.rpc_pb2 import PutRequest
 
 _OK: Final = grpc.StatusCode.OK
 
@@ -43,6 +45,8 @@ class Calls:
         self._dial_timeout = dial_timeout
         self._retry_writes = retry_writes
         self._keys = KeySource()
+        self._puts = 0  # the calls of `put_batched` that are in progress
+        self._batch: PutBatch | None = None
 
     @property
     def is_closed(self) -> bool:
@@ -113,6 +117,50 @@ class Calls:
         Use this for frequent writes that already carry an ID, from which the cluster detects duplicates.
         """
         return self._call(Write, method, request, timeout, True)
+
+    async def put_batched(self, key: bytes, value: bytes, timeout: float | None) -> int:
+        """Write a key as `mutate` does, and return the revision. While other such puts are in progress, the put joins a
+        batch (put_batches.py). So it may be overtaken by a call that begins a little later.
+        """
+        pool, keys, size = self._pool, self._keys, len(key) + len(value) + PUT_OVERHEAD_BYTES
+        batch = self._batch_for(size, timeout or self.timeout) if self._puts else None
+        self._puts += 1
+        try:
+            if batch is None:
+                response = await self.mutate(lambda e: e.kv.Put, PutRequest(key=key, value=value), timeout)
+                return response.header.revision
+            idempotency_key, cluster_id = keys.new_key(), keys.cluster_id
+            has_user = pool.credentials is not None and pool.credentials.token != ""
+            at, waiter = batch.add(key, value, idempotency_key, size)
+            await waiter
+            if revision := batch.revision(at):
+                pool.succeeded(batch.endpoint)
+                return revision
+            request = PutRequest(key=key, value=value)
+            first = batch.response(at, request)
+            begun = Begun(batch.endpoint, first, batch.since, True, idempotency_key, cluster_id, has_user)
+            call = KeyedWrite(pool, lambda e: e.kv.Put, request, batch.timeout, self._dial_timeout, keys)
+            return (await call.run(begun)).header.revision
+        finally:
+            self._puts -= 1
+            if not self._puts:
+                self._batch = None  # frees its values
+
+    def _batch_for(self, size: int, timeout: float) -> PutBatch | None:
+        """Return a batch with room for a put of this size, or None if the put must be sent alone."""
+        if size > PUT_BYTES_MAX or trace_headers():
+            return None
+        batch, keys = self._batch, self._keys
+        if batch is not None and size <= batch.room_bytes and timeout == batch.timeout:
+            return batch
+        endpoint, room_bytes = self._pool.pick(), keys.limits.request_bytes
+        has_keys = self._retry_writes and keys.is_supported and keys.is_fresh()
+        if not (has_keys and size <= room_bytes and timeout > 0 and endpoint.is_ready):
+            return None
+        if not hasattr(endpoint.keys.PutMany, "begin") or asyncio.get_running_loop().time() < endpoint.batches_from:
+            return None
+        self._batch = PutBatch(endpoint, timeout, len(self._pool.endpoints) > 1, room_bytes)
+        return self._batch
 
     def _write_kind(self, request: Any) -> type[Write[Any, Any]]:
         return KeyedWrite if self._retry_writes and takes_key(request.__class__) else Write

@@ -45,6 +45,7 @@ class Endpoint:
         self._credentials = credentials
         self.failures = 0  # consecutive failures
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
+        self.batches_from = 0.0  # the event loop's time until which puts are sent alone, after a batch was refused
         self._make_channel = make_channel
 
     @cached_property

@@ -84,7 +84,10 @@ class TopicCalls:
             raise InvalidOption(f"topic must be a str, not {type(topic).__name__}")
         if expected is not None:
             _check_expected(expected)
-        put = txn.message(topic, value, key=key, headers=headers)
+        store_key, body = txn._encode_message(topic, value, key, headers)
+        if not (id or key) and expected is None:  # a batch could reorder concurrent messages, so keyed ones avoid it
+            return Published(await self._calls.put_batched(store_key, body, timeout), False)
+        put = PutRequest(key=store_key, value=body)
         if not id and expected is None:
             result = await self._calls.mutate(lambda e: e.kv.Put, put, timeout)
             return Published(result.header.revision, repeated=False)

@@ -222,21 +222,27 @@ class _Method:
 
 
 @final
-class _Calls(_Method):
+class LocalCalls(_Method):
+    """A fast-path unary method."""
+
     def __init__(self, handler: CallHandler, gate: Gate, counts: MethodCounts) -> None:
         self._handler = handler
         self._gate = gate
-        self._counts = counts
+        self.counts = counts
+
+    def deliver(self, calls: list[Call]) -> None:
+        """Start calls as if they came from the network. The caller records in `counts` how each of them ends."""
+        deliver(calls, self._handler, self._gate, self.counts)
 
     async def call(self, request: bytes, origin: Origin) -> bytes:
         call = LocalCall(request, origin)
-        deliver([call], self._handler, self._gate, self._counts, origin.is_inner)
+        deliver([call], self._handler, self._gate, self.counts, origin.is_inner)
         code = Code.CANCELLED
         try:
             answer = await call.answer
             code = answer.code if isinstance(answer, KvError) else Code.OK
         finally:
-            self._counts.ended(code)
+            self.counts.ended(code)
         if isinstance(answer, KvError):
             raise answer.fresh()
         return answer
@@ -303,7 +309,7 @@ class LocalMethods:
         self.counts = counts or Counts()
 
     def add_calls(self, path: str, handler: CallHandler, gate: Gate) -> None:
-        self._methods[path] = _Calls(handler, gate, self.counts.new(path))
+        self._methods[path] = LocalCalls(handler, gate, self.counts.new(path))
 
     def add_stream(self, path: str, factory: StreamHandlerFactory, gate: Gate) -> LocalStreams:
         streams = LocalStreams(factory, gate, self.counts.new(path, "bidi_stream"), self.counts.responses)
@@ -312,6 +318,12 @@ class LocalMethods:
 
     def add_generated(self, path: str, handler: Any) -> None:
         self._methods[path] = _Generated(handler)
+
+    def calls(self, path: str) -> LocalCalls:
+        """Return a fast-path unary method that has been added."""
+        method = self._methods[path]
+        assert isinstance(method, LocalCalls)
+        return method
 
     def paths(self) -> list[str]:
         return sorted(self._methods)

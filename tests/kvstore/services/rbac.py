@@ -331,6 +331,12 @@ NESTINGS: Final[dict[str, Callable[[Any], Any]]] = {
 _READS_K1: Final = (("r", b"k1", b"k1\0"),)  # the key that the compare of the "not taken" nesting reads
 
 
+async def _put_many(channel: Any, metadata: Any, side: Side) -> None:
+    request = keys_pb2.PutManyRequest(keys=[b"k1"], values=[b"v"], idempotency_keys=[""])
+    for failure in (await _unary(keys_pb2_grpc.KeysStub, "PutMany", request)(channel, metadata, side)).failures:
+        raise KvError(Code(failure.code), failure.error)
+
+
 def keys_cases() -> list[Case]:
     write, read, ttl_ms = point("w", b"k1"), point("r", b"k1"), 10**9
     put = partial(keys_pb2.KeysPutRequest, key=b"k1", value=b"v", ttl_ms=ttl_ms)
@@ -343,6 +349,7 @@ def keys_cases() -> list[Case]:
     ]
     find = _unary(keys_pb2_grpc.KeysStub, "FindTtl", keys_pb2.FindTtlRequest(key=b"k2", range_end=b"k8"))
     cases = [Case("/kvstore.v1.Keys/FindTtl", "range", (("r", b"k2", b"k8"),), find)]
+    cases.append(Case("/kvstore.v1.Keys/PutMany", "one put", (write,), _put_many))
     for number, (rpc, name, request, needs) in enumerate(ops):
 
         def txn(side: Side, request: Any = request, name: str = name) -> Any:

@@ -61,6 +61,13 @@ def put(world: World, user: User) -> Request:
     return Request("KV/Put", message, user.may_change(message) and world.may_use_lease(user, lease))
 
 
+def put_many(world: World, user: User) -> Request:
+    """Return a PutMany request. The call may succeed although a put is denied, so only the state shows a wrong put."""
+    keys = [world.pick(world.keys, user.may_write) for _ in range(2)]
+    message = keys_pb2.PutManyRequest(keys=keys, values=map(world.value_for, keys), idempotency_keys=["", ""])
+    return Request("Keys/PutMany", message, all(map(user.may_write, keys)) or None)
+
+
 def delete(world: World, user: User) -> Request:
     key, end = world.pick(world.spans, lambda span: user.may_write(*span))
     message = rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=world.chance(0.5))
@@ -191,4 +198,5 @@ WEIGHTS: Final = {
     contend: 2,
     change_contender: 2,
     observe: 1.5,
+    put_many: 0,  # it only makes calls of KV/Put, so one call at the end of a run is enough
 }

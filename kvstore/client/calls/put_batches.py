@@ -1,0 +1,88 @@
+"""Sends the concurrent puts of one event loop iteration in one call of Keys.PutMany, which saves most of their cost.
+
+A batch is only the first attempt of its puts. Each put has its own idempotency key, and if it fails or is slow, it
+continues alone as a `KeyedWrite`.
+"""
+
+import asyncio
+from typing import Any, Final, final
+
+import grpc.aio
+
+from kvstore.client.calls.endpoints import Endpoint
+from kvstore.client.calls.hedge import slow_seconds
+from kvstore.client.calls.idempotency import REFRESH_SECONDS
+from kvstore.client.errors import NotConnected
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
+from kvstore.pb.keys_pb2 import PutManyRequest
+from kvstore.pb.rpc_pb2 import PutRequest, PutResponse, ResponseHeader
+
+PUTS_MAX: Final = 100  # the most puts that a member accepts in one call
+PUT_BYTES_MAX: Final = 4096  # a larger put is sent alone
+PUT_OVERHEAD_BYTES: Final = 64  # an upper bound on the size of a put's idempotency key and protobuf tags
+
+_CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
+
+
+@final
+class PutBatch:
+    """Puts for one member that have the same timeout. They are sent in the next iteration of the event loop."""
+
+    def __init__(self, endpoint: Endpoint, timeout: float, is_hedged: bool, room_bytes: int) -> None:
+        self.endpoint = endpoint
+        self.timeout = timeout
+        self.room_bytes = room_bytes  # 0 once the batch is full or sent
+        self._loop = asyncio.get_running_loop()
+        self.since = self._loop.time()
+        self._wake_seconds = slow_seconds(timeout) if is_hedged else timeout
+        self._keys: list[bytes] = []
+        self._values: list[bytes] = []
+        self._idempotency_keys: list[str] = []
+        self._waiters: list[asyncio.Future[None]] = []
+        self._stream: Any = None
+        self._loop.call_soon(self._send)
+
+    def add(self, key: bytes, value: bytes, idempotency_key: str, size: int) -> "tuple[int, asyncio.Future[None]]":
+        """Return the put's position, and a future that is resolved when the batch has ended or is slow."""
+        at, waiter = len(self._keys), self._loop.create_future()
+        self._keys.append(key)
+        self._values.append(value)
+        self._idempotency_keys.append(idempotency_key)
+        self._waiters.append(waiter)
+        self.room_bytes = self.room_bytes - size if at + 1 < PUTS_MAX else 0
+        return at, waiter
+
+    def _send(self) -> None:
+        self.room_bytes = 0
+        request = PutManyRequest(keys=self._keys, values=self._values, idempotency_keys=self._idempotency_keys)
+        rpc: Any = self.endpoint.keys.PutMany
+        self._stream = stream = rpc.begin(request, self.timeout, self._wake_seconds, None, "")
+        stream.waiters = self._waiters
+        if stream.code is not None:
+            stream.wake()
+
+    def revision(self, at: int) -> int:
+        """Return the revision of a put, or 0 unless the put is known to have succeeded."""
+        response = self._stream.response
+        return 0 if response is None else response.revisions[at]
+
+    async def response(self, at: int, request: PutRequest) -> PutResponse:
+        """Wait for the outcome of a put, and return or raise what a call of KV.Put would."""
+        stream = self._stream
+        while stream.code is None:
+            await stream.waiter()  # a cancellation leaves the stream open, because the other puts need it
+        is_refused = stream.code is grpc.StatusCode.UNIMPLEMENTED
+        if (is_refused or stream.session is None) and not self.endpoint.is_connected:
+            raise NotConnected(f"no connection to {self.endpoint.url}")
+        if is_refused:
+            now = self._loop.time()
+            self.endpoint.batches_from = now + REFRESH_SECONDS
+            metadata = [(IDEMPOTENCY_KEY, self._idempotency_keys[at])]
+            return await self.endpoint.kv.Put(request, timeout=stream.deadline - now, metadata=metadata)
+        if stream.code is not grpc.StatusCode.OK:
+            raise stream.error()
+        for failure in stream.response.failures:
+            if failure.position == at:
+                no_metadata = grpc.aio.Metadata()
+                raise grpc.aio.AioRpcError(_CODES[failure.code], no_metadata, no_metadata, failure.error, None)
+        return PutResponse(header=ResponseHeader(revision=self.revision(at)))

@@ -1,0 +1,133 @@
+"""Keys.PutMany: several puts of one client in one call.
+
+Each put becomes an ordinary call of KV.Put with the metadata of the outer call, and passes through that method's
+admission checks and handler. So it is checked, counted, logged and deduplicated as if it had been sent alone.
+"""
+
+from collections.abc import Mapping
+from typing import Final, final
+
+from kvstore.common.idempotency import IDEMPOTENCY_KEY
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.encoding import field
+from kvstore.pb.keys_pb2 import PutFailure, PutManyRequest, PutManyResponse
+from kvstore.pb.rpc_pb2 import PutResponse
+from kvstore.rpc.server.base import Call
+from kvstore.rpc.server.counts import MethodCounts
+from kvstore.rpc.server.interface import RpcServer
+from kvstore.server.server import KvServer
+from kvstore.services.calls import parsed
+
+PUTS_MAX: Final = 100
+
+BAD_LISTS: Final = KvError(
+    Code.INVALID_ARGUMENT, f"kvstore: keys, values and idempotency_keys must have the same length, of 1 to {PUTS_MAX}"
+)
+# The rate limiter delays its refusals, and each delayed refusal would hold back the other responses of its batch.
+HAS_RATE_LIMITS: Final = KvError(Code.UNIMPLEMENTED, "kvstore: this member has rate limits; send each put alone")
+
+
+@final
+class PutManyService:
+    def __init__(self, server: KvServer, rpc: RpcServer) -> None:
+        """KV.Put must be registered already."""
+        self._server = server
+        self._rpc = rpc
+        self._put = rpc.local.calls("/etcdserverpb.KV/Put")
+
+    def register(self) -> None:
+        self._rpc.add_calls("/kvstore.v1.Keys/PutMany", self._put_many)
+
+    def _check(self, request: PutManyRequest) -> None:
+        if self._rpc.limiter is not None:
+            raise HAS_RATE_LIMITS.fresh()
+        if not 0 < len(request.keys) == len(request.values) == len(request.idempotency_keys) <= PUTS_MAX:
+            raise BAD_LISTS.fresh()
+
+    def _put_many(self, calls: list[Call]) -> None:
+        puts: list[Call] = []
+        for call, request in parsed(calls, PutManyRequest.FromString, self._check):
+            keys, values, idempotency_keys = request.keys[:], request.values[:], request.idempotency_keys[:]
+            batch = _Batch(self._server, call, len(keys), self._put.counts)
+            for at, key in enumerate(keys):
+                # Omit an empty value, as protobuf does. A retry through KV.Put must have the same bytes.
+                put = field(b"\x0a", key) + (field(b"\x12", values[at]) if values[at] else b"")
+                puts.append(_Put(batch, at, put, idempotency_keys[at]))
+        if puts:
+            self._put.deliver(puts)
+
+
+@final
+class _Batch:
+    """Collects the outcomes of one call's puts, and responds when it has all of them."""
+
+    def __init__(self, server: KvServer, call: Call, count: int, counts: MethodCounts) -> None:
+        self.call = call
+        self._server = server
+        self._counts = counts
+        self._revisions = [0] * count
+        self._failures: list[PutFailure] = []
+        self._left = count
+
+    def end(self, at: int, revision: int, error: KvError | None) -> None:
+        self._revisions[at] = revision
+        if error is not None:
+            self._failures.append(PutFailure(position=at, code=error.code, error=error.message))
+            self._counts.ended(error.code)
+        self._left -= 1
+        if not self._left:
+            self._counts.codes[Code.OK] += len(self._revisions) - len(self._failures)
+            response = PutManyResponse(revisions=self._revisions, failures=self._failures)
+            self.call.reply(self._server.header(self._server.store.current_revision) + response.SerializeToString())
+
+
+@final
+class _Put:
+    """One put of a batch. Implements `Call`."""
+
+    def __init__(self, batch: _Batch, at: int, request: bytes, idempotency_key: str) -> None:
+        self.request = request
+        self._batch = batch
+        self._at = at
+        self._idempotency_key = idempotency_key
+        self._has_ended = False
+
+    @property
+    def metadata(self) -> Mapping[str, str | bytes]:
+        return {**self._batch.call.metadata, IDEMPOTENCY_KEY: self._idempotency_key}
+
+    def text(self, name: str) -> str:
+        return self._idempotency_key if name == IDEMPOTENCY_KEY else self._batch.call.text(name)
+
+    @property
+    def peer(self) -> str:
+        return self._batch.call.peer
+
+    @property
+    def common_name(self) -> str:
+        return self._batch.call.common_name
+
+    def slow_down(self) -> None:
+        self._batch.call.slow_down()
+
+    @property
+    def time_remaining(self) -> float | None:
+        return self._batch.call.time_remaining
+
+    @property
+    def cancelled(self) -> bool:
+        return self._batch.call.cancelled
+
+    def reply(self, response: bytes) -> None:
+        self._end(PutResponse.FromString(response).header.revision, None)
+
+    def reply_in_parts(self, parts: list[bytes]) -> None:
+        self.reply(b"".join(parts))
+
+    def fail(self, error: KvError) -> None:
+        self._end(0, error)
+
+    def _end(self, revision: int, error: KvError | None) -> None:
+        if not self._has_ended:
+            self._has_ended = True
+            self._batch.end(self._at, revision, error)
