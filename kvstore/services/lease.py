@@ -30,6 +30,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
+from kvstore.server.replica import try_linearizable
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
@@ -149,6 +150,8 @@ class LeaseService:
 
     async def _listed(self, call: Call) -> bytes:
         """Encode the leases that this member knows. As in etcd, this needs no quorum."""
+        if self._server.has_leader:  # another member may have acknowledged a grant or a revocation
+            await try_linearizable(self._server)
         await self._leases.loaded()
         ids = self._leases.lessor.ids()
         if self._server.auth.is_on:

@@ -17,21 +17,27 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.server.replica.CONFIRM_SECONDS", 60.0)
 
 
-async def test_snapshot_and_hash_wait_until_a_lagging_member_has_the_write(tmp_path: Path) -> None:
+async def test_snapshot_hash_and_lease_list_wait_until_a_lagging_member_has_the_write(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         leader, behind = await live.leader(), await live.follower()
         deliver = drop_entries(leader, behind.server.member_id)
         revision = (await leader.kv.Put(pb.PutRequest(key=b"acknowledged-key"))).header.revision
+        lease = await leader.stub_lease.LeaseGrant(pb.LeaseGrantRequest(TTL=600))
 
         async def snapshot() -> bytes:
             return b"".join([part.blob async for part in behind.maintenance.Snapshot(pb.SnapshotRequest())])
 
-        calls = asyncio.gather(snapshot(), behind.maintenance.HashKV(pb.HashKVRequest(revision=revision)))
-        await until(lambda: calls.done() or behind.server.reads._callers >= 2, "both calls wait")
+        calls = asyncio.gather(
+            snapshot(),
+            behind.maintenance.HashKV(pb.HashKVRequest(revision=revision)),
+            behind.stub_lease.LeaseLeases(pb.LeaseLeasesRequest()),
+        )
+        await until(lambda: calls.done() or behind.server.reads._callers >= 3, "the calls wait")
         deliver()
-        file, hashed = await calls
+        file, hashed, listed = await calls
         assert b"acknowledged-key" in file
         assert hashed.hash_revision == revision
+        assert lease.ID in [one.ID for one in listed.leases]
 
 
 async def test_follower_acknowledges_an_auth_change_only_after_asking_the_leader(tmp_path: Path) -> None:
