@@ -78,7 +78,9 @@ class _Batch:
         if not self._left:
             self._counts.codes[Code.OK] += len(self._revisions) - len(self._failures)
             response = PutManyResponse(revisions=self._revisions, failures=self._failures)
-            self.call.reply(self._server.header(self._server.store.current_revision) + response.SerializeToString())
+            # Results are delivered before their commit, so the store may not have reached these revisions yet.
+            newest = max(self._server.store.current_revision, *self._revisions)
+            self.call.reply(self._server.header(newest) + response.SerializeToString())
 
 
 @final

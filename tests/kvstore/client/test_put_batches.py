@@ -145,6 +145,13 @@ async def test_lists_of_a_wrong_length_are_refused(member: RunningMember, keys: 
     assert caught.value.code().value[0] == Code.INVALID_ARGUMENT
 
 
+async def test_header_is_not_older_than_the_puts(member: RunningMember) -> None:
+    request = PutManyRequest(keys=[b"a", b"b"], values=[b"v"] * 2, idempotency_keys=[""] * 2)
+    async with make_channel(member.url) as channel:
+        response = await KeysStub(channel).PutMany(request)  # type: ignore[misc]
+    assert response.header.revision >= max(response.revisions) > 0
+
+
 class BatchingMember(Member, KeysServicer):
     """A fake member that runs `script` for batches, and accepts single puts."""
 
