@@ -21,7 +21,7 @@ from kvstore.server.maintenance import alarms, history_retention, space_quota
 from kvstore.server.members import membership
 from kvstore.server.requests import batcher
 from kvstore.server.tasks import cron
-from kvstore.services import auth, downloads, kv, lease, lock_queue, writes
+from kvstore.services import auth, downloads, kv, lease, lock_queue, put_many, writes
 from kvstore.services.history import service as history
 from kvstore.services.tasks import checks as task_checks
 from kvstore.services.tasks import service as task_service
@@ -67,6 +67,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "#wrong-clocks) | {}": [cluster_time.CORRECTIONS_MAX],
     # Keys and leases
     "`--max-request-bytes` ({})": [REQUEST_SIZE],
+    "puts in one `Keys.PutMany` | {}": [put_many.PUTS_MAX],
     "`--max-txn-ops` ({}) on each path, {}": [DEFAULTS.max_txn_ops, checks.ALL_OPS_MAX],
     "watches on one stream | {}": [WatchLimits().watches_per_stream_max],
     "ms to {} years": [YEARS_MAX],
