@@ -30,10 +30,8 @@ HAS_RATE_LIMITS: Final = KvError(Code.UNIMPLEMENTED, "kvstore: this member has r
 @final
 class PutManyService:
     def __init__(self, server: KvServer, rpc: RpcServer) -> None:
-        """KV.Put must be registered already."""
         self._server = server
         self._rpc = rpc
-        self._put = rpc.local.calls("/etcdserverpb.KV/Put")
 
     def register(self) -> None:
         self._rpc.add_calls("/kvstore.v1.Keys/PutMany", self._put_many)
@@ -45,16 +43,17 @@ class PutManyService:
             raise BAD_LISTS.fresh()
 
     def _put_many(self, calls: list[Call]) -> None:
+        method = self._rpc.local.calls("/etcdserverpb.KV/Put")
         puts: list[Call] = []
         for call, request in parsed(calls, PutManyRequest.FromString, self._check):
             keys, values, idempotency_keys = request.keys[:], request.values[:], request.idempotency_keys[:]
-            batch = _Batch(self._server, call, len(keys), self._put.counts)
+            batch = _Batch(self._server, call, len(keys), method.counts)
             for at, key in enumerate(keys):
                 # Omit an empty value, as protobuf does. A retry through KV.Put must have the same bytes.
                 put = field(b"\x0a", key) + (field(b"\x12", values[at]) if values[at] else b"")
                 puts.append(_Put(batch, at, put, idempotency_keys[at]))
         if puts:
-            self._put.deliver(puts)
+            method.deliver(puts)
 
 
 @final
