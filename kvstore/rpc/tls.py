@@ -185,7 +185,9 @@ class ChannelTls:
 
     def context(self) -> ssl.SSLContext:
         """Create an SSL context from the files. Raises OSError or ssl.SSLError."""
-        context = client_context(self.ca_file)
+        # Loading the system's CAs blocks the event loop for about 100 ms, which is wasted if nothing is verified.
+        needs_cas = self.verify or self.ca_file is not None
+        context = client_context(self.ca_file) if needs_cas else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.versions.apply(context)
         context.set_alpn_protocols(["h2"])
         if self.cert_file is not None:

@@ -201,3 +201,8 @@ async def test_certificate_chain_verification_is_the_same_on_every_python_versio
         assert not await Caller(stack, own.other_ca, pair, http2=True).connect(port)
     finally:
         await server.stop(0)
+
+
+def test_channel_that_verifies_nothing_loads_no_system_certificates() -> None:
+    """Loading them for each new channel would stall members with self-signed certificates."""
+    assert ChannelTls(verify=False).context().cert_store_stats()["x509"] == 0
