@@ -180,7 +180,8 @@ def check_found(member: OpenMember, before: Told, hashes: list[int], state_hash:
     """Check the log and the store as they are on disk, before the member starts."""
     storage, store, hard_state = member.storage, member.store, member.loaded.hard_state
     assert storage.first_index - 1 <= store.applied_index <= storage.last_index
-    assert storage.first_index - 1 <= hard_state.commit <= storage.last_index
+    # The commit index is saved only with the next entry, so a compaction can pass it. The applied index then counts.
+    assert hard_state.commit <= storage.last_index
     assert hard_state.term >= max(before.term, store.applied_term)
     assert hard_state.vote in (0, member.identity.member_id)
     entries = storage.entries(storage.first_index, storage.last_index, 1 << 30)
