@@ -7,7 +7,8 @@ One iteration of the loop:
     handle  send Ready.messages (commit_notifier.py) -> resolve confirmed reads -> save (one write, one fsync) ->
             RawNode.saved -> send messages_after_save
 
-Committed entries go to the apply task (apply.py) before the save, or after it if they are part of it.
+Committed entries go to the apply task (apply.py) after the save, or before it if they are already on disk and local
+clients are waiting.
 
 One Ready is in flight at a time, and whatever arrives during the fsync becomes the next batch. Messages that promise
 nothing about the local disk are sent before the fsync, so that the followers' fsyncs run in parallel (thesis 10.2.1).
@@ -439,9 +440,11 @@ class Node(Copyable):
             self._unsaved = None
             self._applier.index = ready.snapshot.index
             self._applier.waiters.resolve(self._applier.index)
-        applies_first = ready.applies_before_save
+        # On a follower whose own clients are not waiting, applying first would only delay the acknowledgement.
+        is_awaited = raw.role is Role.LEADER or self._ticker.count <= self._applier.awaited_until
+        applies_first = is_awaited and ready.applies_before_save
         if applies_first:
-            self._hand_over(raw, ready)
+            self._applier.queue.put(ready.committed, is_awaited)
         if ready.must_sync:
             await fail_async("raftBeforeSave")
             await self._save(ready, applies_first or bool(messages))
@@ -455,7 +458,7 @@ class Node(Copyable):
             await fail_async("raftBeforeFollowerSend")
             self._transport.send(ready.messages_after_save)
         if ready.committed and not applies_first:
-            self._hand_over(raw, ready)
+            self._applier.queue.put(ready.committed, is_awaited or self._ticker.count <= self._applier.awaited_until)
 
     def _resolve_reads(self, ready: Ready) -> None:
         for read in ready.reads:
@@ -463,10 +466,6 @@ class Node(Copyable):
         self._reads.resolve(ready.reads)
         if self._wants_read_round():
             self.wake()  # other reads were waiting for this round to finish
-
-    def _hand_over(self, raw: RawNode, ready: Ready) -> None:
-        is_awaited = raw.role is Role.LEADER or self._ticker.count <= self._applier.awaited_until
-        self._applier.queue.put(ready.committed, is_awaited)
 
     async def _save(self, ready: Ready, yields_first: bool) -> None:
         hard_state = ready.hard_state or self._unsaved

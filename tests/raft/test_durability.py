@@ -223,6 +223,26 @@ async def test_committed_entries_are_applied_without_waiting_for_the_fsync_of_la
         assert disk_of(leader).last_index == leader.node.last_index - 1
 
 
+async def test_follower_without_waiting_clients_saves_before_it_applies() -> None:
+    async with Cluster(3, clock=True, hold=True, storage=Disk) as cluster:
+        leader = await cluster.leader()
+        await cluster.tick(count=3)
+        follower, status = cluster.followers()[0], leader.node.status()
+        executor = cluster.executors[ident(follower)]
+        for data, index in ((b"first", status.last_index + 1), (b"second", status.last_index + 2)):
+            executor.holding = data == b"second"
+            entries = [Entry(index, status.term, data)]
+            append = AppendEntries(
+                ident(follower), status.node_id, status.term, index - 1, status.term, entries, index - 1
+            )
+            follower.node._receive([append])
+            await turns()
+        assert (len(executor.held), follower.machine.commands) == (1, [])
+        executor.holding = False
+        executor.release()
+        await until(lambda: follower.machine.commands == [b"first"])
+
+
 async def forward_without_acknowledgements(cluster: Cluster) -> tuple[Member, Member]:
     """Write through a follower while the leader hears nothing else. Return the leader and that follower."""
     leader = await cluster.leader()
