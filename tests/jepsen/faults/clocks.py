@@ -40,7 +40,8 @@ class Clocks(Fault):
         self.old = [dict(member.environment) for member in self.victims]
         for member in self.victims:
             member.kill()
-            member.environment |= {"LD_PRELOAD": str(LIBRARY), **environment}
+            # libfaketime's workaround for old glibc versions disturbs the timed waits for Python's GIL.
+            member.environment |= {"LD_PRELOAD": str(LIBRARY), "FAKETIME_FORCE_MONOTONIC_FIX": "0", **environment}
             member.start()
             member.wait_ready()  # restart one member at a time, so that the restarts cause no outage
 
