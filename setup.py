@@ -38,7 +38,8 @@ MODULES: Final = {
     "kvstore/state": "applier checks command compares counters expiry operations origins plain_puts queue_commands "
     "receipts txn",
     "kvstore/state/tasks/ledger": "assignment queue_state",
-    "kvstore/state/tasks": "attempts consumer_groups fast_path lifecycle rows submission timer_rows timers",
+    "kvstore/state/tasks": "attempts checkpoints consumer_groups fast_path journals lifecycle rows signals submission "
+    "timer_rows timers",
     "kvstore/state/topics": "dispatch selection",
     "kvstore/server": "leases lessor",
     "kvstore/server/members": "traffic",

@@ -172,6 +172,7 @@ UPLOAD_DROPPED: Final = KvError(
 # Prefixes of error messages. Clients match on them to learn what happened, such as whether a costly write was applied.
 NOT_APPLIED: Final = "kvstore: the request was not applied: "
 APPLIED: Final = "kvstore: the request was applied at revision "
+JOURNAL_FULL: Final = "kvstore: the run's journal is full: "
 STALE_ATTEMPT: Final = "kvstore: this attempt is over: "
 CANNOT_USE: Final = "kvstore: cannot use "
 DELETE_TOO_LARGE: Final = "kvstore: a delete may remove at most "

@@ -7,7 +7,7 @@ refusal does not reveal which one would have been taken.
 An increment returns the value, so it needs WRITE and READ. Setting a TTL needs WRITE, and reading one needs READ.
 
 A put with a lease also needs WRITE for every key already attached to that lease. That depends on the state and is
-checked by kvstore/state/auth.py.
+checked by kvstore/state/auth.py. So does the queue that a signal needs WRITE for (kvstore/state/tasks/signals.py).
 """
 
 from kvstore.auth.table import AuthTable, Identity
@@ -58,6 +58,8 @@ def _refuse_keys_op(table: AuthTable, who: Identity, op: KeysOp) -> KvError | No
     if op.HasField("request_increment"):
         key = op.request_increment.key
         return table.refuse_write(who, key) or table.refuse_read(who, key)
+    if op.HasField("request_signal"):
+        return table.refuse_user(who)
     if op.HasField("request_expire"):
         return table.refuse_write(who, op.request_expire.key)
     return table.refuse_read(who, op.request_time_to_live.key)

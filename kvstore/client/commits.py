@@ -16,7 +16,8 @@ from kvstore.client.errors import Unimplemented
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Header, SubmitResult, TxnResult
 from kvstore.common import levels
-from kvstore.common.transactions import AnyTxn, keeps_ttl
+from kvstore.common.task_rules import newest_option
+from kvstore.common.transactions import AnyTxn, has_signals, keeps_ttl
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
@@ -37,6 +38,7 @@ async def commit(
     operations, tasks = split_tasks(then)
     request = txn.txn(when, operations, otherwise)
     write: Callable[..., Any] = partial(calls.mutate, key=idempotency_key)
+    await require_features(calls, tasks, request, timeout)
     if tasks:
         await calls.require_level(levels.TRANSACTIONS, "tasks in `txn`", timeout)
         wanted = TaskSubmitRequest(tasks=tasks, skip_duplicates=True, **txn_field(request))
@@ -50,6 +52,13 @@ async def commit(
     if keeps_ttl(request):
         await calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
     return TxnResult.of(await of_keys_service(call(lambda e: e.keys.Txn, request, timeout)))
+
+
+async def require_features(calls: Calls, tasks: Iterable[Task], request: AnyTxn | None, timeout: float | None) -> None:
+    """Raise `UpgradeRequired` if older members would ignore an option of the tasks, or would not know a signal."""
+    level, feature = (levels.WORKFLOWS, "signals") if has_signals(request) else newest_option(tasks)
+    if level:
+        await calls.require_level(level, feature, timeout)
 
 
 def split_tasks(

@@ -21,7 +21,7 @@ _MOVED: Final = {
     "tasks.attempt": "call group_results log_context outcome signals",
     "tasks.codec": "models signature",
     "tasks.processes": "child child_main child_output guard keeper keeper_main stand_in",
-    "tasks.worker": "job linger=job reporter runner task_log threads",
+    "tasks.worker": "job linger=job reporter runner task_log",
 }
 CURRENT_NAMES: Final = {
     f"kvstore.{folder.partition('.')[0]}.{name.partition('=')[0]}": f"kvstore.{folder}.{name.rpartition('=')[2]}"

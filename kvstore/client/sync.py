@@ -78,6 +78,7 @@ class SyncTaskCalls(Blocking[TaskCalls]):
     dismiss = blocking(TaskCalls.dismiss)
     pause_schedule = blocking(TaskCalls.pause_schedule)
     get = blocking(TaskCalls.get)
+    journal = blocking(TaskCalls.journal)
     find = blocking(TaskCalls.find)
     queues = blocking(TaskCalls.queues)
     set_queue = blocking(TaskCalls.set_queue)

@@ -1,4 +1,4 @@
-"""The ids that a client generates for tasks."""
+"""The ids that a client generates for tasks, and the names that a program gives within a workflow run."""
 
 import os
 import re
@@ -6,7 +6,9 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
+from kvstore.client.durations import InvalidOption
 from kvstore.client.logs import Logger
+from kvstore.common.task_rules import SIGNAL_NAME_BYTES_MAX
 from kvstore.pb.tasks_pb2 import Task
 
 log = Logger(__name__)
@@ -40,3 +42,8 @@ def warn_if_reused(duplicates: Iterable[Task]) -> None:
 def is_chosen(id_: str) -> bool:
     """Whether the ID definitely came from the program, as opposed to a `new_id` call in the last ten years."""
     return bool(id_) and not is_generated(id_, 10 * 365 * 86_400 * 10**9)
+
+
+def check_name(what: str, name: object) -> None:
+    if not (isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= SIGNAL_NAME_BYTES_MAX):
+        raise InvalidOption(f"{what} needs a name of 1 to {SIGNAL_NAME_BYTES_MAX} printable bytes, not {name!r:.200}")

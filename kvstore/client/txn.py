@@ -12,6 +12,7 @@
 Transactions can be nested. All changes of a transaction have the same revision.
 """
 
+import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from numbers import Integral
 from typing import Final, Literal, TypeAlias, TypedDict, Unpack, overload
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
+from kvstore.client.task_ids import check_name
 from kvstore.client.types import Bytes, key_range, to_bytes
 from kvstore.common import topics
 from kvstore.common.transactions import AnyTxn, all_ops
@@ -26,13 +28,14 @@ from kvstore.pb import keys_pb2, rpc_pb2
 from kvstore.pb.tasks_pb2 import Task
 
 Request: TypeAlias = rpc_pb2.RangeRequest | rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest | rpc_pb2.TxnRequest
-# `AnyRequest` adds the operations on TTLs and counters, which etcd does not have.
+# `AnyRequest` adds the operations on TTLs, counters and workflows, which etcd does not have.
 AnyRequest: TypeAlias = (
     Request
     | keys_pb2.KeysPutRequest
     | keys_pb2.IncrementRequest
     | keys_pb2.ExpireRequest
     | keys_pb2.TimeToLiveRequest
+    | keys_pb2.SignalRequest
     | keys_pb2.KeysTxnRequest
 )
 Operation: TypeAlias = AnyRequest | Task  # tasks are allowed only in the `then` of the outermost transaction
@@ -209,6 +212,17 @@ def submit(task: Task) -> Task:
     return task
 
 
+def signal(run_id: str, name: str, value: object = None) -> keys_pb2.SignalRequest:
+    """Build an operation that sends a signal to a workflow run. `value` must be JSON data."""
+    if not isinstance(run_id, str):
+        raise InvalidOption(f"a run's id must be a str, not {type(run_id).__name__}")
+    check_name("a signal", name)
+    try:
+        return keys_pb2.SignalRequest(id=run_id, name=name, data=json.dumps(value, separators=(",", ":")).encode())
+    except (TypeError, ValueError) as error:
+        raise InvalidOption(f"the value of the signal {name} must be JSON-serializable: {error}") from None
+
+
 def _message_part(what: str, data: object) -> bytes:
     if isinstance(data, bytes):
         return data
@@ -286,6 +300,7 @@ _FIELDS: Final[dict[type, str]] = {
     keys_pb2.IncrementRequest: "request_increment",
     keys_pb2.ExpireRequest: "request_expire",
     keys_pb2.TimeToLiveRequest: "request_time_to_live",
+    keys_pb2.SignalRequest: "request_signal",
 }
 
 _NumberField: TypeAlias = Literal["version", "create_revision", "mod_revision", "lease"]

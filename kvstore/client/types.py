@@ -179,6 +179,13 @@ class SubmitResult:
 
 
 @dataclass(frozen=True, slots=True)
+class SignalResult:
+    """The result of `txn.signal`."""
+
+    header: Header
+
+
+@dataclass(frozen=True, slots=True)
 class TxnResult:
     """The result of `Client.txn`."""
 
@@ -192,7 +199,15 @@ class TxnResult:
 
 
 OpResult: TypeAlias = (
-    GetResult | PutResult | DeleteResult | TxnResult | IncrementResult | ExpireResult | TtlResult | SubmitResult
+    GetResult
+    | PutResult
+    | DeleteResult
+    | TxnResult
+    | IncrementResult
+    | ExpireResult
+    | TtlResult
+    | SubmitResult
+    | SignalResult
 )
 
 _OP_RESULTS: Final[dict[str, Callable[[Any], OpResult]]] = {
@@ -203,6 +218,7 @@ _OP_RESULTS: Final[dict[str, Callable[[Any], OpResult]]] = {
     "response_increment": IncrementResult.of,
     "response_expire": ExpireResult.of,
     "response_time_to_live": TtlResult.of,
+    "response_signal": lambda message: SignalResult(Header.of(message.header)),
 }
 
 

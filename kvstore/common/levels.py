@@ -14,3 +14,5 @@ WRITES: Final = 3
 # Level 4: tasks can be committed with any transaction, and have deadlines and failure handlers. The history records
 # TTLs. Topics have limits, and prefix quotas count backlogs.
 TRANSACTIONS: Final = 4
+# Level 5 adds workflows: journals, signals, children and suspended tasks.
+WORKFLOWS: Final = 5

@@ -3,14 +3,25 @@
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
+from zlib import crc32
 
+from kvstore.common import levels
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.tasks_pb2 import JournalEntry, Task
+
+RETRIES: Final = 3
+BACKOFF_MS: Final = 1_000
+BACKOFF_MAX_MS: Final = 600_000
 
 # Limits on the size and nesting of a task's failure handler. One log entry may dead-letter thousands of tasks and must
 # read each task's handler, so these limits bound the time to apply that entry.
 HANDLER_BYTES_MAX: Final = 8 << 10
 HANDLER_DEPTH_MAX: Final = 3
+
+SIGNAL_NAME_BYTES_MAX: Final = 128
+# Limits on the entries that one checkpoint deletes from a journal.
+DROPPED_MAX: Final = 1000
+DROPPED_BYTES_MAX: Final = 4 << 20
 
 
 def handler_problem(handler: Task) -> str:
@@ -27,14 +38,33 @@ def handler_problem(handler: Task) -> str:
     return f"on_failure can be nested at most {HANDLER_DEPTH_MAX} deep"
 
 
-def newest_option(tasks: Iterable[Task]) -> str:
-    """Return the name of a task option that needs feature level TRANSACTIONS, or "" if no task uses one."""
+def newest_option(tasks: Iterable[Task]) -> tuple[int, str]:
+    """Return the feature level that the tasks need and the option that needs it, or (0, "")."""
+    newest = (0, "")
     for task in tasks:
+        if task.is_workflow:
+            return levels.WORKFLOWS, "workflows"
         if task.HasField("on_failure"):
-            return "on_failure"
-        if task.deadline_ms or task.allow_failures:
-            return "deadline" if task.deadline_ms else "allow_failures"
-    return ""
+            newest = max(newest, (levels.TRANSACTIONS, "on_failure"), newest_option([task.on_failure]))
+        elif task.deadline_ms or task.allow_failures:
+            newest = max(newest, (levels.TRANSACTIONS, "deadline" if task.deadline_ms else "allow_failures"))
+    return newest
+
+
+def retries(task: Task) -> int:
+    return task.retries if task.HasField("retries") else RETRIES
+
+
+def backoff_ms(task: Task, attempt: int) -> int:
+    """Return the exponential backoff. A deterministic jitter of up to half spreads out tasks that failed together."""
+    longest = task.backoff_max_ms or BACKOFF_MAX_MS
+    full = min((task.backoff_ms or BACKOFF_MS) << min(attempt - 1, 40), longest)
+    return full - (full // 2) * (crc32(b"%b%d" % (task.id.encode(), attempt)) & 0xFFFF) // 0xFFFF
+
+
+def is_record(entry: JournalEntry) -> bool:
+    """Whether journal entries of this kind are written by workers, and not by the cluster."""
+    return JournalEntry.STEP <= entry.kind <= JournalEntry.FAILED
 
 
 def runs_at_most_once(task: Task) -> bool:

@@ -5,9 +5,10 @@ numbers, so the same code reads it without a conversion. Permissions, costs and 
 `txn_of`, so they apply alike to a put, a txn, a task's submission and a task's completion.
 """
 
+from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest
+from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest, KeysTxnRequest, SignalRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskSubmitRequest
 
@@ -55,3 +56,12 @@ def keeps_ttl(txn: AnyTxn | None) -> bool:
     """Whether any put in the txn sets `keep_ttl`, which members below feature level 4 would ignore."""
     ops = all_ops(txn) if isinstance(txn, KeysTxnRequest) else []
     return any(isinstance(op, KeysOp) and op.request_put.keep_ttl for op in ops)
+
+
+def signals_in(ops: Sequence[AnyOp]) -> list[SignalRequest]:
+    return [op.request_signal for op in ops if isinstance(op, KeysOp) and op.HasField("request_signal")]
+
+
+def has_signals(txn: AnyTxn | None) -> bool:
+    """Whether the txn may send a signal, which needs feature level 5."""
+    return isinstance(txn, KeysTxnRequest) and bool(signals_in(all_ops(txn)))

@@ -413,6 +413,63 @@ class FindTtlResponse(_message.Message):
 Global___FindTtlResponse: _TypeAlias = FindTtlResponse  # noqa: Y015
 
 @_typing.final
+class SignalRequest(_message.Message):
+    """Appends a signal to the journal of a workflow run (tasks.proto), and wakes the run. The same request of Tasks.Submit
+    or Tasks.Complete may create the run. A dead-lettered run keeps the signal until it is resumed. Needs feature level 5.
+    Permission: write on the queue key of the run.
+    Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task is not a workflow run, if it has
+    completed or was cancelled, or if its journal has no room.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The run's id."""
+    name: _builtins.str
+    """The signal's name: 1 to 128 bytes."""
+    data: _builtins.bytes
+    """The signal's value. The Python library expects JSON, and reads no bytes as null."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "id", b"id", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SignalRequest: _TypeAlias = SignalRequest  # noqa: Y015
+
+@_typing.final
+class SignalResponse(_message.Message):
+    """The response to a SignalRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SignalResponse: _TypeAlias = SignalResponse  # noqa: Y015
+
+@_typing.final
 class KeysTxnRequest(_message.Message):
     """etcd's TxnRequest with more kinds of operations. The shared fields have the same names and numbers."""
 
@@ -493,6 +550,7 @@ class KeysOp(_message.Message):
     REQUEST_INCREMENT_FIELD_NUMBER: _builtins.int
     REQUEST_EXPIRE_FIELD_NUMBER: _builtins.int
     REQUEST_TIME_TO_LIVE_FIELD_NUMBER: _builtins.int
+    REQUEST_SIGNAL_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def request_range(self) -> _rpc_pb2.RangeRequest: ...
     @_builtins.property
@@ -507,6 +565,8 @@ class KeysOp(_message.Message):
     def request_expire(self) -> Global___ExpireRequest: ...
     @_builtins.property
     def request_time_to_live(self) -> Global___TimeToLiveRequest: ...
+    @_builtins.property
+    def request_signal(self) -> Global___SignalRequest: ...
     def __init__(
         self,
         *,
@@ -517,12 +577,13 @@ class KeysOp(_message.Message):
         request_increment: Global___IncrementRequest | None = ...,
         request_expire: Global___ExpireRequest | None = ...,
         request_time_to_live: Global___TimeToLiveRequest | None = ...,
+        request_signal: Global___SignalRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "request_delete_range", b"request_delete_range", "request_expire", b"request_expire", "request_increment", b"request_increment", "request_put", b"request_put", "request_range", b"request_range", "request_time_to_live", b"request_time_to_live", "request_txn", b"request_txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "request_delete_range", b"request_delete_range", "request_expire", b"request_expire", "request_increment", b"request_increment", "request_put", b"request_put", "request_range", b"request_range", "request_signal", b"request_signal", "request_time_to_live", b"request_time_to_live", "request_txn", b"request_txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "request_delete_range", b"request_delete_range", "request_expire", b"request_expire", "request_increment", b"request_increment", "request_put", b"request_put", "request_range", b"request_range", "request_time_to_live", b"request_time_to_live", "request_txn", b"request_txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "request_delete_range", b"request_delete_range", "request_expire", b"request_expire", "request_increment", b"request_increment", "request_put", b"request_put", "request_range", b"request_range", "request_signal", b"request_signal", "request_time_to_live", b"request_time_to_live", "request_txn", b"request_txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["request_range", "request_put", "request_delete_range", "request_txn", "request_increment", "request_expire", "request_time_to_live"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["request_range", "request_put", "request_delete_range", "request_txn", "request_increment", "request_expire", "request_time_to_live", "request_signal"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -541,6 +602,7 @@ class KeysResponseOp(_message.Message):
     RESPONSE_INCREMENT_FIELD_NUMBER: _builtins.int
     RESPONSE_EXPIRE_FIELD_NUMBER: _builtins.int
     RESPONSE_TIME_TO_LIVE_FIELD_NUMBER: _builtins.int
+    RESPONSE_SIGNAL_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def response_range(self) -> _rpc_pb2.RangeResponse: ...
     @_builtins.property
@@ -555,6 +617,8 @@ class KeysResponseOp(_message.Message):
     def response_expire(self) -> Global___ExpireResponse: ...
     @_builtins.property
     def response_time_to_live(self) -> Global___TimeToLiveResponse: ...
+    @_builtins.property
+    def response_signal(self) -> Global___SignalResponse: ...
     def __init__(
         self,
         *,
@@ -565,12 +629,13 @@ class KeysResponseOp(_message.Message):
         response_increment: Global___IncrementResponse | None = ...,
         response_expire: Global___ExpireResponse | None = ...,
         response_time_to_live: Global___TimeToLiveResponse | None = ...,
+        response_signal: Global___SignalResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["response", b"response", "response_delete_range", b"response_delete_range", "response_expire", b"response_expire", "response_increment", b"response_increment", "response_put", b"response_put", "response_range", b"response_range", "response_time_to_live", b"response_time_to_live", "response_txn", b"response_txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["response", b"response", "response_delete_range", b"response_delete_range", "response_expire", b"response_expire", "response_increment", b"response_increment", "response_put", b"response_put", "response_range", b"response_range", "response_signal", b"response_signal", "response_time_to_live", b"response_time_to_live", "response_txn", b"response_txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["response", b"response", "response_delete_range", b"response_delete_range", "response_expire", b"response_expire", "response_increment", b"response_increment", "response_put", b"response_put", "response_range", b"response_range", "response_time_to_live", b"response_time_to_live", "response_txn", b"response_txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["response", b"response", "response_delete_range", b"response_delete_range", "response_expire", b"response_expire", "response_increment", b"response_increment", "response_put", b"response_put", "response_range", b"response_range", "response_signal", b"response_signal", "response_time_to_live", b"response_time_to_live", "response_txn", b"response_txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["response_range", "response_put", "response_delete_range", "response_txn", "response_increment", "response_expire", "response_time_to_live"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["response_range", "response_put", "response_delete_range", "response_txn", "response_increment", "response_expire", "response_time_to_live", "response_signal"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 

@@ -61,6 +61,11 @@ class TasksStub:
                 request_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskGetRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskGetResponse.FromString,
                 _registered_method=True)
+        self.Journal = channel.unary_unary(
+                '/kvstore.v1.Tasks/Journal',
+                request_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskJournalRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskJournalResponse.FromString,
+                _registered_method=True)
         self.List = channel.unary_unary(
                 '/kvstore.v1.Tasks/List',
                 request_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskListRequest.SerializeToString,
@@ -159,6 +164,7 @@ class TasksServicer:
 
     def Complete(self, request, context):
         """Completes a task. Its result, its transaction and its follow-up tasks are committed atomically. Idempotent.
+        With `checkpoint`, it completes one step of a workflow instead, and the attempt continues.
         Permission: as for Work on the task's queue, and as for Submit on the transaction and the follow-up tasks.
         Errors: those of Submit. FAILED_PRECONDITION if `token` is not the fencing token of the task's current attempt.
         """
@@ -187,6 +193,7 @@ class TasksServicer:
     def Cancel(self, request, context):
         """Cancels a task. A task that is not running is cancelled at once. If it is running, its worker is notified, and may
         still complete it. Cancelling a finished task has no effect, except that a subscription's dead letter is deleted.
+        A workflow run that has begun is only asked to stop, by a CANCEL entry in its journal, unless `force` is set.
         Permission: write on the queue key.
         Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task is neither
         dead-lettered nor cancelled.
@@ -197,6 +204,7 @@ class TasksServicer:
 
     def Retry(self, request, context):
         """Requeues a dead-lettered or cancelled task, and resets its retry count. It has no effect on an unfinished task.
+        A workflow run keeps its journal, and gets a RESUME entry.
         Permission: write on the queue key.
         Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, or if its subscription
         is still removing the messages from before a seek.
@@ -210,6 +218,15 @@ class TasksServicer:
         Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
         Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if 20,000 calls are
         already waiting on this member.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Journal(self, request, context):
+        """Returns a page of the journal of a workflow run.
+        Permission: read on the queue key.
+        Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task is not a workflow run.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -368,6 +385,11 @@ def add_TasksServicer_to_server(servicer, server):
                     servicer.Get,
                     request_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskGetRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskGetResponse.SerializeToString,
+            ),
+            'Journal': grpc.unary_unary_rpc_method_handler(
+                    servicer.Journal,
+                    request_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskJournalRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskJournalResponse.SerializeToString,
             ),
             'List': grpc.unary_unary_rpc_method_handler(
                     servicer.List,
@@ -652,6 +674,33 @@ class Tasks:
             '/kvstore.v1.Tasks/Get',
             kvstore_dot_v1_dot_tasks__pb2.TaskGetRequest.SerializeToString,
             kvstore_dot_v1_dot_tasks__pb2.TaskGetResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Journal(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Tasks/Journal',
+            kvstore_dot_v1_dot_tasks__pb2.TaskJournalRequest.SerializeToString,
+            kvstore_dot_v1_dot_tasks__pb2.TaskJournalResponse.FromString,
             options,
             channel_credentials,
             insecure,

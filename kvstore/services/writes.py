@@ -17,7 +17,7 @@ from kvstore import errors
 from kvstore.auth.requests import refuse_txn
 from kvstore.auth.table import NOBODY
 from kvstore.common.key_ranges import range_bounds
-from kvstore.common.transactions import AnyTxn, all_ops, keeps_ttl, txn_of
+from kvstore.common.transactions import AnyTxn, all_ops, has_signals, keeps_ttl, txn_of
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
@@ -56,6 +56,7 @@ _MESSAGES: Final[dict[Op, Any]] = {
 _FEATURES: Final = {
     schema.LEVEL_WRITES: "TTLs and increments",
     schema.LEVEL_TRANSACTIONS: "keep_ttl, or TTLs and increments together with tasks,",
+    schema.LEVEL_WORKFLOWS: "signals",
 }
 
 
@@ -125,7 +126,9 @@ class Writes:
                     self._check_deletes(call, txn)
                 if keeps_ttl(txn):
                     _check_kept_ttls(txn)
-                    level = schema.LEVEL_TRANSACTIONS
+                    level = max(level, schema.LEVEL_TRANSACTIONS)
+                if has_signals(txn):
+                    level = schema.LEVEL_WORKFLOWS
         except KvError as error:
             call.fail(error)
             return False

@@ -197,7 +197,7 @@ class Applier:
 
     async def _apply_command(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
         runs = [] if self._alarms or group.auth.table.enabled else runs_of(entry.data)
-        if group.feature_level < schema.LEVEL_TRANSACTIONS and any(run.last is not None for run in runs):
+        if group.feature_level < schema.LEVEL_NEWEST and any(run.last is not None for run in runs):
             runs = []  # the general path removes the fields that this level does not have
         if runs and _are_new(group, runs) and (group.quotas is None or not _has_quota(group.quotas, runs)):
             self._begin_entry(group, time_of(entry.data))
@@ -267,8 +267,8 @@ class Applier:
         return results
 
     async def _apply_batch(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
-        is_current = group.feature_level >= schema.LEVEL_TRANSACTIONS
-        batch = parse_batch(entry.data if is_current else without_newer_fields(entry.data))
+        is_current = group.feature_level >= schema.LEVEL_NEWEST
+        batch = parse_batch(entry.data if is_current else without_newer_fields(entry.data, group.feature_level))
         self._begin_entry(group, batch.time)
         results: list[tuple[int, Result]] = []
         origins: list[bytes] = []

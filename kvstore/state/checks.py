@@ -12,6 +12,7 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.common.durations import DURATION_MS_MAX
+from kvstore.common.task_rules import SIGNAL_NAME_BYTES_MAX
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
 from kvstore.common.urls import peer_url_problem, url_problem
 from kvstore.errors import Code, KvError
@@ -31,6 +32,9 @@ URL_LENGTH_MAX: Final = 1024
 BAD_TTL: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: ttl_ms must be from 1 ms to 100 years")
 TTL_AND_PERSIST: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: give either ttl_ms or persist")
 BAD_BOUNDS: Final = KvError(Code.INVALID_ARGUMENT, "kvstore: the minimum of an increment is above its maximum")
+BAD_SIGNAL: Final = KvError(
+    Code.INVALID_ARGUMENT, f"kvstore: a signal's name must have 1 to {SIGNAL_NAME_BYTES_MAX} bytes"
+)
 
 # A txn that reads this many values counts as costly, since each value may be as large as a whole request.
 _MANY_READS: Final = 8
@@ -174,9 +178,13 @@ def written_key(op: AnyOp) -> bytes:
 
 
 def _check_keys_op(op: KeysOp, kind: str) -> None:
-    if not single_key(op):
+    if kind == "request_signal":
+        # Apply repeats this check, and must not depend on the Unicode tables of a member's Python.
+        if not 0 < len(op.request_signal.name.encode()) <= SIGNAL_NAME_BYTES_MAX:
+            raise BAD_SIGNAL.fresh()
+    elif not single_key(op):
         raise errors.KEY_NOT_PROVIDED.fresh()
-    if kind == "request_increment":
+    elif kind == "request_increment":
         _check_increment(op.request_increment)
     elif kind == "request_expire":
         if op.request_expire.persist == bool(op.request_expire.ttl_ms):

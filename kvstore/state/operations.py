@@ -16,7 +16,7 @@ from kvstore.state.leases import apply_checkpoint, apply_grant
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.quota_commands import apply_quota
 from kvstore.state.tasks.fast_path import try_task
-from kvstore.state.txn import AppliedResult, is_plain, single, try_compare_and_set, try_single_key, txn
+from kvstore.state.txn import AppliedResult, is_plain, single, try_compare_and_set, try_single_key
 
 Result: TypeAlias = AppliedResult | KvError
 
@@ -37,7 +37,7 @@ async def apply_operation(
         if op in ("task", "ack", "time"):
             return await tasks.apply(group, request, answer)
         if wanted is not None and (op == "txn" or request.keys.HasField("request_txn")):
-            return (await txn(group, wanted, answer)).result
+            return await tasks.apply_txn(group, wanted, answer)
         if wanted is not None:
             return await single(group, wanted.success[0], answer)
         if op == "quota":

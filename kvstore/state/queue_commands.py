@@ -5,6 +5,8 @@
     gaps.py         what retention does to subscriptions
     staging.py      groups that are submitted in parts
     attempts.py     the commands of workers
+    checkpoints.py  the steps of workflow runs
+    signals.py      the signals in transactions
     fast_path.py    a shorter way for plain submissions and completions
     timers.py       delays, timeouts and schedules that are due
     lifecycle.py    the transitions of a task, which these share
@@ -15,9 +17,11 @@ different versions must compute the same hashes.
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple, final
 
 from kvstore.auth.table import Identity
+from kvstore.common.transactions import AnyTxn
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
@@ -31,7 +35,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSetScheduleRequest,
 )
 from kvstore.state.command import UnknownRequest
-from kvstore.state.tasks import attempts, submission, timers
+from kvstore.state.tasks import attempts, checkpoints, signals, submission, timers
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.limits import check_room
 from kvstore.state.tasks.permissions import refuse, refuse_guarded
@@ -45,7 +49,7 @@ from kvstore.state.topics.subscriptions import (
     delete_subscription,
     set_subscription,
 )
-from kvstore.state.txn import AppliedResult
+from kvstore.state.txn import AppliedResult, txn
 
 # The next two limits apply from LEVEL_GUARDED on. Tasks over a limit wait for the leader's next proposal
 # (server/tasks/timers.py).
@@ -143,7 +147,7 @@ class Tasks:
         for notify in self.on_events:
             notify(events)
 
-    async def apply(self, group: WriteGroup, request: Request, answer: bool) -> AppliedResult | KvError:
+    async def apply(self, group: WriteGroup, request: Request, answer: bool) -> AppliedResult | KvError:  # noqa: PLR0912
         """Apply a request. If this raises KvError, nothing has changed.
 
         `answer` is True if the client waits for the response on this member.
@@ -160,6 +164,8 @@ class Tasks:
         body: bytes | KvError | None = None
         if kind == "submit":
             body = await submission.submit(tasks, group, command.submit, answer, who.user)
+        elif kind == "complete" and command.complete.HasField("checkpoint"):
+            body = await checkpoints.checkpoint(tasks, group, command.complete, answer)
         elif kind == "complete":
             body = await attempts.complete(tasks, group, command.complete, answer)
         elif kind == "work":
@@ -172,12 +178,23 @@ class Tasks:
             await delete_subscription(tasks, group, command.delete_subscription.name)
         elif kind == "mark":
             self.mark = command.mark.id
+        elif kind == "cancel":
+            body = submission.cancel(tasks, command.cancel, now, who.user)
+        elif kind == "retry":
+            submission.retry(tasks, command.retry, now, who.user)
         elif kind in _STEPS:
             body = _STEPS[kind](tasks, getattr(command, kind), now)
         else:
             raise UnknownRequest("unknown task command: upgrade this member")
         tasks.match(now)
         return body if isinstance(body, KvError) else AppliedResult(group.latest_revision, body or b"")
+
+    async def apply_txn(self, group: WriteGroup, request: AnyTxn, answer: bool) -> AppliedResult | KvError:
+        """Apply a transaction that comes without tasks. It may send signals. Raises KvError."""
+        outcome = await txn(group, request, answer, partial(signals.check, self.lifecycle, group, ()))
+        if signals.send(self.lifecycle, group, outcome.ops):
+            self.lifecycle.match(group.entry_time)
+        return outcome.result
 
     def _check(self, group: WriteGroup, command: TaskCommand, who: Identity) -> None:
         """Check the permissions and the limits for a client's command. Raises KvError."""
@@ -222,8 +239,6 @@ def _delete_schedule(tasks: Lifecycle, wanted: TaskDeleteScheduleRequest, _now: 
 _STEPS: Final[dict[str, Callable[[Lifecycle, Any, int], bytes | None]]] = {
     "fail": attempts.fail,
     "due": timers.fire,
-    "cancel": submission.cancel,
-    "retry": submission.retry,
     "feed": dispatch.dispatch,
     "checked": gaps.apply_checks,
     "set_queue": _set_queue,

@@ -15,12 +15,13 @@ def put_cost(request: AnyPut) -> int:
 
 
 def task_cost(request: TaskCommand) -> int:
-    """Return the space that the command's new tasks, dead letter and txn need.
+    """Return the space that the command's new tasks, dead letter, journal entry and txn need.
 
     Completing a task is not charged, because it frees space.
     """
     tasks = sum([PUT_OVERHEAD + task.ByteSize() for task in request.submit.tasks])
-    return tasks + request.add_dead_letter.ByteSize() + txn_cost(txn_of(request))
+    added = request.add_dead_letter.ByteSize() + request.complete.checkpoint.entry.ByteSize()
+    return tasks + added + txn_cost(txn_of(request))
 
 
 def txn_cost(request: AnyTxn | None) -> int:
@@ -35,6 +36,8 @@ def op_cost(op: AnyOp) -> int:
     """Return the cost of one operation. Setting a TTL costs nothing, since it is a way to free space."""
     if isinstance(op, KeysOp) and op.HasField("request_increment"):
         return PUT_OVERHEAD + len(op.request_increment.key)
+    if isinstance(op, KeysOp) and op.HasField("request_signal"):
+        return PUT_OVERHEAD + op.request_signal.ByteSize()
     if op.HasField("request_put"):
         return put_cost(op.request_put)
     return txn_cost(op.request_txn) if op.HasField("request_txn") else 0

@@ -11,7 +11,7 @@ What a request may cost is limited by mvcc/entry_cost.py. If only its response i
 on every other member, and its caller gets an error that says so.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple, final
 
@@ -34,7 +34,6 @@ from kvstore.mvcc.ttls import MILLISECOND, NEVER
 from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest
-from kvstore.pb.tasks_pb2 import Task
 from kvstore.state import prefix_quotas
 from kvstore.state.checks import check_op, check_txn, single_key, written_key
 from kvstore.state.compares import choose_path, compares, holds_for_none
@@ -53,6 +52,7 @@ _RESPONSE_TXN: Final = b"\x22"
 _RESPONSE_INCREMENT: Final = b"\x2a"
 _RESPONSE_EXPIRE: Final = b"\x32"
 _RESPONSE_TIME_TO_LIVE: Final = b"\x3a"
+_RESPONSE_SIGNAL: Final = b"\x42"
 
 
 @final
@@ -192,6 +192,7 @@ class TxnOutcome(NamedTuple):
     # The result, or an error if this member cannot send the response. The state must not depend on such an error, since
     # it differs between members.
     result: AppliedResult | KvError
+    ops: list[AnyOp]  # the operations that have run; the caller sends the signals among them
 
 
 async def _plan(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list[bool]:
@@ -238,19 +239,18 @@ async def single(group: WriteGroup, op: AnyOp, answer: bool) -> AppliedResult | 
 
 
 async def txn(
-    group: WriteGroup, request: AnyTxn, answer: bool, queue: str = "", new: Sequence[Task] = ()
+    group: WriteGroup, request: AnyTxn, answer: bool, check: Callable[[bool, list[AnyOp]], None], queue: str = ""
 ) -> TxnOutcome:
     """Carry out a txn. If it raises KvError, nothing is changed.
 
-    `queue` is the queue of the task that the txn completes, if any. `new` has the tasks that the caller will create if
-    the compares hold; the quotas of their queues must have room.
+    `check` gets the result of the compares and the operations that will run. It raises KvError if the caller cannot do
+    its own part, such as creating tasks or sending signals. `queue` is the queue of the task that the txn completes.
     """
     check_txn(request, None)
     cost = group.begin_metered_request()
     path = await _plan(group, request, cost if group.feature_level >= schema.LEVEL_GUARDED else None)
     ops = list(_on_path(request, iter(path)))
-    if new and path[0]:
-        prefix_quotas.check_tasks(group, new)
+    check(path[0], ops)
     await _check_writes(group, ops, cost, queue)
     group.txns += 1
     group.txn_succeeded = path[0]
@@ -259,8 +259,8 @@ async def txn(
     parts = await run.txn(group, request, iter(path))
     if run.error is not None:
         detail = " (its compares succeeded)" if path[0] else " (its compares failed)"
-        return TxnOutcome(path[0], errors.applied_without_response(group.latest_revision, run.error, detail))
-    return TxnOutcome(path[0], AppliedResult(group.latest_revision, b"".join(parts) if answer else b""))
+        return TxnOutcome(path[0], errors.applied_without_response(group.latest_revision, run.error, detail), ops)
+    return TxnOutcome(path[0], AppliedResult(group.latest_revision, b"".join(parts) if answer else b""), ops)
 
 
 async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: Meter) -> None:
@@ -472,7 +472,7 @@ class _Run:
             return b""
         return range_response(b"", result.kvs, result.count, result.more)
 
-    async def operation(self, group: WriteGroup | None, op: AnyOp) -> tuple[bytes, bytes]:
+    async def operation(self, group: WriteGroup | None, op: AnyOp) -> tuple[bytes, bytes]:  # noqa: PLR0911
         """Carry out an operation other than a nested txn. Returns its tag in a ResponseOp, and its response body."""
         kind = op.WhichOneof("request")
         if kind == "request_range":
@@ -487,6 +487,8 @@ class _Run:
             return _RESPONSE_INCREMENT, increment(group, op.request_increment)
         if isinstance(op, KeysOp) and kind == "request_expire":
             return _RESPONSE_EXPIRE, expire(group, op.request_expire)
+        if kind == "request_signal":
+            return _RESPONSE_SIGNAL, b""
         body = await self.delete(group, op.request_delete_range)
         return _RESPONSE_DELETE, body
 

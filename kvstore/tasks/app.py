@@ -22,6 +22,7 @@ from kvstore.tasks.group_ids import enroll, group_task_id
 from kvstore.tasks.handle import Handle
 from kvstore.tasks.hooks import Hook, Hooks, is_async
 from kvstore.tasks.options import TaskOptions, task_template
+from kvstore.tasks.workflows.function import WorkflowFunction
 
 # Programs also import Handle and the exceptions from here.
 __all__ = [
@@ -140,6 +141,35 @@ class App:
         in_process: the former name of `isolated`.
         options: the task's default `TaskOptions`.
         """
+        return self._register(TaskFunction, function, name, isolated or in_process, options)
+
+    @overload
+    def workflow(self, function: Callable[P, Awaitable[R]], /) -> TaskFunction[P, R]: ...
+    @overload
+    def workflow(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
+    @overload
+    def workflow(
+        self, /, *, name: str = "", isolated: bool = False, **options: Unpack[TaskOptions]
+    ) -> "TaskDecorator": ...
+    def workflow(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        name: str = "",
+        isolated: bool = False,
+        **options: Unpack[TaskOptions],
+    ) -> Any:
+        """Register a workflow: a task function that uses `kvstore.tasks.workflows` to record its steps and to wait.
+
+        The arguments are those of `task`. An exception fails the run at once, so `retries` applies only to attempts
+        that are lost or time out. `run_timeout` limits the time between two waits, and `deadline` the whole run.
+        """
+        return self._register(WorkflowFunction, function, name, isolated, options)
+
+    def _register(
+        self, kind: type[Any], function: Callable[..., Any] | None, name: str, isolated: bool, options: TaskOptions
+    ) -> Any:
         options = {**self.task_defaults, **options}
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
@@ -149,8 +179,8 @@ class App:
                 raise InvalidOption(f"{function!r:.200} has no name; give the task one with name=")
             if options.get("id"):
                 raise InvalidOption("id would make every call the same task; give it to using() instead")
-            made: TaskFunction[..., Any] = TaskFunction(
-                function, name or function.__qualname__, isolated=isolated or in_process, options=options, app=self
+            made: TaskFunction[..., Any] = kind(
+                function, name or function.__qualname__, isolated=isolated, options=options, app=self
             )
             if made.name in self.functions:
                 raise InvalidOption(f"a task named {made.name} is already registered; pass a different name=")

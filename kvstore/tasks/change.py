@@ -15,9 +15,11 @@ from kvstore.client.errors import ClientError, NotANumber, RequestTooLarge
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, TxnResult, to_bytes
 from kvstore.common.transactions import TASKS_MAX, AnyPut, AnyTxn, all_ops
-from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, KeysPutRequest
+from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, KeysPutRequest, SignalRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks import codec
+from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.connections import Connected, is_outage
 from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given_function
@@ -123,6 +125,10 @@ class Change:
         if put.key in self._writes:
             raise InvalidOption(f"a transaction can publish only one message to {topic!r} with the key {key!r:.200}")
         self._write(put)
+
+    def signal(self, run_id: str, name: str, value: object = None) -> None:
+        """Send a signal to a workflow run with the commit. `value` is JSON data, a dataclass or a pydantic model."""
+        self._append(ops.signal(run_id, name, codec.encode(value, type(value))))
 
     def txn(
         self,
@@ -263,6 +269,8 @@ def _uses(operation: Any, key: bytes) -> bool:
     """Return whether an operation, or one that is nested in it, may read or write the key."""
     if isinstance(operation, AnyTxn):
         return any(_uses(getattr(op, op.WhichOneof("request") or ""), key) for op in all_ops(operation))
+    if isinstance(operation, SignalRequest):
+        return False
     end = getattr(operation, "range_end", b"")
     return bool(operation.key == key or (operation.key < key and (key < end or end == b"\0")))
 
@@ -349,13 +357,16 @@ class Attempt(Change):
         super().__init__(app)
         self.results = results  # in the final task of a group, the results of the other tasks
         self.id = id_  # the task's id, which is the same in every attempt
-        self.name = ""  # the task's name
+        self.name = ""  # the name of the task, or of the workflow's step
+        # A key for outside services to recognise a repeated call: the task's id, or a key of the workflow's step.
+        self.idempotency_key = id_
         self.failure: FailedTask | None = None  # in a failure handler, the task that was dead-lettered
         self.number = number  # the attempt's number, starting at 1
         self.token = token  # the fencing token: higher than that of any earlier attempt of any task
         self.is_cancelled = False  # the attempt was stopped; threads cannot be interrupted and should poll this
         self._report_progress = tell
         self._on_outage = on_outage
+        self._failure: Failure | None = None  # set by a workflow: what to report in place of the function's outcome
 
     def progress(self, text: object) -> None:
         """Report progress such as "3/10" or "40%", which `kvctl task` shows. Any other value is converted to text."""

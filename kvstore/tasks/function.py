@@ -40,12 +40,15 @@ class TaskFunction(Generic[P, R]):
         self.isolated = isolated or in_process
         self.app = app  # the `App` that registered the function, or None
         self._options = options
-        self._template = task_template(name, options)
+        self._template = self._new_template()
         # Annotations may name classes that are defined after the function, so they are evaluated on first use.
         self._signature = cache(lambda: Signature(name, function))
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         return self.function(*args, **kwargs)
+
+    def _new_template(self) -> Task:
+        return task_template(self.name, self._options)
 
     def __repr__(self) -> str:
         return f"<task function {self.name}>"
@@ -68,7 +71,7 @@ class TaskFunction(Generic[P, R]):
         """Return a copy with other options, as in `app.submit(thumbnail.using(delay=60), "cat.png")`."""
         made = copy(self)
         made._options = {**self._options, **options}
-        made._template = task_template(self.name, made._options)
+        made._template = made._new_template()
         return made
 
     def task(self, /, *args: P.args, **kwargs: P.kwargs) -> Task:

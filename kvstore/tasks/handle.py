@@ -6,11 +6,13 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final, Generic, TypeVar, cast, final
 
+from kvstore.client import txn
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError, NotFound
 from kvstore.client.logs import Logger
-from kvstore.client.tasks import TaskInfo
+from kvstore.client.tasks import JournalEntry, TaskInfo
+from kvstore.tasks import codec
 from kvstore.tasks.connections import Connected, is_outage
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 
@@ -89,9 +91,28 @@ class Handle(Generic[R]):
         """Return the task's current state."""
         return await self._client.tasks.get(self.id)
 
-    async def cancel(self) -> str:
-        """Cancel the task and return its state, which stays "running" until its worker has stopped it."""
-        return await self._client.tasks.cancel(self.id)
+    async def cancel(self, *, force: bool = False) -> str:
+        """Cancel the task and return its state, which stays "running" until its worker has stopped it.
+
+        force: stop a workflow run without letting it compensate or cancel its children.
+        """
+        return await self._client.tasks.cancel(self.id, force=force)
+
+    async def retry(self) -> None:
+        """Requeue the task if it is dead-lettered or cancelled. A workflow run resumes from its failed step."""
+        await self._client.tasks.retry(self.id)
+
+    async def signal(self, name: str, value: object = None, *, idempotency_key: str | None = None) -> None:
+        """Send a signal to a workflow run. It is durable when this returns. See `Change.signal`.
+
+        idempotency_key: makes a repeated call have no effect, as for `Client.put`.
+        """
+        operation = txn.signal(self.id, name, codec.encode(value, type(value)))
+        await self._client.txn(then=[operation], idempotency_key=idempotency_key)
+
+    async def journal(self) -> list[JournalEntry]:
+        """Return the steps, waits, signals and children of a workflow run, in order."""
+        return await self._client.tasks.journal(self.id)
 
     async def dismiss(self) -> None:
         """Delete the task, which must be dead-lettered or cancelled."""

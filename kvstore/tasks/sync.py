@@ -42,6 +42,9 @@ class SyncHandle(Blocking[Handle[R]], Generic[R]):
 
     info = blocking(Handle.info)
     cancel = blocking(Handle.cancel)
+    retry = blocking(Handle.retry)
+    signal = blocking(Handle.signal)
+    journal = blocking(Handle.journal)
     dismiss = blocking(Handle.dismiss)
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, final
 
 from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.commits import txn_field, txn_result
+from kvstore.client.commits import require_features, txn_field, txn_result
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import NotFound, PreconditionFailed, Unimplemented
 from kvstore.client.task_ids import is_generated, new_id, warn_if_reused
@@ -21,7 +21,6 @@ from kvstore.client.tasks.groups import PART_TASKS, submit_in_parts
 from kvstore.client.tasks.work import WorkStream
 from kvstore.client.types import TxnResult
 from kvstore.common import levels
-from kvstore.common.task_rules import newest_option
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.keys_pb2 import KeysTxnRequest
@@ -29,6 +28,7 @@ from kvstore.pb.tasks_pb2 import Task, TaskState
 
 __all__ = [
     "Completed",
+    "JournalEntry",
     "QueueInfo",
     "ScheduleInfo",
     "Submitted",
@@ -77,6 +77,8 @@ class TaskInfo:
     result: bytes
     time_ms: int  # Unix time at which the task is due, or at which it finished
     then: str = ""  # the id of the final task of its group
+    is_workflow: bool = False  # the task is a workflow run; while it is suspended, `progress` says what it waits for
+    parent: str = ""  # the id of the workflow run that has started the task as its child
 
     @staticmethod
     def of(message: pb.TaskStatus) -> "TaskInfo":
@@ -95,6 +97,41 @@ class TaskInfo:
             result=message.result,
             time_ms=message.time_ms,
             then=task.then,
+            is_workflow=task.is_workflow,
+            parent=task.parent.id,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class JournalEntry:
+    """One event of a workflow run. The workflow reference explains each kind."""
+
+    number: int  # the position in the journal, from 1
+    time_ms: int  # Unix time
+    kind: str  # such as "step", "retry", "sleep", "wait", "signal", "child" or "child_end"
+    key: str  # the same in all entries of one operation
+    name: str  # the name of the step, signal or child
+    data: bytes  # a result or a signal's value as JSON, or a child's id
+    error: str
+    wait: float | None  # the seconds of a sleep, a timeout or a backoff
+    took: float  # the seconds for which a step has run
+    state: str  # how a child has finished
+    user: str  # who has sent a signal, or has cancelled or resumed the run
+
+    @staticmethod
+    def of(entry: pb.JournalEntry, offset_ms: int) -> "JournalEntry":
+        return JournalEntry(
+            number=entry.number,
+            time_ms=entry.time_ms - offset_ms,
+            kind=pb.JournalEntry.Kind.Name(entry.kind).lower(),
+            key=entry.key,
+            name=entry.name,
+            data=entry.data,
+            error=entry.error,
+            wait=entry.wait_ms / 1000 if entry.HasField("wait_ms") else None,
+            took=entry.took_ms / 1000,
+            state=state_name(entry.state) if entry.state else "",
+            user=entry.user,
         )
 
 
@@ -236,7 +273,7 @@ class TaskCalls:
         A task whose id already exists is skipped. If all ids exist, the request counts as a retry and `txn` does not
         run. Nor does `txn` run if a task's unique key is taken.
         """
-        await self._require_options(tasks, timeout)
+        await require_features(self._calls, tasks, txn, timeout)
         write = self._write_without_key if txn is None else self._write
         for task in tasks:
             if not task.id:
@@ -253,10 +290,6 @@ class TaskCalls:
             task.id for task, id_ in zip(tasks, ids, strict=False) if response.repeated or not id_.endswith(task.id)
         ]
         return Submitted(ids, response.repeated, None if txn is None else txn_result(response), tuple(duplicates))
-
-    async def _require_options(self, tasks: Sequence[Task], timeout: float | None) -> None:
-        if option := newest_option(tasks):
-            await self._calls.require_level(levels.TRANSACTIONS, option, timeout)
 
     async def _field(self, txn: AnyTxn | None, timeout: float | None) -> dict[str, Any]:
         if isinstance(txn, KeysTxnRequest):
@@ -283,7 +316,7 @@ class TaskCalls:
             task.id, task.then = task.id or new_id(), last.id
         if len({task.id for task in (last, *tasks)}) <= len(tasks):
             raise InvalidOption("two tasks of the group have the same id")
-        await self._require_options((last, *tasks), timeout)
+        await require_features(self._calls, (last, *tasks), None, timeout)
         send = partial(self._write, lambda e: e.tasks.Submit, timeout=timeout)
         return await submit_in_parts(send, [last, *tasks], part_tasks)
 
@@ -304,7 +337,7 @@ class TaskCalls:
         if txn is None and not tasks:
             await self._completions.complete(pb.TaskCompleteRequest(id=id_, token=token, result=result), timeout)
             return _COMPLETED  # without a transaction, no comparison can fail
-        await self._require_options(tasks, timeout)
+        await require_features(self._calls, tasks, txn, timeout)
         for task in tasks:
             task.id = task.id or new_id()
         request = pb.TaskCompleteRequest(
@@ -342,6 +375,8 @@ class TaskCalls:
         is_released: bool = False,
         is_leaving: bool = False,
         delay: float | None = None,
+        is_cancelled: bool = False,
+        suspension: pb.Suspension | None = None,
         timeout: float | None = None,
     ) -> str:
         """Report a failed attempt and return the task's new state.
@@ -350,17 +385,39 @@ class TaskCalls:
         is_released: return the task to its queue without counting the attempt.
         is_leaving: assign no more tasks to this worker.
         delay: the seconds until the next attempt, instead of the backoff. A released task then shows `error`.
+        is_cancelled, suspension: for workflow runs, as in `TaskFailRequest`.
         """
-        request = pb.TaskFailRequest(
-            id=id_, token=token, error=error, is_final=is_final, is_released=is_released, is_leaving=is_leaving
-        )
+        request = pb.TaskFailRequest(id=id_, token=token, error=error, suspension=suspension, is_cancelled=is_cancelled)
+        request.is_final, request.is_released, request.is_leaving = is_final, is_released, is_leaving
         if delay is not None:
             request.delay_ms = max(round(delay * 1000), 0)
         return state_name((await self._write(lambda e: e.tasks.Fail, request, timeout)).state)
 
-    async def cancel(self, id_: str, *, timeout: float | None = None) -> str:
-        """Cancel a task and return its state, which stays "running" until its worker has stopped it."""
-        return state_name((await self._write(lambda e: e.tasks.Cancel, pb.TaskCancelRequest(id=id_), timeout)).state)
+    async def cancel(self, id_: str, *, force: bool = False, timeout: float | None = None) -> str:
+        """Cancel a task and return its state, which stays "running" until its worker has stopped it.
+
+        force: stop a workflow run without letting it compensate or cancel its children.
+        """
+        request = pb.TaskCancelRequest(id=id_, force=force)
+        return state_name((await self._write(lambda e: e.tasks.Cancel, request, timeout)).state)
+
+    async def journal(self, id_: str, *, timeout: float | None = None) -> list[JournalEntry]:
+        """Return the journal of a workflow run: its steps, waits, signals and children, in order."""
+        found: list[JournalEntry] = []
+        more = True
+        while more:
+            page = await self._journal_page(id_, found[-1].number if found else 0, timeout)
+            found += [JournalEntry.of(entry, page.offset_ms) for entry in page.entries]
+            more = page.more
+        return found
+
+    async def _journal_page(self, id_: str, after: int, timeout: float | None = None) -> pb.TaskJournalResponse:
+        return await self._read(lambda e: e.tasks.Journal, pb.TaskJournalRequest(id=id_, after=after), timeout)
+
+    async def _checkpoint(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
+        if request.checkpoint.drop:
+            return await self._write_without_key(lambda e: e.tasks.Complete, request, None)
+        return await self._completions.complete(request, None)
 
     async def dismiss(self, id_: str, *, timeout: float | None = None) -> None:
         """Delete a failed or cancelled task. Raises `PreconditionFailed` for a task in any other state.
@@ -371,7 +428,7 @@ class TaskCalls:
         await self._write(lambda e: e.tasks.Cancel, pb.TaskCancelRequest(id=id_, dismiss=True), timeout)
 
     async def retry(self, id_: str, *, timeout: float | None = None) -> None:
-        """Requeue a failed or cancelled task."""
+        """Requeue a failed or cancelled task. A workflow run resumes from the step at which it failed."""
         await self._write(lambda e: e.tasks.Retry, pb.TaskRetryRequest(id=id_), timeout)
 
     async def get(self, id_: str, *, wait: bool = False, timeout: float | None = None) -> TaskInfo:
@@ -513,7 +570,7 @@ class TaskCalls:
             may_overlap=may_overlap,
         )
         schedule.task.id = ""  # each run gets its own id
-        await self._require_options([task], timeout)
+        await require_features(self._calls, [task], None, timeout)
         await self._require_owners(owner, timeout)
         request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner)
         await self._write(lambda e: e.tasks.SetSchedule, request, timeout)

@@ -109,6 +109,7 @@ _PATHS: Final = {
         "Cancel": "/v3/tasks/cancel",
         "Retry": "/v3/tasks/retry",
         "Get": "/v3/tasks/get",
+        "Journal": "/v3/tasks/journal",
         "List": "/v3/tasks/list",
         "Queues": "/v3/tasks/queues",
         "SetQueue": "/v3/tasks/queue",

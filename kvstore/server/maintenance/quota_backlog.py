@@ -33,6 +33,7 @@ from kvstore.state.command import Op
 from kvstore.state.prefix_quotas import is_backlog_full
 from kvstore.state.tasks.consumer_groups import is_subscription, message_offset
 from kvstore.state.tasks.groups import GROUPS
+from kvstore.state.tasks.journals import HEADS, read_head
 from kvstore.state.tasks.ledger.assignment import DELIVERIES
 from kvstore.state.tasks.lifecycle import TASK_BYTES
 from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_end
@@ -188,7 +189,7 @@ class BacklogMeter:
             changed, self._tasks = None, {}
         sizes = {prefix: 0 if changed is None else self._task_bytes[prefix] for prefix in prefixes}
         for row in _unfinished(rows) if prefixes and changed is None else changed or ():
-            if row[:1] in (TASKS, ENDS, UNSUCCESSFUL):
+            if row[:1] in (TASKS, ENDS, UNSUCCESSFUL, HEADS):
                 self._recount(rows, row[1:].decode(), sizes)
             await budget.pause_if_spent()
         self._task_bytes = sizes
@@ -204,6 +205,8 @@ class BacklogMeter:
             end = read_end(rows, id_)
             if end is None or (end.state == FAILED and rows.get(UNSUCCESSFUL + id_.encode()) is not None):
                 size = len(rows.peek_large(TASKS + id_.encode())) + TASK_BYTES
+                if (head := read_head(rows, id_)) is not None:
+                    size += head.record_bytes + head.signal_bytes
                 self._tasks[id_] = key, size
                 for prefix in prefixes:
                     sizes[prefix] += size

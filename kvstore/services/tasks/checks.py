@@ -7,12 +7,13 @@ from typing import Any, Final
 from kvstore.auth.table import Identity
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.reserved import QUALIFIED_ID
-from kvstore.common.task_rules import handler_problem, newest_option
+from kvstore.common.task_rules import DROPPED_MAX, handler_problem, is_record, newest_option
 from kvstore.common.transactions import TASKS_MAX, AnyTxn, txn_of
 from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import (
+    JournalEntry,
     Task,
     TaskCancelRequest,
     TaskCommand,
@@ -27,13 +28,14 @@ from kvstore.pb.tasks_pb2 import (
     TaskWorkRequest,
 )
 from kvstore.state.checks import check_all_ops, check_txn
+from kvstore.state.tasks.attempts import ERROR_LENGTH_MAX
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.lifecycle import unknown_tasks
 from kvstore.state.tasks.limits import check_room
 from kvstore.state.tasks.permissions import refuse_guarded
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.submission import unknown_tasks
 
 DEFAULT_QUEUE: Final = "default"
 NAME_BYTES_MAX: Final = 128  # for a queue's name, a new task's id and a unique key
@@ -77,10 +79,10 @@ def check_id(id_: str) -> None:
 
 def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
     """Run the checks that apply skips at older feature levels. Call it before proposing. Raises KvError."""
-    if store.feature_level < schema.LEVEL_TRANSACTIONS and (field := _newest_field(command)):
+    level, field = _newest_field(command)
+    if store.feature_level < level:
         raise KvError(
-            Code.FAILED_PRECONDITION,
-            f"{CANNOT_USE}{field} yet: it needs feature level {schema.LEVEL_TRANSACTIONS}; upgrade all members",
+            Code.FAILED_PRECONDITION, f"{CANNOT_USE}{field} yet: it needs feature level {level}; upgrade all members"
         )
     if store.feature_level >= schema.LEVEL_DELIVERY:
         return
@@ -93,17 +95,17 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
         check_room(command, rows, ledger)
 
 
-def _newest_field(command: TaskCommand) -> str:
-    """Return the name of a field of the command that needs LEVEL_TRANSACTIONS, or "" if it has none."""
-    if command.cancel.dismiss:
-        return "dismiss"
-    if command.submit.skip_duplicates:
-        return "skip_duplicates"
-    if command.set_schedule.owner or command.delete_schedule.owner:
-        return "owner"
-    if command.set_schedule.if_timer:
-        return "if_timer"
-    return newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
+def _newest_field(command: TaskCommand) -> tuple[int, str]:
+    """Return the feature level that the command needs and the field that needs it, or (0, "")."""
+    used = {
+        (schema.LEVEL_TRANSACTIONS, "dismiss"): command.cancel.dismiss,
+        (schema.LEVEL_TRANSACTIONS, "skip_duplicates"): command.submit.skip_duplicates,
+        (schema.LEVEL_TRANSACTIONS, "owner"): bool(command.set_schedule.owner or command.delete_schedule.owner),
+        (schema.LEVEL_TRANSACTIONS, "if_timer"): bool(command.set_schedule.if_timer),
+        (schema.LEVEL_WORKFLOWS, "workflows"): command.complete.HasField("checkpoint"),
+    }
+    option = newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
+    return max([option, *[field for field, is_used in used.items() if is_used]])
 
 
 def _check_not_dropped(rows: TaskRows, tasks: Sequence[Task]) -> None:
@@ -152,6 +154,7 @@ def _check_options(task: Task) -> None:
     check_id(task.then)
     task.ClearField("order")
     task.ClearField("failure")
+    task.ClearField("parent")
     if task.HasField("on_failure"):
         if problem := handler_problem(task.on_failure):
             raise bad_request(problem)
@@ -239,6 +242,26 @@ def check_complete(max_ops: int, request: TaskCompleteRequest) -> None:
     if request.tasks:
         fill_in(request.tasks)
     _check_txn(max_ops, request)
+    if request.HasField("checkpoint"):
+        _check_checkpoint(request)
+
+
+def _check_checkpoint(request: TaskCompleteRequest) -> None:
+    wanted, entry = request.checkpoint, request.checkpoint.entry
+    if not wanted.HasField("entry"):
+        if len(wanted.drop) > DROPPED_MAX or request.tasks or txns_of(request):
+            raise bad_request(f"a checkpoint without an entry can only drop up to {DROPPED_MAX} entries")
+        return
+    if wanted.drop or not is_record(entry):
+        raise bad_request("a checkpoint can either drop entries, or append one of a kind that workers write")
+    if entry.kind == JournalEntry.CHILD and len(request.tasks) != 1:
+        raise bad_request("an entry of the kind CHILD needs exactly one task")
+    check_name("the key of a journal entry", entry.key)
+    check_size("the name of a journal entry", entry.name, FUNCTION_BYTES_MAX)
+    if not 0 <= entry.wait_ms <= DURATION_MS_MAX:
+        raise bad_request(f"wait_ms is {entry.wait_ms}: it must be from 0 to 100 years")
+    entry.DiscardUnknownFields()
+    entry.error, entry.user = entry.error[:ERROR_LENGTH_MAX], ""
 
 
 def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
@@ -246,13 +269,19 @@ def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
     if not 0 < len(attempts) <= TASKS_MAX:
         raise bad_request(f"a request must complete 1 to {TASKS_MAX} attempts, not {len(attempts)}")
     check_size("a task's id", max([one.id.encode() for one in attempts], key=len), ANY_ID_BYTES_MAX)
-    writing = [one for one in attempts if one.HasField("txn") or one.HasField("keys_txn") or one.tasks]
+    writing = [
+        one
+        for one in attempts
+        if one.HasField("txn") or one.HasField("keys_txn") or one.tasks or one.HasField("checkpoint")
+    ]
     check_all_ops([txn for one in writing for txn in txns_of(one)], max_ops)
     following = sum([len(one.tasks) for one in writing])
     if following > FOLLOWING_MAX:
         raise bad_request(f"these attempts submit {following} tasks; at most {FOLLOWING_MAX} are allowed")
+    if any(one.checkpoint.drop for one in writing):
+        raise bad_request("a checkpoint that drops entries needs a call of Complete to itself")
     if request.is_ack and (writing or any(one.result for one in attempts)):
-        raise bad_request("with is_ack, attempts cannot have a result, a transaction or tasks")
+        raise bad_request("with is_ack, attempts cannot have a result, a transaction, tasks or a checkpoint")
     for attempt in writing:
         check_complete(max_ops, attempt)
 

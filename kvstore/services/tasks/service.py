@@ -48,9 +48,10 @@ from kvstore.services.writes import Writes, request_id_of
 from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import TaskEvents
+from kvstore.state.tasks.journals import NOT_A_RUN, read_entries, read_head
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.permissions import refuse_queue, refuse_task
-from kvstore.state.tasks.reads import PAGE_BYTES, list_tasks, read_status
+from kvstore.state.tasks.reads import PAGE_BYTES, list_tasks, queue_of, read_status
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import list_schedules, read_schedule
 from kvstore.state.tasks.submission import NO_TASK
@@ -102,6 +103,7 @@ class TaskService:
             handler = partial(self._change, name, message.FromString, check_)
             rpc.add_calls(f"/kvstore.v1.Tasks/{method}", handler)
         self.add_method(rpc, "Get", pb.TaskGetRequest, self._get)
+        self.add_method(rpc, "Journal", pb.TaskJournalRequest, self._journal)
         self.add_method(rpc, "List", pb.TaskListRequest, self._list)
         self.add_method(rpc, "Queues", pb.TaskQueuesRequest, self._queues)
         self.add_method(rpc, "Schedules", pb.TaskSchedulesRequest, self._schedules)
@@ -162,7 +164,7 @@ class TaskService:
         if name == "complete_many" and request.is_ack and server.features.poll(BATCHED_ACKS):
             return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
         commands = _commands(name, request)
-        if server.store.feature_level < schema.LEVEL_TRANSACTIONS:
+        if server.store.feature_level < schema.LEVEL_NEWEST:
             for command in commands:
                 check_early(server.store, server.tasks.ledger, command, who)
         if name != "complete_many":
@@ -222,6 +224,26 @@ class TaskService:
         else:
             self._waiting.setdefault(request.id, []).append(Waiter(call, login, asyncio.get_running_loop().time()))
             self._waiter_count += 1
+
+    async def _journal(self, call: Call, request: pb.TaskJournalRequest) -> None:
+        await self._server.linearizable()
+        store = self._server.store
+        rows = TaskRows(store)
+        head = read_head(rows, request.id)
+        if head is None or store.auth.enabled:
+            queue = queue_of(rows, request.id)
+            check(NO_TASK if queue is None else refuse_queue(store.auth, self.identify(call), queue))
+        if head is None:
+            raise NOT_A_RUN.fresh()
+        entries = read_entries(rows, head.serial, request.after, PAGE_BYTES) if request.after < head.last else []
+        response = pb.TaskJournalResponse(
+            entries=entries,
+            more=bool(entries) and entries[-1].number < head.last,
+            serial=head.serial,
+            now_ms=store.last_entry_time // MILLISECOND,
+            offset_ms=read_offset(store) // MILLISECOND,
+        )
+        self.reply(call, response)
 
     async def _list(self, call: Call, request: pb.TaskListRequest) -> None:
         """List a page of tasks. Tasks that the caller may not see are left out."""

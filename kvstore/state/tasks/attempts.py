@@ -16,6 +16,8 @@ from kvstore.pb.tasks_pb2 import (
     DONE,
     WAITING,
     Delivery,
+    Suspension,
+    Task,
     TaskBeat,
     TaskCompleteRequest,
     TaskCompleteResponse,
@@ -24,21 +26,23 @@ from kvstore.pb.tasks_pb2 import (
     TaskState,
     TaskWorkRequest,
 )
+from kvstore.state.tasks import signals
 from kvstore.state.tasks.consumer_groups import (
     is_subscription,
 )
 from kvstore.state.tasks.ids import isolate
-from kvstore.state.tasks.lifecycle import TASK_BYTES, Lifecycle
+from kvstore.state.tasks.lifecycle import TASK_BYTES, Lifecycle, unknown_tasks
 from kvstore.state.tasks.losses import COUNT_MAX, attempt_lost
 from kvstore.state.tasks.permissions import refuse_work, refuse_work_guarded
 from kvstore.state.tasks.reads import TASKS, read_end
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.submission import check_replaced, duplicates, unknown_tasks
-from kvstore.state.tasks.timer_rows import MILLISECOND
+from kvstore.state.tasks.submission import check_replaced, duplicates
+from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER
 from kvstore.state.tasks.txns import run_txn, with_txn
 from kvstore.state.txn import AppliedResult
 
 ERROR_LENGTH_MAX: Final = 4_000  # characters
+REASON_LENGTH_MAX: Final = 128
 
 STALE_ATTEMPT: Final = KvError(
     Code.FAILED_PRECONDITION, errors.STALE_ATTEMPT + "the task has finished or was reassigned"
@@ -110,19 +114,32 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
         if not is_completed(tasks.rows, wanted):
             raise STALE_ATTEMPT.fresh()
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
-    if tasks.isolates(group):
-        isolate(tasks.rows, wanted.tasks)
-    check_replaced(tasks, wanted.tasks)
-    tasks.groups.check(wanted.tasks)
-    succeeded, done = await run_txn(group, wanted, answer, held.queue, ())
+    check_following(tasks, group, wanted.tasks)
+    succeeded, done, ops = await run_txn(tasks, group, wanted, answer, held.queue, ())
     response = TaskCompleteResponse(completed=succeeded)
     if succeeded:
         finish(tasks, wanted, group.entry_time)
-    if succeeded and wanted.tasks:
-        new = unknown_tasks(tasks.is_duplicate, wanted.tasks)
-        response.duplicates.extend(duplicates(tasks, wanted.tasks, new))
-        tasks.create_all(new if tasks.has_transactions else wanted.tasks, group.entry_time)
+        response.duplicates.extend(create_following(tasks, wanted.tasks, group.entry_time))
+    signals.send(tasks, group, ops)
     return with_txn(response, done)
+
+
+def check_following(tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task]) -> None:
+    """Prepare the tasks that an attempt submits. Raises KvError."""
+    if tasks.isolates(group):
+        isolate(tasks.rows, wanted)
+    check_replaced(tasks, wanted)
+    tasks.groups.check(wanted)
+
+
+def create_following(tasks: Lifecycle, wanted: Sequence[Task], now: int) -> list[int]:
+    """Create the tasks that an attempt submits. Returns the positions of those that exist already."""
+    if not wanted:
+        return []
+    new = unknown_tasks(tasks.is_duplicate, wanted)
+    skipped = duplicates(tasks, wanted, new)
+    tasks.create_all(new if tasks.has_transactions else wanted, now)
+    return skipped
 
 
 def finish(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> None:
@@ -169,10 +186,15 @@ def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
     delivery = tasks.ledger.settle(wanted.token)
     error = wanted.error[:ERROR_LENGTH_MAX]
     delay_ms = min(wanted.delay_ms, DURATION_MS_MAX) if tasks.has_delivery and wanted.HasField("delay_ms") else None
-    if wanted.is_released and not delivery.task.is_cancelled:
-        state = _release(tasks, delivery, error, delay_ms, now)
-    else:
+    head = tasks.journals.head(wanted.id) if wanted.is_cancelled or wanted.HasField("suspension") else None
+    if head is not None and wanted.is_cancelled:
+        delivery.task.is_cancelled = True
+    if not wanted.is_released or delivery.task.is_cancelled:
         state = tasks.attempt_failed(delivery, error, now, is_final=wanted.is_final, delay_ms=delay_ms)
+    elif head is not None:
+        state = _suspend(tasks, delivery, wanted.suspension, head.last, now)
+    else:
+        state = _release(tasks, delivery, error, delay_ms, now)
     return TaskFailResponse(state=state).SerializeToString()
 
 
@@ -186,6 +208,20 @@ def _release(tasks: Lifecycle, delivery: Delivery, error: str, delay_ms: int | N
         delivery.task.releases = min(delivery.task.releases + 1, COUNT_MAX)
     tasks.ledger.offer(delivery, now)
     return DELAYED if delay_ms else WAITING
+
+
+def _suspend(tasks: Lifecycle, delivery: Delivery, wanted: Suspension, last: int, now: int) -> "TaskState.ValueType":
+    """Delay a workflow run until its time or until `Lifecycle.notify`. `last` is the newest entry of its journal."""
+    # The run has reached a wait, so its earlier failures and its start timeout no longer count.
+    delivery.attempt = delivery.excused = delivery.losses = delivery.task.late = 0
+    tasks.set_error(delivery, "")
+    until = min(max(wanted.until_ms, 0) * MILLISECOND, NEVER) if wanted.until_ms else NEVER
+    # An entry that the worker has not read may be what the run waits for.
+    is_suspended = delivery.task.is_suspended = last <= wanted.seen and until > now
+    delivery.at = until if is_suspended else 0
+    delivery.task.progress = wanted.reason[:REASON_LENGTH_MAX] if is_suspended else ""
+    tasks.ledger.offer(delivery, now)
+    return DELAYED if is_suspended else WAITING
 
 
 def held_attempt(tasks: Lifecycle, id_: str, token: int) -> Delivery | None:

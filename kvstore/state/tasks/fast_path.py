@@ -52,6 +52,7 @@ def _try_complete(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> by
     if (
         wanted.HasField("txn")
         or wanted.HasField("keys_txn")
+        or wanted.HasField("checkpoint")
         or wanted.tasks
         or held_attempt(tasks, wanted.id, wanted.token) is None
     ):

@@ -8,10 +8,11 @@
 submission.py, attempts.py and timers.py build their commands from these steps.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, final
 
 from kvstore.common.reserved import QUALIFIED_ID
+from kvstore.common.task_rules import backoff_ms, retries
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
     CANCELLED,
@@ -19,10 +20,13 @@ from kvstore.pb.tasks_pb2 import (
     DONE,
     FAILED,
     Delivery,
+    JournalEntry,
+    JournalHead,
     Task,
     TaskDelivery,
     TaskEnd,
     TaskFailure,
+    TaskParent,
     TaskState,
 )
 from kvstore.state import cluster_time
@@ -31,13 +35,14 @@ from kvstore.state.tasks.consumer_groups import (
     is_subscription,
 )
 from kvstore.state.tasks.groups import Groups
+from kvstore.state.tasks.journals import RECORD_BYTES_MAX, Journals
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.limits import has_room_later
-from kvstore.state.tasks.options import backoff_ms, keep_ms, retries
+from kvstore.state.tasks.options import keep_ms
 from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_end, read_options, read_task
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import Schedules
-from kvstore.state.tasks.timer_rows import DEADLINE, DELETE, GROUP_FAILED, LATE, MILLISECOND, timer_row
+from kvstore.state.tasks.timer_rows import DEADLINE, DELETE, GROUP_FAILED, JOURNAL, LATE, MILLISECOND, timer_row
 
 TASK_BYTES: Final = 300  # the size of a task's rows, apart from what the client provided
 
@@ -52,6 +57,7 @@ class Lifecycle:
         self.rows = rows
         self.ledger = Ledger(rows)
         self.groups = Groups(rows)
+        self.journals = Journals(rows, self.ledger)
         self.schedules = Schedules(rows)
         self.is_guarded = False  # whether the current entry is applied by the rules of LEVEL_GUARDED
         self.has_delivery = False  # whether the rules of LEVEL_DELIVERY apply
@@ -109,12 +115,17 @@ class Lifecycle:
                 self.end(self.ledger.settle(running.number), CANCELLED, now)
             end = read_end(self.rows, task.id)
             assert end is not None, f"the cancelled task {task.id} has no end"
-            self.remove(read_task(self.rows, task.id), end)
+            self.remove(read_task(self.rows, task.id), end, now)
         return self.create(task, now)
 
     def unique_key_owner(self, task: Task) -> bytes | None:
         """Return the id of the task that currently owns this task's unique key, if any."""
         return self.rows.get(unique_row(task.queue, task.unique_key)) if task.unique_key else None
+
+    def new_among(self, wanted: Sequence[Task]) -> list[Task]:
+        """Return the tasks that `create_all` would create: those whose id and unique key are free."""
+        new = unknown_tasks(self.is_duplicate, wanted)
+        return [task for task in new if not self.unique_key_owner(task)]
 
     def create_all(self, tasks: Sequence[Task], now: int) -> list[str]:
         joining = [task for task in tasks if task.then and self.is_guarded and not self.is_known(task.id)]
@@ -134,6 +145,8 @@ class Lifecycle:
         definition = task.SerializeToString()
         self.rows.put_large(TASKS + id_.encode(), definition)
         self.ledger.totals.bytes += len(definition) + TASK_BYTES
+        if task.is_workflow:
+            self.journals.open(id_)
         if task.waits_for:
             self.groups.open(task, f"\0{self.ledger.next_number()}" if self.has_transactions else "")
         elif not (self.has_transactions and task.HasField("failure") and self._cancel_if_no_room(task, now)):
@@ -217,11 +230,33 @@ class Lifecycle:
         if state != DONE:
             self.rows.put(UNSUCCESSFUL + id_.encode(), b"")
         self.ended.append(id_)
+        if note.HasField("parent"):
+            self._tell_parent(note.parent, end)
         if note.then and self._is_same_group(id_, note.then):
             self._one_ended(id_, note.then, state, now)
         if state == FAILED and self.has_transactions and not is_subscription(delivery.queue):
             self._submit_handler(read_options(self.rows, id_), end)
         return state
+
+    def notify(self, id_: str, head: JournalHead, entry: JournalEntry, now: int) -> None:
+        """Append an entry to the journal of a workflow run, and wake the run if it is suspended."""
+        self.journals.append(id_, head, entry, now)
+        delivery = self.ledger.find(id_)
+        if delivery is not None and delivery.task.is_suspended:
+            self.ledger.withdraw(delivery)
+            delivery.at = 0
+            self.ledger.offer(delivery, now)
+
+    def _tell_parent(self, parent: TaskParent, end: TaskEnd) -> None:
+        head = self.journals.head(parent.id)
+        if head is None or head.serial != parent.serial:  # the parent has been deleted
+            return
+        entry = JournalEntry(kind=JournalEntry.CHILD_END, key=parent.key, state=end.state, error=end.error)
+        if head.record_bytes + len(end.result) <= RECORD_BYTES_MAX:
+            entry.data = end.result
+        else:
+            entry.state, entry.error = FAILED, "the parent's journal has no room for the result of its child"
+        self.notify(parent.id, head, entry, end.time)
 
     def _submit_handler(self, task: Task, end: TaskEnd) -> None:
         if task.HasField("on_failure"):
@@ -291,12 +326,14 @@ class Lifecycle:
         if end.state != DONE:
             self.rows.put(UNSUCCESSFUL + task.id.encode(), None)
 
-    def remove(self, task: Task, end: TaskEnd) -> None:
+    def remove(self, task: Task, end: TaskEnd, now: int) -> None:
         self.delete_end(task, end)
         if task.waits_for:
             self.groups.remove(task.id)
         if task.then:
             self.groups.unbind(task.id)
+        if task.is_workflow and (serial := self.journals.close(task.id)):
+            self.set_timer(now, JOURNAL, str(serial))
         size = self.rows.delete_large(TASKS + task.id.encode(), task.ByteSize())
         self.ledger.totals.bytes -= size + TASK_BYTES
 
@@ -310,7 +347,23 @@ def new_delivery(task: Task) -> Delivery:
             heartbeat_ms=task.heartbeat_timeout_ms, keep_ms=task.keep_ms, unique_key=task.unique_key, then=task.then
         )
         delivery.task.CopyFrom(note)
+    if task.HasField("parent"):
+        delivery.task.parent.CopyFrom(task.parent)
     return delivery
+
+
+def unknown_tasks(is_duplicate: Callable[[Task], bool], wanted: Sequence[Task]) -> list[Task]:
+    """Return the tasks whose ids are new, except those that share a unique key with an earlier one of `wanted`."""
+    firsts = first_by_unique_key(wanted)
+    return [
+        task
+        for task in wanted
+        if not is_duplicate(task) and firsts.get((task.queue, task.unique_key), task.id) == task.id
+    ]
+
+
+def first_by_unique_key(wanted: Sequence[Task]) -> dict[tuple[str, str], str]:
+    return {(task.queue, task.unique_key): task.id for task in reversed(wanted) if task.unique_key}
 
 
 def unique_row(queue: str, key: str) -> bytes:

@@ -10,7 +10,7 @@ from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.mvcc.store import EngineReader
-from kvstore.pb.tasks_pb2 import Task, TaskCommand
+from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCommand
 from kvstore.state.tasks.consumer_groups import is_subscription, message_key
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.options import with_handlers
@@ -56,6 +56,11 @@ def refuse_task(table: AuthTable, who: Identity, task: Task, store: EngineReader
 # -- what a user may change --------------------------------------------------------------------------
 
 
+def refuse_change(table: AuthTable, who: Identity, queue: str) -> KvError | None:
+    """Return an error if the user may not add tasks to the queue, or change or signal its tasks."""
+    return table.refuse_write(who, permission_key(queue)) or _refuse_jobs(table, who, queue)
+
+
 def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows, ledger: Ledger) -> KvError | None:
     """Return an error if the command is forbidden. Changing tasks needs write access; running them, read access."""
     if command.HasField("set_queue"):
@@ -93,11 +98,14 @@ def refuse_guarded(
     if refused is not None or table.is_root(who.user):
         return refused
     for queue in dict.fromkeys([*_written(command, rows), *_awaiting(command, rows)]):
-        refused = refused or table.refuse_write(who, permission_key(queue)) or _refuse_jobs(table, who, queue)
+        refused = refused or refuse_change(table, who, queue)
     for task in with_handlers([*_made(command), command.set_schedule.schedule.task]):
         if task.HasField("on_failure") and (queue := task.on_failure.queue) != task.queue:
-            refused = refused or table.refuse_write(who, permission_key(queue)) or _refuse_jobs(table, who, queue)
+            refused = refused or refuse_change(table, who, queue)
             # The failure handler receives the task's error, so the user must be allowed to read the task's queue.
+            refused = refused or refuse_queue(table, who, task.queue)
+    if command.complete.checkpoint.entry.kind == JournalEntry.CHILD:  # the run receives the results of its children
+        for task in command.complete.tasks:
             refused = refused or refuse_queue(table, who, task.queue)
     if command.HasField("work"):
         refused = refused or refuse_worker(table, who, command.work.worker, ledger)

@@ -8,7 +8,7 @@ from kvstore.state.cluster_time import time_offset
 from kvstore.state.tasks.groups import GROUPS, Groups
 from kvstore.state.tasks.ledger.assignment import DELIVERIES, HELD, Ledger
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
-from kvstore.state.tasks.timer_rows import MILLISECOND
+from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER
 from raft.varint import varint_at
 
 TASKS: Final = b"i"  # row prefixes; the task id follows
@@ -116,7 +116,7 @@ def _status(rows: TaskRows, id_: str) -> TaskStatus:
         worker=delivery.holder,
         progress=delivery.task.progress,
         error=delivery.task.error,
-        time_ms=delivery.at and (delivery.at - time_offset(rows)) // MILLISECOND,
+        time_ms=0 if delivery.at in (0, NEVER) else (delivery.at - time_offset(rows)) // MILLISECOND,
     )
 
 

@@ -3,7 +3,7 @@
 r DIGEST                                   a receipt: a request with these task ids has run its transaction
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final
 
@@ -15,6 +15,8 @@ from kvstore.pb.tasks_pb2 import (
     DONE,
     FAILED,
     RUNNING,
+    Delivery,
+    JournalEntry,
     Task,
     TaskCancelRequest,
     TaskCancelResponse,
@@ -23,10 +25,11 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitResponse,
 )
 from kvstore.state.draining import advanced_queue
+from kvstore.state.tasks import signals
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.groups import GROUP_TAKEN
 from kvstore.state.tasks.ids import isolate
-from kvstore.state.tasks.lifecycle import Lifecycle, new_delivery, unique_row
+from kvstore.state.tasks.lifecycle import Lifecycle, first_by_unique_key, new_delivery, unique_row, unknown_tasks
 from kvstore.state.tasks.reads import ENDS, TASKS, is_needed, read_end, read_options, read_task
 from kvstore.state.tasks.rows import PIECE_BYTES
 from kvstore.state.tasks.staging import PART_LOST, submit_part
@@ -82,8 +85,9 @@ async def submit(
         finals = {task.id for task in new if task.waits_for}
         if any(task.then in finals and tasks.is_known(task.id) for task in wanted.tasks):
             raise GROUP_TAKEN.fresh()
-    succeeded, done = await run_txn(group, wanted, answer, "", limited)
+    succeeded, done, ops = await run_txn(tasks, group, wanted, answer, "", limited)
     response.ids.extend(_create(tasks, wanted.tasks, new, now) if succeeded else [])
+    signals.send(tasks, group, ops)
     if succeeded and tasks.has_delivery and (receipt := _receipt(tasks, wanted)):
         tasks.rows.put(_RECEIPTS + receipt.encode(), b"")
         tasks.set_timer(now + RECEIPT_MS * MILLISECOND, RECEIPT, receipt)
@@ -135,22 +139,8 @@ def _create(tasks: Lifecycle, wanted: Sequence[Task], new: Sequence[Task], now: 
     return [created.get(id_, id_) for id_ in own]
 
 
-def unknown_tasks(is_duplicate: Callable[[Task], bool], wanted: Sequence[Task]) -> list[Task]:
-    """Return the tasks whose ids are new, except those that share a unique key with an earlier one of `wanted`."""
-    firsts = _first_by_unique_key(wanted)
-    return [
-        task
-        for task in wanted
-        if not is_duplicate(task) and firsts.get((task.queue, task.unique_key), task.id) == task.id
-    ]
-
-
-def _first_by_unique_key(wanted: Sequence[Task]) -> dict[tuple[str, str], str]:
-    return {(task.queue, task.unique_key): task.id for task in reversed(wanted) if task.unique_key}
-
-
 def _repeated_ids(tasks: Lifecycle, wanted: Sequence[Task]) -> list[str]:
-    firsts = _first_by_unique_key(wanted) if tasks.has_delivery else {}
+    firsts = first_by_unique_key(wanted) if tasks.has_delivery else {}
     return [one.id if tasks.is_known(one.id) else firsts.get((one.queue, one.unique_key), one.id) for one in wanted]
 
 
@@ -179,13 +169,13 @@ def check_replaced(tasks: Lifecycle, wanted: Sequence[Task]) -> None:
             raise KvError(Code.INVALID_ARGUMENT, text)
 
 
-def _dismiss(tasks: Lifecycle, id_: str) -> bytes:
+def _dismiss(tasks: Lifecycle, id_: str, now: int) -> bytes:
     end = read_end(tasks.rows, id_)
     if end is None or end.state == DONE:
         raise (NOT_DISMISSIBLE if tasks.is_known(id_) else NO_TASK).fresh()
     task = read_task(tasks.rows, id_)
     if not (task.then and is_needed(tasks.rows, task.then)):
-        tasks.remove(task, end)
+        tasks.remove(task, end, now)
     elif end.state == FAILED:  # the task's group still needs it, so mark it cancelled instead of deleting it
         end.state = CANCELLED
         tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
@@ -193,22 +183,39 @@ def _dismiss(tasks: Lifecycle, id_: str) -> bytes:
     return TaskCancelResponse(state=CANCELLED).SerializeToString()
 
 
-def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> bytes:
+def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int, user: str = "") -> bytes:
     id_ = wanted.id
     if wanted.dismiss and tasks.has_transactions:
-        return _dismiss(tasks, id_)
+        return _dismiss(tasks, id_, now)
     delivery = tasks.ledger.find(id_)
     if delivery is None:
         end = read_end(tasks.rows, id_)
         if end is not None:
             if end.state == FAILED and is_subscription(read_options(tasks.rows, id_).queue):
-                tasks.remove(read_task(tasks.rows, id_), end)
+                tasks.remove(read_task(tasks.rows, id_), end, now)
                 end.state = CANCELLED
             return TaskCancelResponse(state=end.state).SerializeToString()
         if tasks.groups.left(id_) is None:
             raise NO_TASK.fresh()
         state = tasks.end(new_delivery(read_options(tasks.rows, id_)), CANCELLED, now)
         return TaskCancelResponse(state=state).SerializeToString()
+    if not wanted.force and _ask_to_stop(tasks, delivery, now, user):
+        return TaskCancelResponse(state=RUNNING).SerializeToString()
+    return _cancel_unfinished(tasks, delivery, now)
+
+
+def _ask_to_stop(tasks: Lifecycle, delivery: Delivery, now: int, user: str) -> bool:
+    """If the task is a workflow run that may have steps to compensate, leave the cancellation to its function."""
+    head = tasks.journals.head(delivery.item)
+    if head is None or not (head.records or delivery.holder or delivery.attempt):
+        return False
+    if not head.is_cancelled:
+        head.is_cancelled = True
+        tasks.notify(delivery.item, head, JournalEntry(kind=JournalEntry.CANCEL, user=user), now)
+    return True
+
+
+def _cancel_unfinished(tasks: Lifecycle, delivery: Delivery, now: int) -> bytes:
     if delivery.holder or delivery.is_behind:
         delivery.task.is_cancelled = True
         # Free the unique key, or a new task with that key would be merged into this cancelled one.
@@ -224,7 +231,7 @@ def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> bytes:
     return TaskCancelResponse(state=tasks.end(delivery, CANCELLED, now)).SerializeToString()
 
 
-def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int) -> None:
+def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int, user: str) -> None:
     id_ = wanted.id
     end = read_end(tasks.rows, id_)
     if end is None:
@@ -238,6 +245,9 @@ def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int) -> None:
     if queue is not None and queue.row.clearing:  # the queue is being cleared, which would remove the retried message
         raise IS_CLEARING.fresh()
     tasks.delete_end(task, end)
+    if task.is_workflow and (head := tasks.journals.head(id_)) is not None:
+        head.is_cancelled = False
+        tasks.notify(id_, head, JournalEntry(kind=JournalEntry.RESUME, user=user), now)
     if task.then and tasks.counts_failure(id_, task.then):
         tasks.groups.one_retried(task.then)
     if task.unique_key:

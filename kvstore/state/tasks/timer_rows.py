@@ -17,11 +17,13 @@ DEADLINE: Final = b"x"  # the deadline of a task passes
 STAGED: Final = b"a"  # the next part of a staged group is created or discarded
 RECEIPT: Final = b"r"  # the receipt of a submission is deleted
 GROUP_FAILED: Final = b"v"  # a task of a group was dead-lettered or cancelled, so the final task fails
+JOURNAL: Final = b"j"  # the next entries of a deleted workflow run's journal are deleted
 
 STEP_BYTES: Final = 2048  # bytes charged against timers.DUE_BYTES_MAX for each task that a timer handles
 
 SECOND: Final = 1_000_000_000
 MILLISECOND: Final = 1_000_000
+NEVER: Final = 2**63 - 1  # the due time of a workflow run that waits without a timeout
 
 _TIMER: Final = Struct(">cQQ")
 _TIME_MAX: Final = 2**64 - 1  # later times, which old log entries may contain, are capped to fit the row key

@@ -28,6 +28,7 @@ from kvstore.state.tasks.timer_rows import (
     DELETE,
     DELIVERY,
     GROUP_FAILED,
+    JOURNAL,
     LATE,
     MILLISECOND,
     RECEIPT,
@@ -101,6 +102,11 @@ def _group_failed(tasks: Lifecycle, ids: str, now: int) -> None:
     tasks.fail_group(then, failed, now)
 
 
+def _delete_journal(tasks: Lifecycle, serial: str, now: int) -> None:
+    if tasks.journals.delete_some(int(serial)):
+        tasks.set_timer(now, JOURNAL, serial)
+
+
 def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
     """Whether this timer deletes a successful task that uses the default retention and that no group still needs."""
     if not timer_value.startswith(DELETE):
@@ -137,7 +143,7 @@ def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None
         end.timer = tasks.set_timer(now + KEEP_LONGER_MS * MILLISECOND, DELETE, id_)
         tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         return
-    tasks.remove(task, end)
+    tasks.remove(task, end, now)
 
 
 def _start_timed_out(tasks: Lifecycle, id_: str, number: int, now: int) -> None:
@@ -167,6 +173,7 @@ _BY_NAME: Final[dict[bytes, Callable[[Lifecycle, str, int], None]]] = {
     CLEAR: continue_clearing,
     DEADLINE: _deadline_passed,
     GROUP_FAILED: _group_failed,
+    JOURNAL: _delete_journal,
     RECEIPT: submission.delete_receipt,
     STAGED: staging.timer_fired,
 }

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from kvstore.pb.tasks_pb2 import Delivery, LedgerTotals, TaskEnd, TaskSubmitRequest
+from kvstore.state.tasks.journals import ENTRIES, ENTRY_BYTES
 from kvstore.state.tasks.ledger.assignment import DELIVERIES
 from kvstore.state.tasks.ledger.storage import all_rows
 from kvstore.state.tasks.lifecycle import TASK_BYTES
@@ -23,6 +24,7 @@ def count_totals(rows: TaskRows, number: int) -> LedgerTotals:
     size += sum(len(part) + TASK_BYTES * len(TaskSubmitRequest.FromString(part).tasks) for part in _values(rows, PARTS))
     size += sum(len(end.result) + end.error_bytes for end in map(TaskEnd.FromString, _values(rows, ENDS)))
     size += sum(Delivery.FromString(delivery).error_bytes for _, delivery in all_rows(rows, DELIVERIES))
+    size += sum(len(entry) + ENTRY_BYTES for entry in _values(rows, ENTRIES))
     return LedgerTotals(number=number, bytes=size, schedules=len(schedules))
 
 

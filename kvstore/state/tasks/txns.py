@@ -1,26 +1,46 @@
 """The transaction that a request may carry when it submits or completes a task."""
 
 from collections.abc import Sequence
+from functools import partial
 
-from kvstore.common.transactions import txn_of
+from kvstore.common.transactions import AnyOp, txn_of
 from kvstore.errors import KvError
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
 from kvstore.state.prefix_quotas import check_tasks
+from kvstore.state.tasks import signals
+from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.txn import txn
 
 
 async def run_txn(
-    group: WriteGroup, wanted: TaskSubmitRequest | TaskCompleteRequest, answer: bool, queue: str, new: Sequence[Task]
-) -> tuple[bool, bytes | KvError]:
-    """Run the request's txn, if any. Returns whether its compares held, and the encoded txn field of the response."""
+    tasks: Lifecycle,
+    group: WriteGroup,
+    wanted: TaskSubmitRequest | TaskCompleteRequest,
+    answer: bool,
+    queue: str,
+    new: Sequence[Task],
+) -> tuple[bool, bytes | KvError, list[AnyOp]]:
+    """Run the request's txn, if any. `new` has the tasks for which the quotas of their queues must have room.
+
+    Returns whether its compares held, the encoded txn field of the response, and the operations that have run. The
+    caller passes those to `signals.send` once it has created the request's tasks.
+    """
     request = txn_of(wanted)
     if request is None:
         check_tasks(group, new)
-        return True, b""
-    succeeded, result = await txn(group, request, answer, queue, new)
-    return succeeded, result if isinstance(result, KvError) else txn_field(wanted, result.body)
+        return True, b"", []
+    succeeded, result, ops = await txn(group, request, answer, partial(_check, tasks, group, wanted.tasks, new), queue)
+    return succeeded, result if isinstance(result, KvError) else txn_field(wanted, result.body), ops
+
+
+def _check(
+    tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task], new: Sequence[Task], succeeded: bool, ops: list[AnyOp]
+) -> None:
+    if succeeded:
+        check_tasks(group, new)
+    signals.check(tasks, group, wanted, succeeded, ops)
 
 
 def txn_field(wanted: TaskSubmitRequest | TaskCompleteRequest, body: bytes) -> bytes:

@@ -52,9 +52,9 @@ class Call:
             async with around_async(hooks, self.function, self.attempt) if hooks else nullcontext():
                 args, kwargs = self._decode()
                 encoded = self.function.encode_result(await self.function.function(*args, **kwargs))
-            return Success(encoded, self.attempt.request(), self.attempt.tasks)
+            return self.attempt._failure or Success(encoded, self.attempt.request(), self.attempt.tasks)
         except BaseException as error:
-            return Failure.of(error)
+            return self.attempt._failure or Failure.of(error)
 
     def _decode(self) -> tuple[list[Any], dict[str, Any]]:
         if self.results:

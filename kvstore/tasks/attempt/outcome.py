@@ -8,11 +8,13 @@ from typing import Final, TypeAlias
 from kvstore.client.errors import NoSpace, RateLimited, RequestTooLarge
 from kvstore.client.topics.failures import ERROR_LENGTH_MAX
 from kvstore.common.transactions import AnyTxn
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.tasks_pb2 import Suspension, Task
 from kvstore.tasks.errors import NonRetryable, Retry
 
 MESSAGE_LENGTH_MAX: Final = 2000  # maximum length of each traceback part in the stored error, in characters
 LOGGED_LENGTH_MAX: Final = 100_000
+CONFLICTS_MAX: Final = 100  # once a task has had this many conflicts on one worker, each further one uses a retry
+CONDITION_FALSE: Final = "a condition of the task's transaction was false"
 
 
 @dataclass(slots=True)
@@ -36,6 +38,8 @@ class Failure:
     delay: float | None = None
     is_requested: bool = False  # the task raised `Retry`
     is_throttled: bool = False  # a client call in the task raised `RateLimited` or `NoSpace`
+    is_cancelled: bool = False  # a workflow run has stopped because it was cancelled
+    suspension: Suspension | None = None  # a workflow run is waiting, and nothing has failed
 
     @staticmethod
     def of(error: BaseException) -> "Failure":
@@ -43,33 +47,35 @@ class Failure:
         parts = _format(error)
         short = "".join([_shorten(part, MESSAGE_LENGTH_MAX) for part in parts])
         long = "".join([_shorten(part, LOGGED_LENGTH_MAX // 2) for part in parts])
-        leaves = _leaves(error)
-        delays = [getattr(one, "after", None) for one in leaves if isinstance(one, Retry)]
-        is_throttled = all(isinstance(one, RateLimited | NoSpace) for one in leaves)
+        errors = leaves(error)
+        delays = [getattr(one, "after", None) for one in errors if isinstance(one, Retry)]
+        is_throttled = all(isinstance(one, RateLimited | NoSpace) for one in errors)
         return Failure(
             _shorten(short, ERROR_LENGTH_MAX, head=ERROR_LENGTH_MAX // 5),
             _shorten(long, LOGGED_LENGTH_MAX),
-            is_final=any(isinstance(one, NonRetryable | RequestTooLarge) for one in leaves),
+            is_final=any(isinstance(one, NonRetryable | RequestTooLarge) for one in errors),
             is_released=is_throttled,
             is_throttled=is_throttled,
             delay=max([one for one in delays if isinstance(one, int | float)], default=None),
-            is_requested=len(delays) == len(leaves),
+            is_requested=len(delays) == len(errors),
         )
 
 
 Outcome: TypeAlias = Success | Failure
 
+STOPPED: Final = Failure("the attempt was stopped")
 
-def _leaves(error: BaseException) -> list[BaseException]:
+
+def leaves(error: BaseException) -> list[BaseException]:
     """Return the exception itself, or the members of an exception group such as `asyncio.TaskGroup` raises."""
-    leaves, left = [], [error]
+    found, left = [], [error]
     while left:
         one = left.pop()
         if isinstance(one, BaseExceptionGroup) and not isinstance(one, NonRetryable | Retry):
             left += one.exceptions
         else:
-            leaves.append(one)
-    return leaves
+            found.append(one)
+    return found
 
 
 def _format(error: BaseException) -> list[str]:

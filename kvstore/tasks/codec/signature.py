@@ -20,8 +20,9 @@ _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 class Signature:
     """The parameters of the task function `name`, and the types of those that need a conversion."""
 
-    def __init__(self, name: str, function: Callable[..., Any]) -> None:
+    def __init__(self, name: str, function: Callable[..., Any], kind: str = "task") -> None:
         self._name = name
+        self._result_text = f"the result of the {kind} {name}"
         # Check calls against the outermost wrapper, because a decorator may supply some arguments itself.
         self._called = _signature(function, follow_wrapped=False)
         self._declared = _signature(function, follow_wrapped=True)
@@ -76,11 +77,19 @@ class Signature:
         args, kwargs = call[:2] if len(call) == 3 and isinstance(call[2], dict) else call
         return (args, kwargs) if self._is_plain else self._convert(codec.decode, args, kwargs)
 
+    def normalise(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Return the arguments of a call, with as many of them by position as possible."""
+        if kwargs:
+            with suppress(TypeError):  # the call itself will report that
+                bound = self._declared.bind(*args, **kwargs)
+                return bound.args, bound.kwargs
+        return args, kwargs
+
     def encode_result(self, result: object) -> bytes:
         """Encode a result, or None as no bytes. A result that could not be decoded is refused."""
         if result is None:
             return b""
-        what = f"the result of the task {self._name}"
+        what = self._result_text
         if self._is_result_plain:
             return _dump(what, result)
         data = _dump(what, _converted(codec.encode, what, result, self._result))
@@ -88,7 +97,7 @@ class Signature:
         return data
 
     def decode_result(self, data: bytes) -> Any:
-        what = f"the result of the task {self._name}"
+        what = self._result_text
         return _converted(codec.decode, what, json.loads(data or b"null"), self._result)
 
     def _convert(

@@ -20,11 +20,11 @@ from kvstore.client.tasks.work import WorkStream, must_confirm
 from kvstore.pb.tasks_pb2 import TaskWorkResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.log_context import label_records
-from kvstore.tasks.attempt.outcome import Outcome
+from kvstore.tasks.attempt.outcome import STOPPED, Outcome
 from kvstore.tasks.hooks import around, around_async
 from kvstore.tasks.processes.child import Children
 from kvstore.tasks.processes.keeper import Keeper
-from kvstore.tasks.worker.job import GIVEN_BACK, NOT_STARTED, STOPPED, Job, ReportLinger
+from kvstore.tasks.worker.job import GIVEN_BACK, NOT_STARTED, Job, ReportLinger
 from kvstore.tasks.worker.reporter import Reporter, put_back
 from kvstore.tasks.worker.runner import CANCEL_SECONDS, Runner
 from kvstore.tasks.worker.task_log import TaskLog

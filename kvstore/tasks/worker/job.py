@@ -8,9 +8,8 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
-from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.attempt.outcome import STOPPED, Failure
 
-STOPPED: Final = Failure("the attempt was stopped")
 NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
 GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True, is_leaving=True)
 # To batch reports into one request, a finished attempt may wait until this many seconds after its assignment.

@@ -22,7 +22,7 @@ from kvstore.client.topics.failures import ERROR_LENGTH_MAX
 from kvstore.common.transactions import TASKS_MAX, AnyTxn
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.tasks.app import App
-from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
+from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure, Outcome, Success
 from kvstore.tasks.worker.job import Job
 from kvstore.tasks.worker.task_log import TaskLog
 
@@ -33,9 +33,7 @@ PUT_BACK_SECONDS: Final = 0.5  # initial delay before reassigning a task that th
 # The delay before a task reruns after its commit conditions have failed twice. The first rerun has no delay.
 CONFLICT_SECONDS: Final = 0.02
 DELAY_SECONDS_MAX: Final = 10.0
-CONFLICTS_MAX: Final = 100  # once a task has had this many conflicts on one worker, each further one uses a retry
 REMEMBERED_MAX: Final = 10_000  # the number of tasks whose conflicts are remembered
-CONDITION_FALSE: Final = "a condition of the task's transaction was false"
 
 
 def put_back(job: Job, reason: str) -> Failure:
@@ -116,6 +114,8 @@ class Reporter:
                 is_released=failure.is_released,
                 is_leaving=failure.is_leaving,
                 delay=failure.delay,
+                is_cancelled=failure.is_cancelled,
+                suspension=failure.suspension,
             ),
             (ClientError,),
         )

@@ -26,9 +26,9 @@ from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.processes.child import Child, Children
 from kvstore.tasks.processes.keeper import Keeper
 from kvstore.tasks.processes.keeper_main import INTERRUPT_SIGNAL
+from kvstore.tasks.threads import Threads
 from kvstore.tasks.worker.job import NOT_STARTED, Job
 from kvstore.tasks.worker.task_log import TaskLog
-from kvstore.tasks.worker.threads import Threads
 
 CANCEL_SECONDS: Final = 3.0  # the time that a cancelled coroutine has to return, before the worker stops waiting
 

@@ -8,8 +8,8 @@ from typing import Any, final
 import structlog
 
 from kvstore.client.logs import Logger
-from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.worker.job import STOPPED, Job
+from kvstore.tasks.attempt.outcome import STOPPED, Failure
+from kvstore.tasks.worker.job import Job
 
 log = Logger("kvstore.tasks.worker")
 
@@ -36,7 +36,11 @@ class TaskLog:
 
     def failed(self, job: Job, failure: Failure) -> None:
         summary = failure.error.rstrip().rpartition("\n")[2]
-        if failure.error == STOPPED.error:
+        if failure.suspension is not None:
+            self._routine.info("workflow suspended", **_fields(job), waits_for=failure.suspension.reason)
+        elif failure.is_cancelled:
+            self._routine.info("workflow cancelled", **_fields(job))
+        elif failure.error == STOPPED.error:
             log.warning("task stopped; it was cancelled, has timed out or was reassigned", **_fields(job))
         elif failure.is_released:
             log.warning("task put back", **_fields(job), reason=summary)

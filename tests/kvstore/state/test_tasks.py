@@ -9,6 +9,7 @@ import pytest
 from google.protobuf.message import Message
 
 from kvstore import errors
+from kvstore.common.task_rules import backoff_ms
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
@@ -44,7 +45,6 @@ from kvstore.state.command import UnknownRequest
 from kvstore.state.tasks.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.groups import NO_GROUP
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.options import backoff_ms
 from kvstore.state.tasks.reads import list_tasks, read_status
 from kvstore.state.tasks.schedules import NO_SCHEDULE, list_schedules
 from kvstore.state.tasks.submission import NO_TASK

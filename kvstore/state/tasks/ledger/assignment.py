@@ -167,6 +167,8 @@ class Ledger:
             self.write(delivery)
             return
         delivery.at, delivery.since = 0, now
+        if delivery.HasField("task") and delivery.task.is_suspended:
+            delivery.task.is_suspended, delivery.task.progress = False, ""
         worker = None if queue.row.waiting else self._next_worker(queue)
         if worker is not None and self._may_start(queue, now):
             self._assign(delivery, queue, worker, now)

@@ -16,7 +16,8 @@ class Threads:
     `ThreadPoolExecutor` would work, but its futures and locks cost more than the rest of a short task's run.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_daemon: bool = False) -> None:
+        self._is_daemon = is_daemon
         self._calls: SimpleQueue[Callable[[], Callable[[], None]] | None] = SimpleQueue()
         self._idle: deque[None] = deque()  # counts the idle threads; unlike an int, a deque needs no lock
         self._started = 0
@@ -27,7 +28,7 @@ class Threads:
         `call` returns a callback that reports its result. The callback runs once the thread is marked idle again.
         """
         if not self._reserve():
-            threading.Thread(target=self._serve, name=f"task_{self._started}", daemon=False).start()
+            threading.Thread(target=self._serve, name=f"task_{self._started}", daemon=self._is_daemon).start()
             self._started += 1
         self._calls.put(call)
 

@@ -1,0 +1,75 @@
+"""Checkpoints: a worker appends an entry to the journal of a workflow run, together with a transaction and tasks.
+
+The fencing token keeps an earlier attempt from writing. `Checkpoint.after` keeps a request that is sent twice, or a
+step that has run twice, from committing twice.
+"""
+
+from typing import Final
+
+from kvstore import errors
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead, TaskCompleteRequest, TaskCompleteResponse, TaskParent
+from kvstore.state.tasks import signals
+from kvstore.state.tasks.attempts import STALE_ATTEMPT, check_following, create_following, held_attempt
+from kvstore.state.tasks.journals import NOT_A_RUN, RECORD_BYTES_MAX, RECORDS_MAX
+from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.reads import read_options
+from kvstore.state.tasks.txns import run_txn, with_txn
+
+DEPTH_MAX: Final = 50  # levels of children
+# A run whose journal is full can still continue as new, fail or be cancelled: those entries get twice the room.
+_CLOSING_ROOM: Final = 2
+_CLOSING: Final = (JournalEntry.CANCELLING, JournalEntry.CONTINUED, JournalEntry.FAILED)
+
+JOURNAL_FULL: Final = KvError(
+    Code.FAILED_PRECONDITION,
+    f"{errors.JOURNAL_FULL}it may have {RECORDS_MAX} entries with {RECORD_BYTES_MAX >> 20} MiB; "
+    "let a long loop call continue_as_new",
+)
+TOO_DEEP: Final = KvError(Code.FAILED_PRECONDITION, f"kvstore: children can be nested at most {DEPTH_MAX} deep")
+CHILD_EXISTS: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: another task has the id or unique key of the child")
+
+
+async def checkpoint(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool) -> bytes | KvError:
+    held = held_attempt(tasks, wanted.id, wanted.token)
+    if held is None or held.task.is_cancelled:
+        raise STALE_ATTEMPT.fresh()
+    head, entry, now = tasks.journals.head(wanted.id), wanted.checkpoint.entry, group.entry_time
+    if head is None:
+        raise NOT_A_RUN.fresh()
+    if not wanted.checkpoint.HasField("entry"):
+        tasks.journals.drop(wanted.id, head, wanted.checkpoint.drop)
+        return TaskCompleteResponse(completed=True).SerializeToString()
+    if tasks.journals.last_with_key(head, entry.key) != wanted.checkpoint.after:
+        return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
+    room = _CLOSING_ROOM if entry.kind in _CLOSING else 1
+    if head.records >= room * RECORDS_MAX or head.record_bytes + entry.ByteSize() > room * RECORD_BYTES_MAX:
+        raise JOURNAL_FULL.fresh()
+    if entry.kind == JournalEntry.CHILD:
+        _adopt(tasks, wanted, head)
+    check_following(tasks, group, wanted.tasks)
+    succeeded, done, ops = await run_txn(tasks, group, wanted, answer, "", ())
+    response = TaskCompleteResponse(completed=succeeded)
+    if succeeded:
+        head.is_cancelled &= entry.kind != JournalEntry.CONTINUED
+        tasks.journals.append(wanted.id, head, entry, now)
+        response.number, response.time_ms = entry.number, entry.time_ms
+        response.duplicates.extend(create_following(tasks, wanted.tasks, now))
+        if held.losses or held.excused != held.attempt - 1:
+            # The run has made progress, so earlier lost workers no longer count against it.
+            held.losses, held.excused = 0, held.attempt - 1
+            tasks.ledger.write(held)
+    signals.send(tasks, group, ops)
+    return with_txn(response, done)
+
+
+def _adopt(tasks: Lifecycle, wanted: TaskCompleteRequest, head: JournalHead) -> None:
+    """Make the request's tasks children of the run. Raises KvError if the run would never hear from one of them."""
+    depth = read_options(tasks.rows, wanted.id).parent.depth + 1
+    if depth > DEPTH_MAX:
+        raise TOO_DEEP.fresh()
+    if any(tasks.is_known(task.id) or tasks.unique_key_owner(task) for task in wanted.tasks):
+        raise CHILD_EXISTS.fresh()
+    for task in wanted.tasks:
+        task.parent.CopyFrom(TaskParent(id=wanted.id, serial=head.serial, key=wanted.checkpoint.entry.key, depth=depth))

@@ -1,0 +1,133 @@
+"""The journals of workflow runs. A run is a task, and its journal is the list of what has happened to it.
+
+    k ID                  -> JournalHead
+    j SERIAL NUMBER       -> JournalEntry
+    m SERIAL KEY          -> NUMBER            the last entry that a worker has written with this key
+
+Entries are stored under the run's serial number, so a new run may take the id while a timer still deletes them.
+"""
+
+from collections.abc import Iterable
+from struct import Struct
+from typing import Final, final
+
+from kvstore.common.task_rules import DROPPED_BYTES_MAX, DROPPED_MAX, is_record
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.schema import pack_u64, unpack_u64
+from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.timer_rows import MILLISECOND, STEP_BYTES
+
+# Signals have limits of their own, so that senders cannot take the room that a run needs to receive them.
+RECORDS_MAX: Final = 20_000
+RECORD_BYTES_MAX: Final = 32 << 20
+SIGNALS_MAX: Final = 10_000
+SIGNAL_BYTES_MAX: Final = 32 << 20
+
+NOT_A_RUN: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: the task is not a workflow run")
+
+HEADS: Final = b"k"  # row prefixes
+ENTRIES: Final = b"j"
+_LAST: Final = b"m"
+ENTRY_BYTES: Final = 100  # the size of an entry's rows, apart from the entry itself
+_SCAN_STEPS: Final = 32  # a scan in apply costs as much as deleting this many entries
+
+_ENTRY: Final = Struct(">cQQ")
+
+
+def read_head(rows: TaskRows, id_: str) -> JournalHead | None:
+    """Return the head of a run's journal, or None if there is no such workflow run."""
+    found = rows.get(HEADS + id_.encode())
+    return None if found is None else JournalHead.FromString(found)
+
+
+def read_entries(rows: TaskRows, serial: int, after: int, bytes_max: int) -> list[JournalEntry]:
+    """Return the next entries of a journal: at most DROPPED_MAX, and about `bytes_max`."""
+    entries: list[JournalEntry] = []
+    for row, _ in rows.scan(_ENTRY.pack(ENTRIES, serial, after) + b"\0", ENTRIES + pack_u64(serial + 1), DROPPED_MAX):
+        encoded = rows.peek_large(row)
+        entries.append(JournalEntry.FromString(encoded))
+        bytes_max -= len(encoded)
+        if bytes_max <= 0:
+            break
+    return entries
+
+
+@final
+class Journals:
+    def __init__(self, rows: TaskRows, ledger: Ledger) -> None:
+        self._rows = rows
+        self._ledger = ledger
+
+    def head(self, id_: str) -> JournalHead | None:
+        return read_head(self._rows, id_)
+
+    def open(self, id_: str) -> None:
+        self._write(id_, JournalHead(serial=self._ledger.next_number()))
+
+    def close(self, id_: str) -> int:
+        """Delete a run's head. Returns the serial number for `delete_some`, or 0 if the journal has no entries."""
+        head = self.head(id_)
+        self._rows.put(HEADS + id_.encode(), None)
+        return head.serial if head is not None and head.last else 0
+
+    def last_with_key(self, head: JournalHead, key: str) -> int:
+        found = self._rows.get(_last_row(head.serial, key))
+        return 0 if found is None else unpack_u64(found)
+
+    def append(self, id_: str, head: JournalHead, entry: JournalEntry, now: int) -> None:
+        """Give the entry its number and its time, and store it."""
+        entry.number = head.last = head.last + 1
+        entry.time_ms = now // MILLISECOND
+        self._rows.put_large(_ENTRY.pack(ENTRIES, head.serial, entry.number), entry.SerializeToString())
+        if is_record(entry):
+            self._rows.put(_last_row(head.serial, entry.key), pack_u64(entry.number))
+        self._ledger.totals.bytes += entry.ByteSize() + ENTRY_BYTES
+        _count(head, entry, 1)
+        self._write(id_, head)
+
+    def drop(self, id_: str, head: JournalHead, numbers: Iterable[int]) -> None:
+        """Delete entries, until DROPPED_BYTES_MAX are reached."""
+        size = 0
+        for number in numbers:
+            encoded = self._rows.get_large(_ENTRY.pack(ENTRIES, head.serial, number))
+            if encoded is not None:
+                entry = JournalEntry.FromString(encoded)
+                self._delete(head.serial, entry)
+                _count(head, entry, -1)
+                size += len(encoded)
+                if size >= DROPPED_BYTES_MAX:
+                    break
+        self._write(id_, head)
+
+    def delete_some(self, serial: int) -> bool:
+        """Delete the first entries of a closed journal. Returns True if there may be more."""
+        entries, size = read_entries(self._rows, serial, 0, DROPPED_BYTES_MAX), 0
+        for entry in entries:
+            size += entry.ByteSize()
+            self._delete(serial, entry)
+        self._rows.large_bytes += size + STEP_BYTES * (len(entries) + _SCAN_STEPS)
+        return len(entries) == DROPPED_MAX or size >= DROPPED_BYTES_MAX
+
+    def _delete(self, serial: int, entry: JournalEntry) -> None:
+        size = self._rows.delete_large(_ENTRY.pack(ENTRIES, serial, entry.number), entry.ByteSize())
+        self._ledger.totals.bytes -= size + ENTRY_BYTES
+        if is_record(entry) and self._rows.get(_last_row(serial, entry.key)) == pack_u64(entry.number):
+            self._rows.put(_last_row(serial, entry.key), None)
+
+    def _write(self, id_: str, head: JournalHead) -> None:
+        self._rows.put_large(HEADS + id_.encode(), head.SerializeToString())  # unlike `put`, this caches the row
+
+
+def _count(head: JournalHead, entry: JournalEntry, sign: int) -> None:
+    if entry.kind == JournalEntry.SIGNAL:
+        head.signals += sign
+        head.signal_bytes += sign * entry.ByteSize()
+    else:
+        head.records += sign if is_record(entry) else 0
+        head.record_bytes += sign * entry.ByteSize()
+
+
+def _last_row(serial: int, key: str) -> bytes:
+    return _LAST + pack_u64(serial) + key.encode()

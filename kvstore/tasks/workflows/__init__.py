@@ -1,0 +1,38 @@
+"""Durable workflows: functions that survive crashes and deploys, because each of their steps is recorded.
+
+    @app.workflow
+    async def order(number: int) -> str:
+        await step(charge, number)
+        await wait_for("confirmed", timeout=timedelta(days=1))
+        return await step(ship, number)
+
+A run is a task. Whenever it resumes, its function starts from the top, and each operation that is in the run's journal
+returns its recorded outcome. So the function must do all I/O in steps. An ordinary function uses
+`kvstore.tasks.workflows.sync` instead of this module.
+"""
+
+from kvstore.tasks.workflows.children import Child, child
+from kvstore.tasks.workflows.errors import Cancelled, StepFailed
+from kvstore.tasks.workflows.function import WorkflowFunction, continue_as_new
+from kvstore.tasks.workflows.run import in_workflow
+from kvstore.tasks.workflows.steps import StepOptions, step
+from kvstore.tasks.workflows.values import now, patched, random, uuid
+from kvstore.tasks.workflows.waits import sleep, wait_for
+
+__all__ = [
+    "Cancelled",
+    "Child",
+    "StepFailed",
+    "StepOptions",
+    "WorkflowFunction",
+    "child",
+    "continue_as_new",
+    "in_workflow",
+    "now",
+    "patched",
+    "random",
+    "sleep",
+    "step",
+    "uuid",
+    "wait_for",
+]

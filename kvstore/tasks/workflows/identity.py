@@ -1,0 +1,56 @@
+"""Digests of arguments, by which an operation finds its entries in the journal.
+
+A digest must be the same in every process and every release, or the steps of existing runs would run again.
+"""
+
+import dataclasses
+import json
+from base64 import b64encode
+from collections.abc import Mapping
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from hashlib import blake2b
+from pathlib import PurePath
+from typing import Any
+from uuid import UUID
+
+from kvstore.tasks.codec.models import is_model
+
+
+def digest(*values: object) -> str:
+    """Raises TypeError if a value is not data."""
+    return blake2b(_text(values).encode(), digest_size=16).hexdigest()
+
+
+def _text(value: Any) -> str:  # noqa: PLR0911
+    """Return a text that does not depend on the order of a dict or a set."""
+    if isinstance(value, Enum):
+        return _text(value.value)
+    if value is None or isinstance(value, str | int | float):
+        return json.dumps(value)
+    if isinstance(value, list | tuple):
+        return f"[{','.join(map(_text, value))}]"
+    if isinstance(value, Mapping):
+        return f"{{{','.join(sorted([f'{_text(key)}:{_text(item)}' for key, item in value.items()]))}}}"
+    if isinstance(value, set | frozenset):
+        return f"({','.join(sorted(map(_text, value)))})"
+    if isinstance(value, bytes | bytearray):
+        return f"<{b64encode(value).decode()}>"
+    if isinstance(value, date | time | timedelta | Decimal | UUID | PurePath):
+        return json.dumps(str(value))
+    return _text(_fields(value))
+
+
+def _fields(value: Any) -> dict[str, Any]:
+    """Return the fields that differ from their defaults, so that a class may get a new field with a default."""
+    fields: list[tuple[str, Any, Any]]
+    if dataclasses.is_dataclass(type(value)):
+        fields = [(field.name, field.default, field.default_factory) for field in dataclasses.fields(value)]
+    elif is_model(type(value)):
+        fields = [(name, field.default, field.default_factory) for name, field in type(value).model_fields.items()]
+        fields += [(name, dataclasses.MISSING, None) for name in value.model_extra or ()]
+    else:
+        raise TypeError(f"a {type(value).__name__} is not data")
+    defaults = {name: factory() if factory in (list, dict, set) else default for name, default, factory in fields}
+    return {name: found for name, default in defaults.items() if (found := getattr(value, name)) != default}

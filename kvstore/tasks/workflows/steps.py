@@ -1,0 +1,224 @@
+"""Steps: calls whose outcome is recorded, in one commit with their writes to the store."""
+
+import asyncio
+import inspect
+import random
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack, final, overload
+from weakref import WeakKeyDictionary
+
+from kvstore.client.durations import Duration, InvalidOption, duration_ms
+from kvstore.client.errors import ClientError, DuplicateKey, TooManyOperations
+from kvstore.client.logs import Logger
+from kvstore.common.task_rules import backoff_ms, retries
+from kvstore.pb.tasks_pb2 import JournalEntry, Task
+from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
+from kvstore.tasks.change import Attempt, running
+from kvstore.tasks.codec.signature import Signature
+from kvstore.tasks.django import check_async_connections
+from kvstore.tasks.errors import NonRetryable
+from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.options import task_template
+from kvstore.tasks.workflows.errors import RunStopped, StepFailed, dump_error, load_error
+from kvstore.tasks.workflows.identity import digest
+from kvstore.tasks.workflows.journal import Kind
+from kvstore.tasks.workflows.run import Run, Want, active, current_run
+from kvstore.tasks.workflows.threads import awaited, call_in_thread
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+log = Logger(__name__)
+
+CONFLICT_SECONDS: Final = 0.005  # after each conflict, a step waits up to this much longer before it runs again
+
+# Inspecting a function takes longer than the rest of a short step. By function, and by whether it is bound.
+_signatures: Final[WeakKeyDictionary[Any, dict[bool, Signature]]] = WeakKeyDictionary()
+
+
+class StepOptions(TypedDict, total=False):
+    """The options of `step.using`. A duration is a number of seconds or a `timedelta`."""
+
+    name: str  # the step's name in the journal; the default is the function's qualified name
+    key: Any  # data that identifies the step in place of its arguments
+    retries: float  # the number of tries after the first, or `math.inf`; the default is 3
+    backoff: Duration  # the wait before the first retry, doubled for each further one; the default is 1
+    backoff_max: Duration  # the longest wait before a retry; the default is 600
+    run_timeout: Duration  # the time limit of one try
+
+
+class StepDefaults:
+    """What the awaitable and the blocking `step` have in common."""
+
+    def __init__(self, **options: Unpack[StepOptions]) -> None:
+        if unknown := options.keys() - StepOptions.__annotations__.keys():
+            raise InvalidOption(f"a step has no option {min(unknown)}")
+        self._options = options
+        others = {option: value for option, value in options.items() if option not in ("name", "key")}
+        self._template = task_template(options.get("name", ""), others)
+
+    def using(self, **options: Unpack[StepOptions]) -> Self:
+        """Return a `step` with other options, as in `step.using(retries=10)(charge, 7)`."""
+        merged: StepOptions = {**self._options, **options}
+        return type(self)(**merged)
+
+    async def _run(self, function: Any, args: Any, kwargs: Any) -> Any:
+        run = current_run()
+        while isinstance(function, partial):
+            function, args, kwargs = function.func, (*function.args, *args), {**function.keywords, **kwargs}
+        name = self._template.name or _name_of(run, function)
+        signature = _signature(name, function)
+        identity = [self._options["key"]] if "key" in self._options else signature.normalise(args, kwargs)
+        try:
+            key = run.key("step", name, identity)
+        except TypeError as error:
+            raise InvalidOption(f"cannot identify the step {name}, because {error}; use step.using(key=...)") from None
+        return await _Step(run, key, name, partial(function, *args, **kwargs), signature, self._template).outcome()
+
+
+@final
+class Step(StepDefaults):
+    """`await step(function, *args)` calls the function, unless the run has already recorded the outcome of this call.
+
+    What the function writes through `current()` is committed with its result, exactly once. If it raises, it is tried
+    again, and its last exception is raised here. A function that is not a coroutine function runs in a thread.
+    """
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]: ...
+    @awaited
+    def __call__(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        return self._run(function, args, kwargs)
+
+
+step: Final = Step()
+
+
+def _name_of(run: Run, function: Any) -> str:
+    if isinstance(function, TaskFunction):
+        raise InvalidOption(f"{function.name} is a task; start it with child(), or pass an ordinary function to step()")
+    if not callable(function):
+        raise InvalidOption(f"a step needs a function and its arguments, as in step(charge, 7), not {function!r:.200}")
+    name: str = getattr(function, "__qualname__", "<lambda>")
+    if name.endswith("<lambda>"):
+        raise InvalidOption("a step needs a function with a name; give it one with step.using(name=..., key=...)")
+    # The module is no part of the name, so that a function can be moved while runs are in progress.
+    module = getattr(function, "__module__", None) or ""
+    if (other := run.step_origins.setdefault(name, module)) != module:
+        problem = f"{other} and {module} both have a step named {name}; give one of them step.using(name=...)"
+        raise run.stop(RunStopped(Failure(problem, is_final=True)))
+    return name
+
+
+def _signature(name: str, function: Any) -> Signature:
+    inner = getattr(function, "__func__", function)
+    known = _signatures.setdefault(inner, {}) if inspect.isfunction(inner) else {}
+    if (found := known.get(inner is function)) is None:
+        found = known[inner is function] = Signature(name, function, kind="step")
+    return found
+
+
+def decoded(run: Run, decode: Callable[[bytes], Any], data: bytes) -> Any:
+    """Decode a recorded result. If it no longer fits its annotation, fail the run without running compensation."""
+    try:
+        return decode(data)
+    except ValueError as error:
+        raise run.stop(RunStopped(replace(Failure.of(error), is_final=True))) from None
+
+
+def failed_entry(key: str, name: str, error: BaseException, text: str) -> JournalEntry:
+    return JournalEntry(kind=Kind.STEP, key=key, name=name, data=dump_error(error), error=text)
+
+
+@dataclass(slots=True)
+class _Step:
+    run: Run
+    key: str
+    name: str
+    call: "partial[Any]"
+    signature: Signature
+    options: Task
+
+    async def outcome(self) -> Any:
+        failures: list[int] = []  # the numbers of the RETRY entries
+        want = Want((self.key,), partial(self._try, 1))
+        while (entry := await self.run.receive(want)).kind == Kind.RETRY:
+            failures.append(entry.number)
+            action = partial(self._try, len(failures) + 1)
+            want = Want((self.key,), action, entry.time_ms + entry.wait_ms, f"retry of {self.name}")
+        if entry.error:
+            raise self.run.caused_by(load_error(entry), [*failures, entry.number])
+        return decoded(self.run, self.signature.decode_result, entry.data)
+
+    async def _try(self, number: int) -> None:
+        """Call the function, and write an entry for its result or its exception."""
+        active.set(None)
+        journal, loop = self.run.journal, asyncio.get_running_loop()
+        started = loop.time()
+        try:
+            await self._call_and_commit(number)
+            return
+        except BaseException as error:
+            task = asyncio.current_task()
+            if isinstance(error, RunStopped) or (task is not None and task.cancelling()):
+                raise
+            failure = Failure.of(error)
+            entry = failed_entry(self.key, self.name, error, failure.error)
+            is_final = failure.is_final or isinstance(error, TooManyOperations | DuplicateKey)
+        entry.took_ms = round(1000 * (loop.time() - started))
+        if not is_final and number <= retries(self.options):
+            options = Task(id=self._idempotency_key())  # the id seeds the jitter
+            options.MergeFrom(self.options)
+            entry.kind, entry.data = Kind.RETRY, b""
+            entry.wait_ms = (
+                backoff_ms(options, number) if failure.delay is None else duration_ms("after", failure.delay)
+            )
+        log.warning("step failed", task=journal.store.id, step=self.name, attempt=number, exception=failure.traceback)
+        await journal.write(entry)
+
+    async def _call_and_commit(self, number: int) -> None:
+        journal, loop, before = self.run.journal, asyncio.get_running_loop(), None
+        for conflicts in range(1, CONFLICTS_MAX + 1):
+            attempt, started = journal.store.new_attempt(self.name, number), loop.time()
+            attempt.idempotency_key = self._idempotency_key()
+            entry = JournalEntry(kind=Kind.STEP, key=self.key, name=self.name, data=await self._call(attempt))
+            entry.took_ms = round(1000 * (loop.time() - started))
+            txn = attempt.request()
+            if await journal.write(entry, txn, attempt.tasks):
+                return
+            # A step that has lost a race reads newer values when it runs again, so that does not use up a retry.
+            if txn is None or list(txn.compare) == before:
+                break
+            before = list(txn.compare)
+            await asyncio.sleep(random.uniform(0, CONFLICT_SECONDS * conflicts))
+        raise StepFailed(CONDITION_FALSE)
+
+    async def _call(self, attempt: Attempt) -> bytes:
+        running.set(attempt)
+        seconds = self.options.run_timeout_ms / 1000
+        limit = asyncio.timeout(seconds or None)
+        try:
+            async with limit:
+                is_async = inspect.iscoroutinefunction(self.call.func)
+                result = self.call() if is_async else await call_in_thread(self.call)
+                if inspect.isawaitable(result):
+                    check_async_connections()
+                    result = await result
+        except BaseException as error:
+            attempt.is_cancelled = True  # a thread cannot be interrupted, but may poll this
+            if limit.expired():
+                raise TimeoutError(f"the step took longer than {seconds:g} s") from error
+            raise
+        try:
+            return self.signature.encode_result(result)
+        except ClientError as error:
+            raise NonRetryable(error.message) from None  # another try would only repeat the step's effects
+
+    def _idempotency_key(self) -> str:
+        return digest(self.run.journal.store.id, self.run.journal.serial, self.key)

@@ -1,0 +1,75 @@
+"""The calls that one attempt of a run makes to the cluster."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import TypeVar, final
+
+from kvstore.client import errors
+from kvstore.client.commits import txn_field
+from kvstore.client.logs import Logger
+from kvstore.common.transactions import AnyTxn
+from kvstore.errors import JOURNAL_FULL
+from kvstore.pb.tasks_pb2 import Checkpoint, Task, TaskCompleteRequest, TaskCompleteResponse, TaskJournalResponse
+from kvstore.tasks.attempt.outcome import STOPPED, Failure
+from kvstore.tasks.change import RETRY_SECONDS, Attempt
+from kvstore.tasks.connections import is_outage
+from kvstore.tasks.workflows.errors import RunStopped
+
+T = TypeVar("T")
+
+log = Logger(__name__)
+
+
+@final
+class Store:
+    """Retries each call for as long as the worker lets the attempt run. Raises `RunStopped` or `ClientError`."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        if attempt._app is None:
+            raise RuntimeError("a workflow needs a worker; in a test, use kvstore.tasks.workflows.testing")
+        self.id = attempt.id
+        self._attempt = attempt
+        self._tasks = attempt._app.client.tasks
+
+    def new_attempt(self, name: str, number: int) -> Attempt:
+        """Return what `current()` is in one try of a step."""
+        run = self._attempt
+        made = Attempt(run.id, number, run._report_progress, token=run.token, app=run._app, on_outage=run._on_outage)
+        made.name, made._limits = name, run._limits
+        return made
+
+    async def read(self, after: int) -> TaskJournalResponse:
+        return await self._retry(lambda: self._tasks._journal_page(self.id, after))
+
+    async def write(self, checkpoint: Checkpoint, txn: AnyTxn | None, tasks: Sequence[Task]) -> TaskCompleteResponse:
+        request = TaskCompleteRequest(
+            id=self.id, token=self._attempt.token, checkpoint=checkpoint, tasks=tasks, **txn_field(txn)
+        )
+        return await self._retry(lambda: self._tasks._checkpoint(request))
+
+    async def cancel_child(self, id_: str) -> None:
+        with suppress(errors.NotFound, errors.PermissionDenied):
+            await self._retry(lambda: self._tasks.cancel(id_))
+
+    async def resume_child(self, id_: str) -> None:
+        with suppress(errors.PreconditionFailed):  # the child has completed in the meantime
+            await self._retry(lambda: self._tasks.retry(id_))
+
+    async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
+        reason = ""
+        while True:
+            try:
+                return await call()
+            except errors.StaleAttempt:
+                raise RunStopped(STOPPED) from None
+            except errors.ClientError as error:
+                if error.message.startswith(JOURNAL_FULL):
+                    raise RunStopped(Failure(error.message, is_final=True)) from None
+                is_passing = is_outage(error) or isinstance(error, errors.DataLoss) or error.outcome_unknown
+                if not is_passing or isinstance(error, errors.QuotaExceeded | errors.RequestTooLarge):
+                    raise
+                if error.message != reason:
+                    log.warning("workflow waits for the cluster", task=self.id, reason=(reason := error.message))
+            self._attempt._on_outage()
+            await asyncio.sleep(RETRY_SECONDS)

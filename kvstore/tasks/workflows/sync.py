@@ -1,0 +1,81 @@
+"""The operations of a workflow that is an ordinary function. They block instead of being awaited."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Generic, ParamSpec, TypeVar, final, overload
+
+from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.workflows import children, values, waits
+from kvstore.tasks.workflows.errors import Cancelled, StepFailed
+from kvstore.tasks.workflows.function import continue_as_new
+from kvstore.tasks.workflows.steps import StepDefaults
+from kvstore.tasks.workflows.threads import blocking, run_branch
+
+__all__ = [
+    "Cancelled",
+    "Child",
+    "StepFailed",
+    "child",
+    "continue_as_new",
+    "gather",
+    "now",
+    "patched",
+    "random",
+    "sleep",
+    "step",
+    "uuid",
+    "wait_for",
+]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+@final
+class Step(StepDefaults):
+    """The blocking form of `kvstore.tasks.workflows.step`."""
+
+    @overload
+    def __call__(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def __call__(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return blocking(self._run)(function, args, kwargs)
+
+
+@final
+class Child(Generic[R]):
+    """The blocking form of `kvstore.tasks.workflows.Child`."""
+
+    def __init__(self, started: children.Child[R]) -> None:
+        self.id = started.id  # the task's id
+        self._started = started
+
+    def result(self) -> R:
+        """Wait for the child's result, without holding a worker. Raises `TaskFailed` or `TaskCancelled`."""
+        return blocking(self._started.result)()
+
+
+def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Child[R]:
+    """Start a workflow or a task exactly once, and return it without waiting for its result."""
+    return Child(blocking(lambda: children.child(function, *args, **kwargs))())
+
+
+@blocking
+async def gather(*branches: Callable[[], Any]) -> list[Any]:
+    """Run functions side by side, as in `gather(lambda: step(book, "hotel"), lambda: step(book, "flight"))`.
+
+    Returns their results in order. If any of them raises, the first such error is raised once all have finished.
+    """
+    tasks = [asyncio.create_task(run_branch(branch)) for branch in branches]
+    await asyncio.gather(*tasks, return_exceptions=True)
+    return [task.result() for task in tasks]
+
+
+step: Final = Step()
+sleep: Final = blocking(waits.sleep)
+wait_for: Final[Callable[..., Any]] = blocking(waits.wait_for)
+now: Final = blocking(values.now)
+random: Final = blocking(values.random)
+uuid: Final = blocking(values.uuid)
+patched: Final = blocking(values.patched)

@@ -1,0 +1,126 @@
+"""Runs the ordinary functions of workflows and steps in threads."""
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
+from contextvars import ContextVar, copy_context
+from functools import cache, partial, wraps
+from typing import Any, ParamSpec, TypeAlias, TypeVar, cast
+
+from kvstore.tasks.django import fresh_connections
+from kvstore.tasks.threads import Threads
+from kvstore.tasks.workflows.run import current_run
+
+P = ParamSpec("P")
+R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
+
+_Operation: TypeAlias = Callable[[], Awaitable[Any]]
+_Result: TypeAlias = tuple[Any, BaseException | None]  # a future cannot carry every exception, so results are pairs
+
+# In the thread of a workflow: the function that has the event loop run an operation.
+_caller: ContextVar[Callable[[_Operation], Any] | None] = ContextVar("kvstore workflow thread", default=None)
+
+
+@cache
+def _threads(_process: int) -> Threads:
+    return Threads(is_daemon=True)  # a step that hangs must not keep a stopped worker from exiting
+
+
+def _unpack(result: _Result) -> Any:
+    if result[1] is not None:
+        raise result[1]
+    return result[0]
+
+
+def _start(function: Callable[[], Any], done: Callable[[_Result], object]) -> None:
+    """Call a function in a thread, and then `done` on the running event loop."""
+    loop, context = asyncio.get_running_loop(), copy_context()
+
+    def call() -> _Result:
+        try:
+            with fresh_connections():
+                return function(), None
+        except BaseException as error:
+            return None, error
+
+    def report(result: _Result) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(done, result)
+
+    _threads(os.getpid()).start(lambda: partial(report, context.run(call)))
+
+
+async def call_in_thread(function: Callable[[], R]) -> R:
+    results: asyncio.Queue[_Result] = asyncio.Queue()
+    _start(function, results.put_nowait)
+    return cast(R, _unpack(await results.get()))
+
+
+async def run_branch(function: Callable[[], R]) -> R:
+    """Run an ordinary function as a part of the workflow. This coroutine carries out the function's operations."""
+    run, loop = current_run(), asyncio.get_running_loop()
+    inbox: asyncio.Queue[tuple[Any, Future[_Result] | None]] = asyncio.Queue()  # an operation, or the result at the end
+    reply: Future[_Result] | None = None  # what the thread is waiting for
+    is_over = False
+
+    def receive(operation: _Operation | None, wanted: Future[_Result] | None) -> None:
+        if not is_over:
+            inbox.put_nowait((operation, wanted))
+        elif wanted is not None and not wanted.done():
+            wanted.set_result((None, asyncio.CancelledError()))
+
+    def call(operation: _Operation) -> Any:
+        wanted: Future[_Result] = Future()
+        loop.call_soon_threadsafe(receive, operation, wanted)
+        return _unpack(wanted.result())
+
+    def main() -> R:
+        _caller.set(call)
+        return function()
+
+    async def turn(resume: Callable[[], object]) -> Any:
+        resume()
+        return await inbox.get()
+
+    resume: Callable[[], object] = partial(_start, main, lambda result: inbox.put_nowait((result, None)))
+    try:
+        while True:
+            item, reply = await run.in_thread(partial(turn, resume))
+            if reply is None:
+                return cast(R, _unpack(item))
+            try:
+                resume = partial(reply.set_result, (await item(), None))
+            except BaseException as error:
+                resume = partial(reply.set_result, (None, error))
+    finally:
+        is_over = True
+        receive(None, reply if inbox.empty() else inbox.get_nowait()[1])
+
+
+def blocking(operation: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, R]:
+    """Return the form of an operation that an ordinary function calls."""
+
+    @wraps(operation)
+    def call(*args: P.args, **kwargs: P.kwargs) -> R:
+        caller = _caller.get()
+        if caller is None:
+            current_run()
+            raise TypeError("this call would block; in a coroutine, use kvstore.tasks.workflows, and await it")
+        return cast(R, caller(partial(operation, *args, **kwargs)))
+
+    return call
+
+
+def awaited(operation: F) -> F:
+    """Make an operation raise in an ordinary function, where it would never be awaited and silently do nothing."""
+
+    @wraps(operation)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if _caller.get() is not None:
+            raise TypeError("in a workflow that is not a coroutine function, use kvstore.tasks.workflows.sync")
+        return operation(*args, **kwargs)
+
+    return cast(F, call)

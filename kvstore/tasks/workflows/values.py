@@ -1,0 +1,49 @@
+"""Values that would differ between the replays of a run, unless they are recorded.
+
+Each has a name. If they were only counted, new code with one more of them would give each later one another's value.
+"""
+
+import json
+import secrets
+from collections.abc import Callable
+from datetime import UTC, datetime
+from uuid import UUID, uuid4
+
+from kvstore.client.task_ids import check_name
+from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.tasks.workflows.journal import Kind
+from kvstore.tasks.workflows.run import current_run
+from kvstore.tasks.workflows.threads import awaited
+
+
+@awaited
+async def now(name: str) -> datetime:
+    """Return the cluster's time in UTC, as of when the run first came to this call. `name` says what it is for."""
+    journal = current_run().journal
+    entry = await _recorded("now", name, lambda: f'{{"offset_ms":{journal.offset_ms}}}')
+    return datetime.fromtimestamp((entry.time_ms - json.loads(entry.data)["offset_ms"]) / 1000, UTC)
+
+
+@awaited
+async def random(name: str) -> float:
+    """Return a random number from 0 to below 1, which is the same in every replay. `name` says what it is for."""
+    return float((await _recorded("random", name, lambda: repr(secrets.SystemRandom().random()))).data)
+
+
+@awaited
+async def uuid(name: str) -> UUID:
+    """Return a random UUID, which is the same in every replay. `name` says what it is for."""
+    return UUID(json.loads((await _recorded("uuid", name, lambda: f'"{uuid4()}"')).data))
+
+
+@awaited
+async def patched(name: str) -> bool:
+    """Return False in a run that had passed this point before the call was added to the code, and True in any other."""
+    run = current_run()
+    return (await _recorded("patch", name, lambda: json.dumps(run.is_caught_up))).data == b"true"
+
+
+async def _recorded(what: str, name: str, make: Callable[[], str]) -> JournalEntry:
+    check_name("a value", name)
+    run, kind = current_run(), Kind.PATCH if what == "patch" else Kind.VALUE
+    return await run.record(run.key(what, name), lambda: JournalEntry(kind=kind, name=name, data=make().encode()))

@@ -1,0 +1,76 @@
+"""Sleeping, and waiting for signals."""
+
+import json
+from collections.abc import Coroutine
+from datetime import datetime
+from functools import partial
+from typing import Any, TypeVar, overload
+
+from kvstore.client.durations import Duration, duration_ms, time_ms
+from kvstore.client.task_ids import check_name
+from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.tasks import codec
+from kvstore.tasks.workflows.journal import Kind, signal_slot
+from kvstore.tasks.workflows.run import Run, Want, current_run
+from kvstore.tasks.workflows.threads import awaited
+
+T = TypeVar("T")
+
+
+@awaited
+async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
+    """Wait for some seconds, for a `timedelta`, or until a `datetime`. The run holds no worker in the meantime.
+
+    name: identifies the sleep in place of its duration. Without it, a run sleeps anew if the duration changes.
+    """
+    run, wait_ms = current_run(), _limit("duration", duration)
+    if name:
+        check_name("a sleep", name)
+    key = run.key("sleep", name or wait_ms)
+    begun = await run.record(key, lambda: JournalEntry(kind=Kind.SLEEP, name=name, wait_ms=_left(run, duration)))
+    await _wait(run, begun, (key,), f"sleep {name}".rstrip())
+
+
+@overload
+def wait_for(name: str, *, timeout: Duration | datetime | None = None) -> Coroutine[Any, Any, Any]: ...
+@overload
+def wait_for(name: str, kind: type[T], *, timeout: Duration | datetime | None = None) -> Coroutine[Any, Any, T]: ...
+@awaited
+async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime | None = None) -> Any:
+    """Return the value of the next signal with this name, which may have arrived earlier. Each is received once.
+
+    kind: the type of the value, such as a dataclass. The default is JSON data.
+    timeout: raise `TimeoutError` if no signal arrives in this time. A later signal is kept for the next `wait_for`.
+    """
+    run = current_run()
+    check_name("a signal", name)
+    if timeout is not None:
+        _limit("timeout", timeout)
+    key = run.key("wait", name)
+    begun = await run.record(
+        key, lambda: JournalEntry(kind=Kind.WAIT, name=name, wait_ms=None if timeout is None else _left(run, timeout))
+    )
+    entry = await _wait(run, begun, (key, signal_slot(name)), f"signal {name}")
+    if entry.kind == Kind.TIMEOUT:
+        raise run.caused_by(TimeoutError(f"the signal {name} has not arrived in time"), [begun.number, entry.number])
+    try:
+        return codec.decode(json.loads(entry.data or b"null"), kind)
+    except Exception as error:  # a constructor or a validator may raise anything
+        raise run.caused_by(ValueError(f"the signal {name} has an unfit value: {error}"), [entry.number]) from error
+
+
+def _limit(option: str, value: Duration | datetime) -> int:
+    return time_ms(option, value) if isinstance(value, datetime) else duration_ms(option, value)
+
+
+def _left(run: Run, value: Duration | datetime) -> int:
+    now_ms = run.journal.now_ms - run.journal.offset_ms if isinstance(value, datetime) else 0
+    return max(_limit("", value) - now_ms, 0)
+
+
+async def _wait(run: Run, begun: JournalEntry, slots: tuple[str, ...], reason: str) -> JournalEntry:
+    want = Want(slots, reason=reason, is_step=False)
+    if begun.HasField("wait_ms"):
+        want.due_ms = begun.time_ms + begun.wait_ms
+        want.action = partial(run.journal.write, JournalEntry(kind=Kind.TIMEOUT, key=begun.key, name=begun.name))
+    return await run.receive(want)
