@@ -6,6 +6,7 @@ The worker first sends a `Setup`. For each attempt it then sends a `Load`, to wh
 """
 
 import asyncio
+import copyreg
 import importlib
 import inspect
 import multiprocessing
@@ -25,7 +26,7 @@ from typing import Any, Final, final
 
 from kvstore.client.calls.idempotency import Limits
 from kvstore.client.commits import txn_field
-from kvstore.pb.tasks_pb2 import TaskCompleteRequest
+from kvstore.pb.tasks_pb2 import Suspension, TaskCompleteRequest
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.group_results import GroupResult
@@ -75,6 +76,14 @@ class Outage:
 class Finished:
     outcome: bytes | Failure  # a success is an encoded TaskCompleteRequest
     memory: int  # the child's resident bytes
+
+
+def _suspension(encoded: bytes) -> Suspension:
+    return Suspension.FromString(encoded)
+
+
+# A `Failure` may hold this message, and pickle cannot find generated classes by their names.
+copyreg.pickle(Suspension, lambda message: (_suspension, (message.SerializeToString(),)))
 
 
 def encode(message: object) -> bytes:

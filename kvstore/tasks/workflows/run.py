@@ -4,7 +4,7 @@ An operation *wants* an entry, and may have an *action* that writes it. One loop
 
 1. It delivers the oldest entry that is wanted. So concurrent branches see the same order of events in every replay.
 2. If there is none, it starts the actions. So a replay does not start a step that had lost a race.
-3. If no action is running either, all branches are waiting, and it suspends the run.
+3. If no action is running either, and all branches wait for the journal, it suspends the run.
 
 asyncio does not tell when a branch has got as far as it can. So with several branches, the loop first lets the event
 loop turn until no branch has begun or left an operation for a while.
@@ -21,6 +21,7 @@ from itertools import count
 from typing import Any, Final, TypeAlias, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
+from kvstore.tasks.workflows.branches import waits_outside
 from kvstore.tasks.workflows.errors import Cancelled
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Journal, Kind
@@ -174,12 +175,15 @@ class Run:
             if self._deliver():
                 return False
             self._start_actions()
-            if not self._actions and (self._wants or root.done()):
+            if not self._actions and (self._wants or root.done()) and not self._waits_outside():
                 if self._wants or self._has_branches:
                     await self._settle()
-                return not self._changed.is_set()
+                return not (self._changed.is_set() or self._waits_outside())
         await self._wait()
         return False
+
+    def _waits_outside(self) -> bool:
+        return not self._root.done() and waits_outside(lambda context: context.get(active) is self)
 
     async def _settle(self) -> None:
         moves = -1
@@ -189,7 +193,7 @@ class Run:
                 await asyncio.sleep(0)
 
     async def _wait(self) -> None:
-        if not (self._has_branches and self._actions):
+        if not self._wants or (self._actions and not self._has_branches):
             await self._changed.wait()
             return
         is_timed = self._timed and not self._must_cancel()

@@ -1,0 +1,273 @@
+"""What suspends, stops and fails a run, and what the workflow's function notices of it."""
+
+import asyncio
+import os
+import threading
+import time
+
+import pytest
+
+from kvstore.tasks import App, InvalidOption, Retry, TaskCancelled, TaskFailed, current
+from kvstore.tasks import workflows as wf
+from kvstore.tasks.workflows import sync
+from tests.kvstore.tasks.workers import working
+from tests.kvstore.tasks.workflows.test_runs import SECONDS, count, counted, kinds, once, suspended
+from tests.support.waiting import until
+
+isolated_app = App()
+
+
+@isolated_app.workflow(isolated=True)
+def in_child_process() -> list[int]:
+    first = sync.step(os.getpid)
+    sync.sleep(0.02)
+    return [first, sync.wait_for("number")]
+
+
+async def test_isolated_workflow_is_suspended_and_resumed(member):
+    isolated_app.endpoints = member.address
+    async with isolated_app, working(isolated_app):
+        handle = await isolated_app.submit(in_child_process)
+        await suspended(handle, "number")
+        await handle.signal("number", 7)
+        pid, number = await handle.result(SECONDS)
+    assert (pid != os.getpid(), number) == (True, 7)
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_suspension_runs_no_compensation_and_is_no_error_for_hooks(app, is_async):
+    errors = []
+
+    @app.around_task
+    def hook(_function, _attempt):
+        try:
+            yield
+        except BaseException as error:
+            errors.append(error)
+            raise
+
+    async def coroutine():
+        try:
+            await wf.wait_for("go")
+        except BaseException:
+            await wf.step(count, "compensated")
+            raise
+        finally:
+            await wf.step(count, "cleaned")
+
+    def ordinary():
+        try:
+            sync.wait_for("go")
+        except BaseException:
+            sync.step(count, "compensated")
+            raise
+        finally:
+            sync.step(count, "cleaned")
+
+    order = app.workflow(coroutine if is_async else ordinary)
+    async with working(app):
+        handle = await app.submit(order)
+        await suspended(handle)
+        assert await kinds(handle) == ["wait"]
+        await handle.signal("go")
+        await handle.result(SECONDS)
+    assert [await counted(app, "compensated"), await counted(app, "cleaned"), errors] == [0, 1, []]
+
+
+@pytest.mark.parametrize("outside", [lambda: asyncio.sleep(0.05), lambda: asyncio.to_thread(time.sleep, 0.05)])
+async def test_run_is_not_suspended_while_a_branch_waits_for_something_else(app, outside):
+    @app.workflow
+    async def ask():
+        async def request():
+            await outside()
+            await wf.step(count, "requested")
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(request())
+            await wf.wait_for("answer")
+
+    async with working(app):
+        await suspended(await app.submit(ask), "answer")
+    assert await counted(app, "requested") == 1
+
+
+async def test_branches_that_wait_for_each_other_are_suspended(app):
+    @app.workflow
+    async def relay():
+        event, queue = asyncio.Event(), asyncio.Queue()
+
+        async def first():
+            queue.put_nowait(await wf.wait_for("go"))
+            event.set()
+
+        tasks = [asyncio.create_task(one) for one in (first(), event.wait(), queue.get())]
+        await asyncio.gather(asyncio.wait(tasks), *asyncio.as_completed(tasks))
+        return tasks[2].result()
+
+    async with working(app):
+        handle = await app.submit(relay)
+        await suspended(handle)
+        await handle.signal("go", 3)
+        assert await handle.result(SECONDS) == 3
+
+
+async def test_stopped_worker_hands_the_run_over_and_its_step_commits_nothing(app):
+    begun, release, left = threading.Event(), threading.Event(), threading.Event()
+
+    def slow():
+        current().increment("slow")
+        begun.set()
+        release.wait(SECONDS)
+
+    @app.workflow
+    def job():
+        try:
+            sync.step(count, "first")
+            sync.step(slow)
+        finally:
+            left.set()
+
+    async with working(app):
+        handle = await app.submit(job)
+        await until(begun.is_set)
+    await until(left.is_set)
+    release.set()
+    async with working(app):
+        await handle.result(SECONDS)
+    assert [await counted(app, "first"), await counted(app, "slow")] == [1, 1]
+
+
+async def test_each_branch_of_a_cancelled_run_finishes_its_compensation(app):
+    @app.workflow
+    async def trip():
+        async def leg(name, steps):
+            try:
+                await wf.wait_for(name)
+            except wf.Cancelled:
+                for number in range(steps):
+                    await wf.step(count, f"{name}{number}")
+                raise
+
+        await asyncio.gather(leg("a", 0), leg("b", 3))
+
+    async with working(app):
+        handle = await app.submit(trip)
+        await suspended(handle)
+        await handle.cancel()
+        with pytest.raises(TaskCancelled):
+            await handle.result(SECONDS)
+    assert await counted(app, "b2") == 1
+
+
+async def test_failed_compensation_dead_letters_the_run_and_is_what_resuming_retries(app):
+    is_broken = True
+
+    def refund():
+        assert not is_broken
+        count("refunded")
+
+    @app.workflow
+    async def order():
+        try:
+            await wf.wait_for("never")
+        except wf.Cancelled:
+            await once(refund)
+            raise
+
+    async with working(app):
+        handle = await app.submit(order)
+        await suspended(handle)
+        await handle.cancel()
+        with pytest.raises(TaskFailed, match="AssertionError"):
+            await handle.result(SECONDS)
+        is_broken = False
+        await handle.retry()
+        with pytest.raises(TaskCancelled):
+            await handle.result(SECONDS)
+    assert await counted(app, "refunded") == 1
+
+
+async def test_signal_after_the_timeout_goes_to_the_next_wait_even_if_no_worker_was_there(app):
+    @app.workflow
+    async def order():
+        try:
+            return await wf.wait_for("paid", timeout=0.5)
+        except TimeoutError:
+            return ["late", await wf.wait_for("paid", timeout=0)]
+
+    async def has_state(*states):
+        return "wait" in await kinds(handle) and (await handle.info()).state in states
+
+    await app.client.tasks.set_queue("default", rate=0.001)  # lets only the first attempt start
+    handle = await app.submit(order)
+    async with working(app):
+        await until(lambda: has_state("waiting"))
+        await handle.signal("paid", 1)
+        await app.client.tasks.set_queue("default", rate=0)
+        assert await handle.result(SECONDS) == ["late", 1]
+
+
+async def test_step_can_time_out_ask_for_a_retry_and_exit(app):
+    async def moody():
+        if current().number == 1:
+            await asyncio.Event().wait()
+        if current().number == 2:
+            raise Retry("busy", after=0.01)
+        if current().number == 3:
+            raise asyncio.CancelledError
+        raise SystemExit(3)
+
+    @app.workflow
+    async def job():
+        await wf.step.using(run_timeout=0.05, backoff=0)(moody)
+
+    async with working(app):
+        handle = await app.submit(job)
+        with pytest.raises(TaskFailed, match="StepFailed: builtins.SystemExit: 3"):  # noqa: RUF043
+            await handle.result(SECONDS)
+    errors = [entry.error.splitlines()[-1] for entry in await handle.journal() if entry.kind == "retry"]
+    assert errors == [
+        "TimeoutError: the step took longer than 0.05 s",
+        "kvstore.tasks.errors.Retry: busy",
+        "asyncio.exceptions.CancelledError",
+    ]
+
+
+async def test_steps_that_cannot_be_told_apart_are_refused(app):
+    def other(key):
+        return key
+
+    other.__qualname__, other.__module__ = "count", "billing"
+
+    @app.workflow
+    async def job():
+        for function, argument in ((lambda _: 1, 1), (count, object()), (job, 1)):
+            with pytest.raises(InvalidOption):
+                await wf.step(function, argument)
+        await wf.step(count, "a")
+        try:
+            await wf.step(other, "a")
+        except Exception:
+            await wf.step(count, "compensated")
+
+    async with working(app):
+        with pytest.raises(TaskFailed, match="both have a step named count"):
+            await (await app.submit(job)).result(SECONDS)
+    assert await counted(app, "compensated") == 0
+
+
+async def test_result_that_cannot_be_stored_fails_the_step_without_repeating_it(app):
+    calls = []
+
+    def make(kind):
+        calls.append(kind)
+        return object() if kind == "object" else "x" * (2 << 20)
+
+    @app.workflow
+    async def job():
+        results = await asyncio.gather(wf.step(make, "object"), wf.step(make, "large"), return_exceptions=True)
+        return [type(one).__name__ for one in results]
+
+    async with working(app):
+        assert await (await app.submit(job)).result(SECONDS) == ["NonRetryable", "RequestTooLarge"]
+    assert sorted(calls) == ["large", "object"]
