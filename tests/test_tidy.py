@@ -175,6 +175,7 @@ ENTRY_POINTS = {
     "kvstore/kvctl/main.py": "the script `kvctl`",
     "kvstore/rpc/server/relay/__main__.py": "kvstore/rpc/server/relay/pool.py runs it",
     "kvstore/tasks/workflows/sync.py": "programs import it",
+    "kvstore/tasks/workflows/testing.py": "the tests of programs import it",
     "kvstore/testing/member.py": "kvstore/testing/cluster.py runs it",
     "kvstore/cli/health.py": "the HEALTHCHECK of deploy/Dockerfile runs it",
     "kvstore/testing/plugin.py": "pytest finds it by its entry point",
