@@ -1,5 +1,6 @@
 """Arguments and options that several subcommands share: key ranges, sort orders, lease IDs and values."""
 
+import json
 import os
 import sys
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
@@ -55,6 +56,13 @@ def key_and_range(
 
 def value_bytes(value: str | None) -> bytes:
     return sys.stdin.buffer.read() if value in (None, "-") else os.fsencode(value)
+
+
+def json_value(subcommand: str, text: str) -> object:
+    try:
+        return json.loads(text)
+    except ValueError as error:
+        raise usage(f"{subcommand}: {text!r} is not JSON: {error}") from None
 
 
 def lease_id(text: str) -> int:

@@ -51,7 +51,7 @@ MODULES: Final = {
     "lock": ("lock", "elect"),
     "topic": ("topic list", "topic publish", "topic follow", "topic limit"),
     "subscription": ("subscription list", "subscription set", "subscription dead-letters", "subscription delete"),
-    "task": ("task submit", "task list", "task show", "task watch", "task cancel", "task retry", "task dismiss"),
+    "task": tuple(f"task {one}" for one in ("submit", "list", "show", "watch", "signal", "cancel", "retry", "dismiss")),
     "task_queue": ("task queue", "task schedule"),
     "job": ("job run",),
     "member": (
@@ -106,7 +106,7 @@ GROUPS: Final = {
     "lease": "Manage leases, which delete their keys when they expire.",
     "topic": "Publish and follow messages on topics.",
     "subscription": "Manage subscriptions, and inspect their backlog and dead letters.",
-    "task": "Submit, inspect, cancel and retry tasks; manage queues and schedules.",
+    "task": "Submit, inspect, cancel and retry tasks and workflow runs; manage queues and schedules.",
     "job": "Run a built-in job, such as a backup.",
     "member": "List, add and remove members.",
     "alarm": "List and clear alarms (quota exceeded, corrupt data).",

@@ -18,6 +18,7 @@ from kvstore.client.types import (
     KeyValue,
     OpResult,
     PutResult,
+    SignalResult,
     TtlResult,
     TxnResult,
     WatchResponse,
@@ -89,10 +90,13 @@ _FIELDS: dict[type[OpResult], str] = {
     IncrementResult: "response_increment",
     ExpireResult: "response_expire",
     TtlResult: "response_time_to_live",
+    SignalResult: "response_signal",
 }
 
 
 def _key_fields(result: OpResult) -> dict[str, Any]:
+    if isinstance(result, SignalResult):
+        return {}
     assert isinstance(result, IncrementResult | ExpireResult | TtlResult), "kvctl's txns submit no tasks"
     if isinstance(result, IncrementResult):
         return {"value": result.value}
@@ -100,6 +104,8 @@ def _key_fields(result: OpResult) -> dict[str, Any]:
 
 
 def _key_line(result: OpResult) -> str:
+    if isinstance(result, SignalResult):
+        return "OK"
     assert isinstance(result, IncrementResult | ExpireResult | TtlResult)
     if isinstance(result, IncrementResult):
         return str(result.value)

@@ -10,7 +10,7 @@
 
 A blank line or the end of the input ends each part. A comparison is TARGET("KEY") OPERATOR "VALUE". Targets are value,
 version, create, mod and lease; operators are =, !=, < and >. An operation is put, get or del with its options, or
-kvctl's own increment, ttl or expire. Words may be quoted: "..." may have escapes, '...' may not.
+kvctl's own increment, ttl, expire or signal. Words may be quoted: "..." may have escapes, '...' may not.
 """
 
 import argparse
@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NoReturn
 
 from kvstore.client import txn
-from kvstore.kvctl.arguments import ORDERS, SORT_BY, key_and_range
+from kvstore.kvctl.arguments import ORDERS, SORT_BY, json_value, key_and_range
 from kvstore.kvctl.commands.ttl import new_ttl, parse_ttl
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.pb import rpc_pb2
@@ -38,6 +38,7 @@ _SWITCHES: Final = {  # the operations, with their options that take no value
     "increment": (),
     "ttl": (),
     "expire": ("--persist",),
+    "signal": (),
 }
 
 
@@ -89,11 +90,11 @@ def _call(target: object, method: str, operand: bytes | int) -> rpc_pb2.Compare:
     return result
 
 
-def operation(line: str) -> txn.AnyRequest:
+def operation(line: str) -> txn.AnyRequest:  # noqa: PLR0911
     subcommand, *arguments = words(line)
     if subcommand not in _SWITCHES:
         raise Failure(
-            f"invalid txn request: {line}; it must begin with put, get or del, or with increment, ttl or expire"
+            f"invalid txn request: {line}; it must begin with put, get or del, or with increment, ttl, expire or signal"
         )
     options = _parser(subcommand).parse_args(arguments)
     key = os.fsencode(options.key)
@@ -108,6 +109,8 @@ def operation(line: str) -> txn.AnyRequest:
             ignore_value=options.ignore_value,
             ignore_lease=options.ignore_lease,
         )
+    if subcommand == "signal":
+        return txn.signal(options.key, options.name, json_value("signal", options.value))
     if subcommand == "ttl":
         return txn.ttl(key)
     if subcommand == "expire":
@@ -139,8 +142,11 @@ class _Parser(argparse.ArgumentParser):
 
 
 def _parser(subcommand: str) -> _Parser:
-    parser = _Parser(subcommand, add_help=False)
-    parser.add_argument("key")
+    parser = _Parser("task signal" if subcommand == "signal" else subcommand, add_help=False)
+    parser.add_argument("key", metavar="id" if subcommand == "signal" else None)
+    if subcommand == "signal":
+        parser.add_argument("name")
+        parser.add_argument("value", nargs="?", default="null")
     if subcommand == "put":
         parser.add_argument("value", nargs="?", default="")
         parser.add_argument("--lease", default="0")

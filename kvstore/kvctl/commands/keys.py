@@ -239,7 +239,7 @@ async def txn(
     printf 'value("job") = "open"\\n\\nput job "in work"\\n\\nget job\\n\\n' | kvctl txn
 
     A comparison is value, version, create, mod or lease, then ("KEY"), then =, !=, < or >, then "VALUE".
-    An operation is put, get, del, increment, ttl or expire with its options.
+    An operation is put, get, del, increment, ttl or expire with its options, or signal ID NAME [JSON].
     """
     from kvstore.kvctl.txn_language import parse
 

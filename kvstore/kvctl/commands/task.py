@@ -1,7 +1,6 @@
 """`kvctl task`: the subcommands for individual tasks. Queues and schedules are in task_queue.py."""
 
 import asyncio
-import json
 import re
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -12,7 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from kvstore.client import txn
 from kvstore.client.errors import NotFound, PreconditionFailed, Unavailable, UpgradeRequired
+from kvstore.kvctl.arguments import IdempotencyKey, json_value
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import (
@@ -31,7 +32,7 @@ from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.client.tasks import QueueInfo, ScheduleInfo, SubscriptionInfo, TaskInfo
+    from kvstore.client.tasks import JournalEntry, QueueInfo, ScheduleInfo, SubscriptionInfo, TaskInfo
 
 
 PAGE_TASKS: Final = 1000
@@ -56,9 +57,13 @@ class State(StrEnum):
 
 COMPLETED: Final = frozenset((State.DONE, State.FAILED, State.CANCELLED))
 TASK_TITLES: Final = ("ID", "STATE", "QUEUE", "NAME", "ATTEMPT", "TIME", "PROGRESS OR ERROR")
+TIMELINE_TITLES: Final = ("TIME", "KIND", "NAME", "DURATION", "DETAILS")
+DETAIL_LENGTH: Final = 200  # a timeline shortens longer results and errors
 
 TaskId = Annotated[str, typer.Argument(metavar="ID", help="The task ID.")]
 OptionalId = Annotated[str, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)]
+Workflow = Annotated[bool, typer.Option("--workflow", help="The function is a workflow, and the task is a run of it.")]
+Force = Annotated[bool, typer.Option("--force", help="Do not let a workflow run compensate or cancel its children.")]
 
 
 async def find(client: "Client", queue: str, state: str, page_tasks: int = PAGE_TASKS) -> AsyncIterator["TaskInfo"]:
@@ -80,10 +85,14 @@ def task_row(task: "TaskInfo") -> tuple[str, ...]:
 
 def note(task: "TaskInfo") -> str:
     """Return a one-line summary: the task's progress, or the last line of its last error."""
-    return escaped(task.progress or task.error.strip().rpartition("\n")[2])
+    return escaped(task.progress or _last_line(task.error))
 
 
-def record_json(found: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo") -> dict[str, Any]:
+def _last_line(error: str) -> str:
+    return error.strip().rpartition("\n")[2]
+
+
+def record_json(found: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo | JournalEntry") -> dict[str, Any]:
     fields = present(**asdict(found))
     return {name: base64_text(value) if isinstance(value, bytes) else value for name, value in fields.items()}
 
@@ -96,7 +105,8 @@ def show_record(session: Session, found: "TaskInfo | QueueInfo | ScheduleInfo", 
     if session.write_out is WriteOut.FIELDS:
         for name, value in asdict(found).items():
             title = "ID" if name == "id" else name.title().replace("_", "")
-            write_fields(**{title: value.encode() if isinstance(value, str) else value})
+            if value or name not in ("is_workflow", "parent"):  # ordinary tasks keep the fields that scripts expect
+                write_fields(**{title: value.encode() if isinstance(value, str) else value})
         write()
     elif session.write_out is not WriteOut.TABLE:
         session.show(record_json(found), *lines)
@@ -107,10 +117,7 @@ def parse_arguments(subcommand: str, arguments: list[str]) -> tuple[list[Any], d
     positional: list[Any] = []
     named: dict[str, Any] = {}
     for text in arguments:
-        try:
-            value = json.loads(text)
-        except ValueError as error:
-            raise usage(f"{subcommand}: {text!r} is not JSON: {error}") from None
+        value = json_value(subcommand, text)
         if isinstance(value, list):
             positional += value
         elif isinstance(value, dict):
@@ -172,8 +179,9 @@ async def task_submit(
     wait: Annotated[
         bool, typer.Option("--wait", help="Wait for the task to complete, and print its result instead of its ID.")
     ] = False,
+    workflow: Workflow = False,
 ) -> None:
-    """Submit a task, and print its ID.
+    """Submit a task or a workflow run, and print its ID.
 
     Examples:
 
@@ -204,7 +212,7 @@ async def task_submit(
     if keep:
         options["keep"] = seconds(keep, "--keep")
     task = make_task(name, positional, named, options)
-    task.id = id_ or task.id
+    task.id, task.is_workflow = id_ or task.id, workflow
     submitted = await session.client.tasks.submit([task])
     made = submitted.ids[0]
     # After a client retry, a task with a generated ID looks like a duplicate of itself. Do not report that.
@@ -264,16 +272,38 @@ async def task_list(
 
 
 async def task_show(session: Session, id_: TaskId) -> None:
-    """Print a task's arguments, state, and result or last error.
+    """Print a task's arguments, state, and result or last error, and the timeline of a workflow run.
 
     Example:
 
     kvctl task show 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
     task = await session.client.tasks.get(id_)
+    journal = await session.client.tasks.journal(id_) if task.is_workflow else []
+    if session.is_json:
+        write_json(record_json(task) | ({"journal": list(map(record_json, journal))} if task.is_workflow else {}))
+        return
     show_record(session, task, *_details(task))
     if session.write_out is WriteOut.TABLE:
         write_table(TASK_TITLES, [task_row(task)])
+    if journal and session.write_out is not WriteOut.FIELDS:
+        write("Timeline:")
+        session.show_rows(None, TIMELINE_TITLES, _timeline(journal), "\t")
+
+
+def _timeline(journal: Sequence["JournalEntry"]) -> Iterator[tuple[str, ...]]:
+    names = {entry.key: entry.name for entry in journal if entry.kind == "child"}  # a child's end has no name
+    for entry in journal:
+        outcome = _last_line(entry.error) or _text(entry.data)
+        details = (
+            entry.state,
+            outcome if len(outcome) <= DETAIL_LENGTH else f"{outcome[:DETAIL_LENGTH]}...",
+            "" if entry.wait is None else f"until {iso_time((entry.time_ms + round(1000 * entry.wait)) * 10**6)}",
+            entry.user and f"by {entry.user}",
+        )
+        took = f"{entry.took:.3f}s" if entry.kind in ("step", "retry") else ""
+        name, text = entry.name or names.get(entry.key, ""), " ".join(filter(None, details))
+        yield iso_time(entry.time_ms * 10**6), entry.kind, escaped(name), took, escaped(text)
 
 
 def _details(task: "TaskInfo") -> Iterator[str]:
@@ -283,12 +313,13 @@ def _details(task: "TaskInfo") -> Iterator[str]:
         "Queue": task.queue,
         "Priority": str(task.priority),
         "Name": task.name,
+        "Parent": task.parent,
         "Payload": _text(task.payload),
         "State": task.state,
         "Ended" if task.state in COMPLETED else "Until": time,
         "Attempt": str(task.attempt),
         "Worker": f"{task.worker:x}" if task.worker else "",
-        "Progress": task.progress,
+        "Waits for" if task.is_workflow and task.state == State.DELAYED else "Progress": task.progress,
         "Result": _text(task.result),
     }
     for title, text in lines.items():
@@ -385,14 +416,32 @@ def share(progress: str) -> tuple[float, float | None]:
     return float(found[1]), float(found[2] or 100) or None
 
 
-async def task_cancel(session: SimpleOrJson, id_: TaskId) -> None:
+async def task_signal(
+    session: SimpleOrJson,
+    id_: TaskId,
+    name: Annotated[str, typer.Argument(help="The name of the signal.")],
+    value: Annotated[str, typer.Argument(help="The value of the signal, as JSON.")] = "null",
+    idempotency_key: IdempotencyKey = None,
+) -> None:
+    """Send a signal to a workflow run. The run keeps the signal until it waits for it.
+
+    Example:
+
+    kvctl task signal order-7 approved '{"by": "ann"}'
+    """
+    signal = txn.signal(id_, name, json_value("task signal", value))
+    await session.client.txn(then=[signal], idempotency_key=idempotency_key)
+    session.show({"id": id_, "signal": name}, "OK")
+
+
+async def task_cancel(session: SimpleOrJson, id_: TaskId, force: Force = False) -> None:
     """Cancel a task, and print its new state. If it is running, its worker is asked to stop it.
 
     Example:
 
     kvctl task cancel 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
-    state = await session.client.tasks.cancel(id_)
+    state = await session.client.tasks.cancel(id_, force=force)
     session.show({"id": id_, "state": state}, "running; its worker has been told" if state == "running" else state)
 
 
@@ -404,7 +453,8 @@ async def task_retry(
 ) -> None:
     """Retry a failed or cancelled task, or all failed tasks in a queue.
 
-    Prints the number of retried tasks. Each task gets its full number of attempts again.
+    Prints the number of retried tasks. Each task gets its full number of attempts again. A workflow run resumes from
+    its failed step.
 
     Examples:
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvstore.kvctl.changes import iso_time
-from kvstore.kvctl.commands.task import parse_arguments, show_record
+from kvstore.kvctl.commands.task import Workflow, parse_arguments, show_record
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, write_table
 from kvstore.kvctl.session import Session
@@ -106,6 +106,7 @@ async def task_schedule(
     delete: Annotated[
         bool, typer.Option("--delete", help="Delete the schedule. Tasks that it already submitted remain.")
     ] = False,
+    workflow: Workflow = False,
 ) -> None:
     """Create, pause, resume, delete or list recurring tasks.
 
@@ -119,7 +120,7 @@ async def task_schedule(
 
     kvctl task schedule nightly --delete
     """
-    if not task and (cron or every or time_zone or queue or overlap):
+    if not task and (cron or every or time_zone or queue or overlap or workflow):
         raise usage("task schedule: name the task to schedule")
     if paused + resume + delete > 1 or (delete and task):
         raise usage("task schedule: give only one of --pause, --resume and --delete, and no task with --delete")
@@ -133,6 +134,7 @@ async def task_schedule(
         from kvstore.tasks.function import make_task
 
         made = make_task(task, *parse_arguments("task schedule", arguments or []), {"queue": queue})
+        made.is_workflow = workflow
         await client.tasks.set_schedule(
             name,
             made,
