@@ -39,16 +39,16 @@ class Journal:
         self.resumed: set[str] = set()  # the keys of operations whose failure was forgotten when the run was resumed
         self.frontier = 0  # the number of the entry at which the replay has caught up with the earlier attempts
         self._last: dict[str, int] = {}  # by key: the number of the last entry that a worker has written
-        self._clock_ms = 0.0  # the log time at which the event loop's time was 0, or a little earlier
+        self._clock_ms = 0.0  # the log time at which `store.clock` was 0, or a little earlier
         self._reading = asyncio.Lock()
 
     @property
     def now_ms(self) -> int:
         """The cluster's log time. It is never ahead, so the worker's own clock cannot make a timer fire early."""
-        return int(self._clock_ms + 1000 * asyncio.get_running_loop().time())
+        return int(self._clock_ms + 1000 * self.store.clock())
 
     def _note_time(self, time_ms: int) -> None:
-        self._clock_ms = max(self._clock_ms, time_ms - 1000 * asyncio.get_running_loop().time())
+        self._clock_ms = max(self._clock_ms, time_ms - 1000 * self.store.clock())
 
     async def load(self) -> None:
         """Read the journal, and delete what the run has left behind when it continued as new."""

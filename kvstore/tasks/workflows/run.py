@@ -20,6 +20,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final, TypeAlias, final
 
+from kvstore.common.task_rules import is_record
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
 from kvstore.tasks.workflows.branches import waits_outside
 from kvstore.tasks.workflows.errors import Cancelled
@@ -221,8 +222,10 @@ class Run:
             self._changed.set()
 
     def _receiver(self, number: int, slot: str) -> Want | None:
-        entries = self.journal.unclaimed[slot]
-        if entries and (entry := entries[0]).number == number:
+        entries, requests = self.journal.unclaimed[slot], () if self._is_cancel_raised else self.journal.cancel_requests
+        # What arrives after a request to cancel must not overtake it: it may be the end of a child that was cancelled.
+        is_late = bool(requests) and requests[0] < number
+        if entries and (entry := entries[0]).number == number and (is_record(entry) or not is_late):
             for want in self._listeners[slot]:
                 if not (want.future.done() or (entry.kind == Kind.SIGNAL and 0 < want.due_ms < entry.time_ms)):
                     return want

@@ -31,6 +31,7 @@ class Store:
         self.id = attempt.id
         self._attempt = attempt
         self._tasks = attempt._app.client.tasks
+        self.clock = getattr(self._tasks, "clock", asyncio.get_running_loop().time)  # InlineRun has a clock of its own
 
     def new_attempt(self, name: str, number: int) -> Attempt:
         """Return what `current()` is in one try of a step."""

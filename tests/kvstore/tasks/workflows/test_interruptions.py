@@ -271,3 +271,23 @@ async def test_result_that_cannot_be_stored_fails_the_step_without_repeating_it(
     async with working(app):
         assert await (await app.submit(job)).result(SECONDS) == ["NonRetryable", "RequestTooLarge"]
     assert sorted(calls) == ["large", "object"]
+
+
+async def test_cancelled_run_gets_its_own_cancellation_and_not_that_of_its_child(app):
+    idle = app.task(name="idle", queue="nobody")(lambda: None)
+
+    @app.workflow
+    async def parent():
+        try:
+            await (await wf.child(idle)).result()
+        except wf.Cancelled:
+            await wf.step(count, "compensated")
+            raise
+
+    async with working(app, queues=["default"]):
+        handle = await app.submit(parent)
+        await suspended(handle)
+        await handle.cancel()
+        with pytest.raises(TaskCancelled):
+            await handle.result(SECONDS)
+    assert await counted(app, "compensated") == 1
