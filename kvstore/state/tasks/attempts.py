@@ -114,7 +114,7 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
         if not is_completed(tasks.rows, wanted):
             raise STALE_ATTEMPT.fresh()
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
-    check_following(tasks, group, wanted.tasks)
+    check_following(tasks, group, wanted)
     succeeded, done, ops = await run_txn(tasks, group, wanted, answer, held.queue, ())
     response = TaskCompleteResponse(completed=succeeded)
     if succeeded:
@@ -124,12 +124,12 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
     return with_txn(response, done)
 
 
-def check_following(tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task]) -> None:
+def check_following(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest) -> None:
     """Prepare the tasks that an attempt submits. Raises KvError."""
     if tasks.isolates(group):
         isolate(tasks.rows, wanted)
-    check_replaced(tasks, wanted)
-    tasks.groups.check(wanted)
+    check_replaced(tasks, wanted.tasks)
+    tasks.groups.check(wanted.tasks)
 
 
 def create_following(tasks: Lifecycle, wanted: Sequence[Task], now: int) -> list[int]:

@@ -7,6 +7,7 @@ step that has run twice, from committing twice.
 from typing import Final
 
 from kvstore import errors
+from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead, TaskCompleteRequest, TaskCompleteResponse, TaskParent
@@ -46,9 +47,9 @@ async def checkpoint(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRe
     room = _CLOSING_ROOM if entry.kind in _CLOSING else 1
     if head.records >= room * RECORDS_MAX or head.record_bytes + entry.ByteSize() > room * RECORD_BYTES_MAX:
         raise JOURNAL_FULL.fresh()
+    check_following(tasks, group, wanted)
     if entry.kind == JournalEntry.CHILD:
         _adopt(tasks, wanted, head)
-    check_following(tasks, group, wanted.tasks)
     succeeded, done, ops = await run_txn(tasks, group, wanted, answer, "", ())
     response = TaskCompleteResponse(completed=succeeded)
     if succeeded:
@@ -56,9 +57,9 @@ async def checkpoint(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRe
         tasks.journals.append(wanted.id, head, entry, now)
         response.number, response.time_ms = entry.number, entry.time_ms
         response.duplicates.extend(create_following(tasks, wanted.tasks, now))
-        if held.losses or held.excused != held.attempt - 1:
-            # The run has made progress, so earlier lost workers no longer count against it.
-            held.losses, held.excused = 0, held.attempt - 1
+        if held.losses or held.excused != held.attempt - 1 or held.task.late:
+            # The run has made progress, so its earlier failures and its start timeout no longer count.
+            held.losses, held.excused, held.task.late = 0, held.attempt - 1, 0
             tasks.ledger.write(held)
     signals.send(tasks, group, ops)
     return with_txn(response, done)
@@ -69,7 +70,8 @@ def _adopt(tasks: Lifecycle, wanted: TaskCompleteRequest, head: JournalHead) -> 
     depth = read_options(tasks.rows, wanted.id).parent.depth + 1
     if depth > DEPTH_MAX:
         raise TOO_DEEP.fresh()
-    if any(tasks.is_known(task.id) or tasks.unique_key_owner(task) for task in wanted.tasks):
-        raise CHILD_EXISTS.fresh()
     for task in wanted.tasks:
+        # The worker knows its child by the id that it has chosen, so a qualified id would be of no use to it.
+        if tasks.is_known(task.id) or task.id.startswith(QUALIFIED_ID) or tasks.unique_key_owner(task):
+            raise CHILD_EXISTS.fresh()
         task.parent.CopyFrom(TaskParent(id=wanted.id, serial=head.serial, key=wanted.checkpoint.entry.key, depth=depth))

@@ -4,10 +4,9 @@ All task ids share one namespace, but permissions are by queue, so taking an id 
 If a task's id is taken by a task of another queue, it is created under a qualified id, which no client may choose.
 """
 
-from collections.abc import Sequence
-
 from kvstore.common.task_rules import qualified
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.common.transactions import all_ops, signals_in, txn_of
+from kvstore.pb.tasks_pb2 import TaskCompleteRequest, TaskSubmitRequest
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
 
@@ -20,11 +19,14 @@ def id_in_queue(rows: TaskRows, queue: str, id_: str) -> str:
     return id_ if queue_of(rows, id_) in (None, queue) else other
 
 
-def isolate(rows: TaskRows, tasks: Sequence[Task]) -> None:
-    """Replace the ids of a request's tasks by `id_in_queue`, including the references in `then`."""
-    last_tasks = {task.id: task for task in tasks if task.waits_for}
+def isolate(rows: TaskRows, request: TaskSubmitRequest | TaskCompleteRequest) -> None:
+    """Replace the ids of a request's tasks by `id_in_queue`, including the references in `then` and in signals."""
+    tasks = request.tasks[:]
+    by_old_id = {task.id: task for task in tasks}
     for task in tasks:
         task.id = id_in_queue(rows, task.queue, task.id)
     for task in tasks:
-        if task.then in last_tasks:
-            task.then = last_tasks[task.then].id
+        if task.then in by_old_id and by_old_id[task.then].waits_for:
+            task.then = by_old_id[task.then].id
+    for signal in signals_in(all_ops(txn_of(request))) if tasks else ():
+        signal.id = by_old_id.get(signal.id, signal).id

@@ -16,7 +16,7 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc.schema import pack_u64, unpack_u64
 from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND, STEP_BYTES
 
 # Signals have limits of their own, so that senders cannot take the room that a run needs to receive them.
@@ -45,8 +45,9 @@ def read_head(rows: TaskRows, id_: str) -> JournalHead | None:
 def read_entries(rows: TaskRows, serial: int, after: int, bytes_max: int) -> list[JournalEntry]:
     """Return the next entries of a journal: at most DROPPED_MAX, and about `bytes_max`."""
     entries: list[JournalEntry] = []
-    for row, _ in rows.scan(_ENTRY.pack(ENTRIES, serial, after) + b"\0", ENTRIES + pack_u64(serial + 1), DROPPED_MAX):
-        encoded = rows.peek_large(row)
+    low = _ENTRY.pack(ENTRIES, serial, after) + b"\0"
+    for row, piece in rows.scan(low, ENTRIES + pack_u64(serial + 1), DROPPED_MAX):
+        encoded = piece if len(piece) < PIECE_BYTES else rows.peek_large(row)
         entries.append(JournalEntry.FromString(encoded))
         bytes_max -= len(encoded)
         if bytes_max <= 0:

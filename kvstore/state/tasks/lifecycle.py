@@ -252,7 +252,7 @@ class Lifecycle:
         if head is None or head.serial != parent.serial:  # the parent has been deleted
             return
         entry = JournalEntry(kind=JournalEntry.CHILD_END, key=parent.key, state=end.state, error=end.error)
-        if head.record_bytes + len(end.result) <= RECORD_BYTES_MAX:
+        if not end.result or head.record_bytes + len(end.result) <= RECORD_BYTES_MAX:
             entry.data = end.result
         else:
             entry.state, entry.error = FAILED, "the parent's journal has no room for the result of its child"

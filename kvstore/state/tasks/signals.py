@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from kvstore.auth.table import Identity
-from kvstore.common.transactions import AnyOp, signals_in
+from kvstore.common.transactions import TASKS_MAX, AnyOp, signals_in
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import SignalRequest
@@ -20,6 +20,8 @@ def check(tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task], succeeded
     by_run: dict[str, list[SignalRequest]] = {}
     for signal in signals_in(ops):
         by_run.setdefault(signal.id, []).append(signal)
+    if sum(map(len, by_run.values())) > TASKS_MAX:  # waking a run costs about as much as creating a task
+        raise KvError(Code.INVALID_ARGUMENT, f"kvstore: a transaction can send at most {TASKS_MAX} signals")
     created = {task.id: task for task in tasks.new_among(wanted)} if by_run and succeeded else {}
     for id_, signals in by_run.items():
         if id_ in created and not created[id_].is_workflow:
@@ -49,7 +51,9 @@ def _open_journal(tasks: Lifecycle, group: WriteGroup, id_: str) -> JournalHead:
         end = None if tasks.rows.get(UNSUCCESSFUL + id_.encode()) is None else read_end(tasks.rows, id_)
         if end is None or end.state != FAILED:
             raise KvError(Code.FAILED_PRECONDITION, f"kvstore: the run {id_} has finished, and takes no more signals")
-    check_tasks(group, [Task(queue=queue)])
+    # A backlog of suspended runs may need signals to drain, so its quota refuses only the signals to other runs.
+    if group.quotas is not None and not ((delivery := tasks.ledger.find(id_)) and delivery.task.is_suspended):
+        check_tasks(group, [Task(queue=queue)])
     return head
 
 

@@ -66,7 +66,7 @@ async def submit(
         if not tasks.is_known(wanted.tasks[0].then):
             raise PART_LOST.fresh()
     if tasks.isolates(group):
-        isolate(tasks.rows, wanted.tasks)
+        isolate(tasks.rows, wanted)
     check_replaced(tasks, wanted.tasks)
     new = _new_tasks(tasks, wanted)
     response = TaskSubmitResponse(duplicates=duplicates(tasks, wanted.tasks, new))

@@ -143,6 +143,8 @@ def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None
         end.timer = tasks.set_timer(now + KEEP_LONGER_MS * MILLISECOND, DELETE, id_)
         tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         return
+    if task.is_workflow and (serial := tasks.journals.close(id_)):
+        _delete_journal(tasks, str(serial), now)  # begin at once, so that early expiry sees the space that it frees
     tasks.remove(task, end, now)
 
 

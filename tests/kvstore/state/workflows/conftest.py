@@ -1,0 +1,21 @@
+"""A store with a worker. After each test, its counters must match its rows, and other members must agree with it."""
+
+import pytest
+
+from kvstore.mvcc import schema
+from kvstore.pb.command_pb2 import FeatureLevel
+from tests.kvstore.state.workflows.support import Runs, assert_counters_match
+
+
+@pytest.fixture
+async def runs(tmp_path, monkeypatch):
+    """It requests `monkeypatch` so that the limits that a test has changed also apply to the other members."""
+    made = Runs(tmp_path)
+    try:
+        await made.must(FeatureLevel(level=schema.LEVEL_NEWEST))
+        await made.work(100)
+        yield made
+        assert_counters_match(made.store)
+        await made.assert_members_agree()
+    finally:
+        made.state.close()

@@ -1,0 +1,138 @@
+"""With authentication on, the commands of workflows need permissions on the run's queue, and reach no other queue."""
+
+import pytest
+
+from kvstore.common.task_rules import qualified
+from kvstore.errors import KvError
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.auth_pb2 import Permission
+from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest
+from kvstore.pb.tasks_pb2 import RUNNING, Task
+from kvstore.state.receipts import OPAQUE
+from tests.kvstore.state.test_auth import HASHED, permission, setup
+from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, increment, run, signal, then
+
+READ, WRITE, READWRITE = Permission.READ, Permission.WRITE, Permission.READWRITE
+USERS = {
+    "owner": {"q": READWRITE, "readable": READ, "writable": WRITE},
+    "worker": {"q": READ},
+    "sender": {"q": WRITE},
+    "stranger": {"other": READWRITE},
+}
+
+
+@pytest.fixture(autouse=True)
+async def users(runs):
+    """Start the run "r" in the queue "q", and turn authentication on."""
+    await runs.start()
+    for name, queues in USERS.items():
+        await runs.must(
+            pb.AuthRoleAddRequest(name=name),
+            *[permission(name, f"kvstore/tasks/{queue}".encode(), kind=kind) for queue, kind in queues.items()],
+            pb.AuthUserAddRequest(name=name, hashedPassword=HASHED),
+            pb.AuthUserGrantRoleRequest(user=name, role=name),
+        )
+    await runs.must(*setup())
+
+
+def denied():
+    return pytest.raises(KvError, match="permission denied")
+
+
+@pytest.mark.parametrize("user", ["sender", "stranger"])
+async def test_only_workers_of_the_queue_can_change_a_running_run(runs, user):
+    runs.user = user
+    with denied():
+        await runs.step("a")
+    with denied():
+        await runs.drop(1)
+    assert "permission denied" in (await runs.suspend()).message
+    assert "permission denied" in (await runs.fail(runs.held(), is_cancelled=True)).message
+    runs.user = "worker"
+    with denied():
+        await runs.step("a", keys_txn=then(increment()))
+    assert (await runs.step("a")).number == 1
+
+
+@pytest.mark.parametrize("user", ["worker", "stranger"])
+async def test_signal_cancel_and_retry_need_write_permission(runs, user):
+    runs.user = user
+    for request in (
+        lambda: runs.send(signal()),
+        lambda: runs.send(KeysOp(request_txn=KeysTxnRequest(compare=NEVER_TRUE, failure=[signal()]))),
+        lambda: runs.start_with(run("new", "other"), then(signal())),
+        lambda: runs.step("a", keys_txn=then(signal())),
+        lambda: runs.finish(keys_txn=then(signal())),
+        runs.cancel,
+        lambda: runs.cancel(force=True),
+        runs.retry,
+    ):
+        with denied():
+            await request()
+    assert (runs.journal(), runs.state_of()) == ([], RUNNING)
+
+
+async def test_refused_signal_does_not_reveal_the_kind_or_state_of_a_task(runs):
+    runs.user = "owner"
+    await runs.submit(Task(id="plain", queue="q"))
+    await runs.finish()
+    runs.user = "stranger"
+    for id_ in ("plain", "r"):
+        with denied():
+            await runs.send(signal(id_))
+
+
+async def test_signal_needs_a_current_login(runs):
+    with pytest.raises(KvError, match="user name is empty"):
+        await runs.send(signal())
+    runs.user = "sender"
+    with pytest.raises(KvError, match="revision of auth store is old"):
+        await runs.send(signal(), auth_revision=1)
+
+
+async def test_journal_names_the_user_on_every_path(runs):
+    runs.user = "sender"
+    await runs.send(signal())
+    await runs.send(signal(), tag=bytes(8) + OPAQUE + b"key")
+    await runs.start_with(Task(id="t", queue="q"), then(signal()))
+    await runs.cancel()
+    runs.user = "owner"
+    await runs.finish("t", keys_txn=then(signal()))
+    await runs.step("a", keys_txn=then(signal()))
+    await runs.dead_letter()
+    await runs.retry()
+    assert [one.user for one in runs.journal() if one.kind != Kind.STEP] == ["sender"] * 4 + ["owner"] * 3
+
+
+async def test_child_needs_read_and_write_permission_on_its_queue(runs):
+    runs.user = "owner"
+    for queue in ("readable", "writable", "other", "kvstore/backup"):
+        with denied():
+            await runs.child(run("c", queue))
+    assert (await runs.step("a", tasks=[run("follow-up", "writable")])).completed
+    assert (await runs.child(run("c"))).completed
+
+
+async def test_signal_with_start_reaches_its_own_run_if_another_queue_has_the_id(runs):
+    runs.user = "stranger"
+    for _ in range(2):
+        await runs.start_with(run(queue="other"), then(signal()))
+    assert (runs.kinds(qualified("other", "r")), runs.journal()) == ([Kind.SIGNAL] * 2, [])
+
+
+async def test_completion_signals_its_follow_up_if_another_queue_has_the_id(runs):
+    runs.user = "root"
+    await runs.submit(Task(id="t", queue="q"))
+    await runs.finish("t", tasks=[run(queue="other")], keys_txn=then(signal()))
+    assert (runs.kinds(qualified("other", "r")), runs.journal()) == ([Kind.SIGNAL], [])
+
+
+async def test_child_is_refused_if_its_queue_has_the_id_in_qualified_form(runs):
+    """Otherwise the child would count as a duplicate, and its parent would wait forever."""
+    runs.user = "root"
+    await runs.submit(Task(id="c", queue="other"))
+    await runs.submit(Task(id="c", queue="q"))
+    await runs.cancel("c")
+    await runs.cancel("c", dismiss=True)
+    with pytest.raises(KvError, match="id or unique key of the child"):
+        await runs.child(run("c"))
