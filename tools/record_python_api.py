@@ -21,7 +21,7 @@ WIDTH: Final = 120
 SECTIONS: Final = {
     "Clients": {"kvstore.client": "Client SyncClient"},
     "Transactions": {
-        "kvstore.client.txn": "get ttl put delete increment expire message submit txn "
+        "kvstore.client.txn": "get ttl put delete increment expire message signal submit txn "
         "value version create_revision mod_revision lease"
     },
     "Watches, leases and locks": {
@@ -38,6 +38,12 @@ SECTIONS: Final = {
         "FailedTask Retry NonRetryable InvalidOption InlineAttempt",
         "kvstore.tasks.function": "TaskOptions",
         "kvstore.tasks.app": "ScheduleOptions Transaction",
+    },
+    "Workflows": {
+        "kvstore.tasks.workflows": "step StepOptions sleep wait_for child Child now random uuid patched "
+        "continue_as_new in_workflow Cancelled StepFailed",
+        "kvstore.tasks.workflows.sync": "step sleep wait_for child Child gather now random uuid patched",
+        "kvstore.tasks.workflows.testing": "InlineRun",
     },
     "Low-level task calls": {"kvstore.client.tasks": ""},
     "Users and roles": {"kvstore.client.auth": ""},
@@ -58,11 +64,13 @@ SECTIONS: Final = {
 CONSTRUCTED: Final = {  # the classes that programs instantiate themselves
     *("kvstore.client.Client", "kvstore.client.SyncClient", "kvstore.embedded.Member"),
     *("kvstore.tasks.App", "kvstore.tasks.SyncApp", "kvstore.tasks.Worker", "kvstore.testing.cluster.Cluster"),
+    "kvstore.tasks.workflows.testing.InlineRun",
 }
 INTERNAL: Final = {  # names without an underscore that only the client itself uses
     *("of", "open", "request", "received", "waits", "patience"),
     *("from_status", "key_range", "new_id", "prefix_end", "state_name", "to_bytes"),
 }
+INTRODUCED: Final = {"kvstore.client.txn", "kvstore.tasks.workflows"}  # the modules whose docstrings are shown
 WITHOUT_METHODS: Final = {"SyncClient", "SyncApp", "Transaction"}  # see Client, App and Change
 FORMER_ARGUMENTS: Final = {"at_once", "in_process"}
 
@@ -115,7 +123,9 @@ def signature(name: str, function: Any, node: Function) -> str:
             words.append("*")
         if one.name not in ("self", *FORMER_ARGUMENTS):
             words.append(parameter(one, annotations).replace(" ", "\0"))
-    text = f"{'async ' * inspect.iscoroutinefunction(function)}{name}({', '.join(words)})"
+    # The decorator `awaited` hides a coroutine function, while `blocking` turns it into an ordinary one.
+    is_async = inspect.iscoroutinefunction(function) or "awaited" in map(ast.unparse, node.decorator_list)
+    text = f"{'async ' * is_async}{name}({', '.join(words)})"
     if node.returns is not None and (result := ast.unparse(node.returns).replace("'", "")) != "None":
         text += f" -> {result}".replace(" ", "\0")
     return "```py\n" + wrapped(text, "    ").replace("\0", " ") + "\n```"
@@ -179,15 +189,17 @@ def parts() -> Iterator[str]:
     for title, modules in SECTIONS.items():
         yield f"## {title}"
         for module, names in modules.items():
-            if module == "kvstore.client.txn":
+            if module in INTRODUCED:
                 yield markdown(inspect.getdoc(import_module(module)) or "")
             for name in names.split() or [
                 one for one in definitions(module)[0] if one[0] != "_" and one not in INTERNAL
             ]:
                 value = getattr(import_module(module), name)
                 yield f"### {module}.{name}"
-                if inspect.isclass(value):
-                    yield from describe_class(f"{module}.{name}", value)
+                if not inspect.isfunction(value):  # a class, or a callable object such as `step`
+                    yield from describe_class(f"{module}.{name}", value if inspect.isclass(value) else type(value))
+                elif not value.__module__.startswith(module) and module.endswith(".sync"):
+                    yield f"The blocking form of `{module.removesuffix('.sync')}.{name}`."
                 else:
                     yield signature(name, value, definitions(value.__module__)[0][name])
                     yield markdown(inspect.getdoc(value) or "")
