@@ -103,7 +103,7 @@ async def test_an_upgrade_from_0_2_loses_no_task_message_or_ttl(make_cluster):
                 return not (await client.leases()).ids
 
             await until(have_left)
-        assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMAT_TRANSACTIONS
+        assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMAT_WORKFLOWS
 
 
 @pytest.mark.slow

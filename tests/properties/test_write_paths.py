@@ -94,7 +94,7 @@ async def run(path, seed, carry, level=schema.LEVEL_NEWEST):
     return found
 
 
-@pytest.mark.parametrize("level", [schema.LEVEL_WRITES, schema.LEVEL_NEWEST])
+@pytest.mark.parametrize("level", range(schema.LEVEL_WRITES, schema.LEVEL_NEWEST + 1))
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_fast_paths_give_the_same_result_as_the_general_path(tmp_path, monkeypatch, seed, level):
     fast = await run(tmp_path / "fast", seed, alone, level)

@@ -258,6 +258,7 @@ QUEUE: Final = b"kvstore/tasks/q"  # permissions for this key govern the queue q
 SUBSCRIPTION: Final = b"kvstore/subscriptions/s"  # permissions for this key govern the subscription s
 EVERY_QUEUE: Final = (b"kvstore/tasks/", b"kvstore/tasks0")
 NEW_TASK: Final = tasks.Task(queue="q")
+NEW_RUN: Final = tasks.Task(queue="q", is_workflow=True)
 
 # The *_ops functions below map a name to (request, ranges touched). A request that needs a lease is a function of a
 # Side.
@@ -337,6 +338,12 @@ async def _put_many(channel: Any, metadata: Any, side: Side) -> None:
         raise KvError(Code(failure.code), failure.error)
 
 
+async def _signal(channel: Any, metadata: Any, side: Side) -> Any:
+    made = await side.root(TASKS, "Submit", tasks.TaskSubmitRequest(tasks=[NEW_RUN]))
+    request = keys_pb2.KeysTxnRequest(success=[{"request_signal": {"id": made.ids[0], "name": "go"}}])
+    return await _unary(keys_pb2_grpc.KeysStub, "Txn", request)(channel, metadata, side)
+
+
 def keys_cases() -> list[Case]:
     write, read, ttl_ms = point("w", b"k1"), point("r", b"k1"), 10**9
     put = partial(keys_pb2.KeysPutRequest, key=b"k1", value=b"v", ttl_ms=ttl_ms)
@@ -350,6 +357,7 @@ def keys_cases() -> list[Case]:
     find = _unary(keys_pb2_grpc.KeysStub, "FindTtl", keys_pb2.FindTtlRequest(key=b"k2", range_end=b"k8"))
     cases = [Case("/kvstore.v1.Keys/FindTtl", "range", (("r", b"k2", b"k8"),), find)]
     cases.append(Case("/kvstore.v1.Keys/PutMany", "one put", (write,), _put_many))
+    cases.append(Case("/kvstore.v1.Keys/Txn", "signal", (point("w", QUEUE),), _signal))
     for number, (rpc, name, request, needs) in enumerate(ops):
 
         def txn(side: Side, request: Any = request, name: str = name) -> Any:
@@ -561,9 +569,9 @@ def task_cases() -> list[Case]:
     def case(rpc: str, name: str, needs: Any, request: Any, call: Any = _unary) -> Case:
         return Case(f"/kvstore.v1.Tasks/{rpc}", name, needs, call(TASKS, rpc, request))
 
-    def of_a_task(rpc: str, needs: Any, request: Any) -> Case:
+    def of_a_task(rpc: str, needs: Any, request: Any, task: tasks.Task = NEW_TASK) -> Case:
         async def call(channel: Any, metadata: Any, side: Side) -> Any:
-            made = await side.root(TASKS, "Submit", tasks.TaskSubmitRequest(tasks=[NEW_TASK]))
+            made = await side.root(TASKS, "Submit", tasks.TaskSubmitRequest(tasks=[task]))
             return await _unary(TASKS, rpc, request(id=made.ids[0]))(channel, metadata, side)
 
         return Case(f"/kvstore.v1.Tasks/{rpc}", "of a task", needs, call)
@@ -610,6 +618,7 @@ def task_cases() -> list[Case]:
         of_a_task("Cancel", (write,), tasks.TaskCancelRequest),
         of_a_task("Retry", (write,), tasks.TaskRetryRequest),
         of_a_task("Get", (read,), tasks.TaskGetRequest),
+        of_a_task("Journal", (read,), tasks.TaskJournalRequest, NEW_RUN),
         case("List", "one queue", (read,), tasks.TaskListRequest(queue="q")),
         case("List", "all", (read_all,), tasks.TaskListRequest()),
         case("Queues", "", (read_all,), tasks.TaskQueuesRequest()),

@@ -230,6 +230,8 @@ def get(world: World, user: User) -> Request:
         return submit(world, user)
     task = world.pick(world.state.tasks.values(), lambda status: user.may_read_queue(status.task.queue)).task
     message = pb.TaskGetRequest(id=task.id, wait=world.chance(0.5))
+    if not message.wait and len(world.state.tasks) % 2:
+        return Request("Tasks/Journal", pb.TaskJournalRequest(id=task.id), user.may_read_queue(task.queue))
     return Request("Tasks/Get", message, user.may_see(task), lambda: user.may_see(task))
 
 
