@@ -16,14 +16,17 @@ from kvstore.pb import tasks_pb2
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.pb.tasks_pb2_grpc import TasksStub
 from kvstore.server.maintenance.task_hashes import hash_tasks
+from kvstore.tasks import App
+from kvstore.tasks import workflows as wf
 from tests.e2e.test_upgrade import upgrade
+from tests.kvstore.tasks.workers import working
 from tests.support.builds import build_of, commit_of
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 RELEASED = "e29df08"  # a commit that writes store format 6
-FORMATS = {7: "84b9fa7", 8: "4e29708", 9: "099fef2"}  # a commit that writes each store format
+FORMATS = {7: "84b9fa7", 8: "4e29708", 9: "099fef2", 10: "e7436df7"}  # a commit that writes each store format
 OLDER = "141811d"
 MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
 
@@ -152,7 +155,20 @@ def test_tasks_keep_working_during_a_rolling_upgrade_from_the_last_release(make_
             assert len(client.tasks.find("a", "done")[0]) == 10
             assert [one.id.rpartition("/")[2] for one in client.tasks.find("b")[0]] == ["new"]
             client.auth.disable()
-        assert check_all_alike(cluster) == schema.FORMAT_TRANSACTIONS
+        assert check_all_alike(cluster) == schema.FORMAT_WORKFLOWS
+
+
+async def run_a_workflow(endpoints: list[str]) -> None:
+    async with App(endpoints, timeout=60, dial_timeout=60) as app:
+
+        @app.workflow(queue="runs")
+        async def greet() -> str:
+            return await wf.step(str.title, "hello, ") + await wf.wait_for("name", str)
+
+        async with working(app):
+            handle = await app.submit(greet)
+            await handle.signal("name", "world")
+            assert await handle.result(timeout=60) == "Hello, world"
 
 
 @pytest.mark.parametrize("store_format", FORMATS)
@@ -170,6 +186,8 @@ def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscript
                 assert messages.done(message)
 
         client.tasks.submit([Task(id="old", queue="q")])
+        client.tasks.set_schedule("daily", Task(queue="q"), every=timedelta(days=1))
+        schedules = [(one.name, one.next_ms) for one in client.tasks.schedules()]
         for number in range(5):
             client.publish("t", str(number), key="k")
         for number, member in enumerate(cluster.members):
@@ -180,4 +198,6 @@ def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscript
         read_next(b"3")
         read_next(b"4")
         assert client.tasks.get("old").state == "waiting"
-        assert check_all_alike(cluster) == schema.FORMAT_TRANSACTIONS
+        assert [(one.name, one.next_ms) for one in client.tasks.schedules()] == schedules
+        asyncio.run(run_a_workflow(cluster.endpoints))
+        assert check_all_alike(cluster) == schema.FORMAT_WORKFLOWS
