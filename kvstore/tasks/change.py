@@ -366,6 +366,7 @@ class Attempt(Change):
         self.is_cancelled = False  # the attempt was stopped; threads cannot be interrupted and should poll this
         self._report_progress = tell
         self._on_outage = on_outage
+        self._on_checkpoint: Callable[[], object] = bool
         self._failure: Failure | None = None  # set by a workflow: what to report in place of the function's outcome
 
     def progress(self, text: object) -> None:

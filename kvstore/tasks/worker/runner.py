@@ -7,7 +7,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
@@ -63,8 +63,12 @@ class Runner:
         if not job.assigned.is_suspect:
             async with self._slots:
                 return await self._prepare_and_run(job, function, session, stream)
-        async with self._suspect, self._slots:
-            return await self._prepare_and_run(job, function, session, stream)
+        with ExitStack() as turn:
+            await self._suspect.acquire()
+            turn.callback(self._suspect.release)
+            job.on_checkpoint = turn.close  # a workflow run that makes progress is no longer a suspect
+            async with self._slots:
+                return await self._prepare_and_run(job, function, session, stream)
 
     async def close(self) -> None:
         self._threads.close()
@@ -78,7 +82,7 @@ class Runner:
             task.id, assigned.number, job.set_progress, token=assigned.token, app=self._app, on_outage=job.note_outage
         )
         attempt._limits = self._app.client._calls.limits
-        attempt.name = function.name
+        attempt.name, attempt._on_checkpoint = function.name, job.on_checkpoint
         if task.HasField("failure"):
             failed = task.failure
             attempt.failure = FailedTask(failed.id, failed.queue, failed.name, failed.error, failed.attempts)

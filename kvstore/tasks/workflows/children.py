@@ -45,11 +45,14 @@ class Child(Generic[R]):
 
     async def _resume(self) -> None:
         """Resume a child whose failure had failed the run. Starting a new one would repeat its completed steps."""
+        journal, key = self._run.journal, self._started.key
         try:
-            await self._run.journal.store.resume_child(self.id)
+            await journal.store.resume_child(self.id)
         except ClientError as error:
-            text = f"the child {self.id} cannot be resumed: {error.message}"
-            await self._run.journal.write(failed_entry(self._started.key, self._started.name, error, text))
+            await journal.refresh()  # the child may have been resumed by hand, and have completed
+            if key in journal.children:
+                text = f"the child {self.id} cannot be resumed: {error.message}"
+                await journal.write(failed_entry(key, self._started.name, error, text))
 
 
 @awaited

@@ -222,7 +222,7 @@ class Run:
             self._changed.set()
 
     def _receiver(self, number: int, slot: str) -> Want | None:
-        entries, requests = self.journal.unclaimed[slot], () if self._is_cancel_raised else self.journal.cancel_requests
+        entries, requests = self.journal.unclaimed[slot], [] if self._is_cancel_raised else self.journal.cancel_requests
         # What arrives after a request to cancel must not overtake it: it may be the end of a child that was cancelled.
         is_late = bool(requests) and requests[0] < number
         if entries and (entry := entries[0]).number == number and (is_record(entry) or not is_late):

@@ -47,15 +47,17 @@ class Store:
         request = TaskCompleteRequest(
             id=self.id, token=self._attempt.token, checkpoint=checkpoint, tasks=tasks, **txn_field(txn)
         )
-        return await self._retry(lambda: self._tasks._checkpoint(request))
+        response = await self._retry(lambda: self._tasks._checkpoint(request))
+        if response.number:
+            self._attempt._on_checkpoint()
+        return response
 
     async def cancel_child(self, id_: str) -> None:
         with suppress(errors.NotFound, errors.PermissionDenied):
             await self._retry(lambda: self._tasks.cancel(id_))
 
     async def resume_child(self, id_: str) -> None:
-        with suppress(errors.PreconditionFailed):  # the child has completed in the meantime
-            await self._retry(lambda: self._tasks.retry(id_))
+        await self._retry(lambda: self._tasks.retry(id_))
 
     async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
         reason = ""

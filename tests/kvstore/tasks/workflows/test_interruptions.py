@@ -4,6 +4,7 @@ import asyncio
 import os
 import threading
 import time
+from contextlib import aclosing
 
 import pytest
 
@@ -291,3 +292,56 @@ async def test_cancelled_run_gets_its_own_cancellation_and_not_that_of_its_child
         with pytest.raises(TaskCancelled):
             await handle.result(SECONDS)
     assert await counted(app, "compensated") == 1
+
+
+async def test_wait_inside_an_asynchronous_generator_suspends_the_run(app):
+    async def answers():
+        yield await wf.wait_for("answer")
+
+    @app.workflow
+    async def ask():
+        return [answer async for answer in answers()]
+
+    async with working(app):
+        handle = await app.submit(ask)
+        await suspended(handle)
+        await handle.signal("answer", 42)
+        assert await handle.result(SECONDS) == [42]
+
+
+async def test_resumed_run_fails_again_if_its_child_cannot_be_resumed(app):
+    broken = app.task(name="broken", retries=0)(lambda: 1 / 0)
+
+    @app.workflow
+    async def parent():
+        await (await wf.child(broken.using(id="child"))).result()
+
+    async with working(app):
+        handle = await app.submit(parent)
+        with pytest.raises(TaskFailed, match="ZeroDivisionError"):
+            await handle.result(SECONDS)
+        await app.handle("child").dismiss()
+        await handle.retry()
+        with pytest.raises(TaskFailed, match="cannot be resumed"):
+            await handle.result(SECONDS)
+
+
+async def test_suspects_run_side_by_side_once_they_have_made_progress(app):
+    both = asyncio.Barrier(2)
+
+    async def meet():
+        await both.wait()
+
+    @app.workflow
+    async def job():
+        await wf.step(count, "begun")
+        await wf.step(meet)
+
+    handles = [await app.submit(job) for _ in range(2)]
+    for _ in range(2):  # lose two workers that hold both runs
+        lease = (await app.client.lease_grant(60)).id
+        async with aclosing(aiter(app.client.tasks.work(lease, ["default"], 2, reports_starts=True))) as stream:
+            assert len((await anext(stream)).attempts) == 2
+            await app.client.lease_revoke(lease)
+    async with working(app):
+        await asyncio.gather(*[handle.result(SECONDS) for handle in handles])
