@@ -170,6 +170,9 @@ sim-long: $(DEV_READY) ## sim: whole members with all features, on all cores for
 sim-backups: N = 50
 sim-backups: $(DEV_READY) ## sim: log shipping, retention and restores on a faulty object store (FIRST, N, SEED; ARGS=--trace)
 	$(BIN)/python -m tests.sim.backups $(SEEDS) $(ARGS)
+sim-workflows: N = 100
+sim-workflows: $(DEV_READY) ## sim: 100 workflow runs for each seed, with failing workers and members (FIRST, N, SEED; ARGS=--trace)
+	$(BIN)/python -m tests.sim.workflows $(SEEDS) $(ARGS)
 sim-front-door: N = 100
 sim-front-door: $(DEV_READY) ## sim: raft.Member with crashes, partitions and lost disks (FIRST, N, SEED)
 	$(BIN)/python -m tests.sim.front_door $(SEEDS) $(ARGS)

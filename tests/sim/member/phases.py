@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, final
+from typing import Any, Final
 from unittest.mock import patch
 
 import structlog
@@ -56,7 +56,6 @@ class Violation(AssertionError):
     pass
 
 
-@final
 class Phases:
     def __init__(self, world: World, faults: list[Fault]) -> None:
         self.world = world

@@ -5,6 +5,7 @@ import shutil
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -57,13 +58,14 @@ class Outcome:
     injected: Counter[str]
     marks: Counter[str]
     violation: str
+    runs: int = 0  # workflow runs
 
     @property
     def ok(self) -> bool:
         return not self.violation
 
 
-def run(plan: Plan, trace: list[str] | None = None) -> Outcome:
+def run(plan: Plan, trace: list[str] | None = None, phases: Callable[[World, list[Fault]], Phases] = Phases) -> Outcome:
     begin = time.perf_counter()
     collects = gc.isenabled()
     gc.disable()  # garbage collection at arbitrary times would break determinism
@@ -72,7 +74,7 @@ def run(plan: Plan, trace: list[str] | None = None) -> Outcome:
         world = World(plan.options, path, trace)
         violation = ""
         try:
-            Phases(world, plan.faults).run()
+            phases(world, plan.faults).run()
         except Violation as error:
             violation = str(error)
         operations = world.history.operations
@@ -89,6 +91,7 @@ def run(plan: Plan, trace: list[str] | None = None) -> Outcome:
             world.injected,
             world.marks,
             violation,
+            world.runs,
         )
     finally:
         shutil.rmtree(path, ignore_errors=True)

@@ -33,6 +33,7 @@ class World(Environment):
         self.stopping = False  # when True, clients start no new requests
         self.begun = 0
         self.values = 0
+        self.runs = 0  # the workflow runs that have completed correctly (tests/sim/workflows)
         self.newest_revision = 1  # the highest revision that a client has seen
         self.compacted = 0  # the highest revision for which a compaction was requested
         self.final_revision: int | None = None

@@ -16,7 +16,8 @@ from tests.sim.mutants.compiled import build
 from tests.sim.mutants.mutant import FOLDERS, ROOT, Found, hunt, load_all, source_of
 
 RESULTS = ROOT / "build" / "mutants.json"
-LAST = {"raft": 200, "member": 200, "gossip": 60, "backups": 60, "front_door": 60, "apply": 60, "isolation": 60}
+LAST = {"raft": 200, "member": 200}
+LAST_OTHERWISE = 60
 
 
 def main(arguments: list[str]) -> int:
@@ -38,7 +39,7 @@ def main(arguments: list[str]) -> int:
         if key in known:
             found = Found(*known[key])  # type: ignore[arg-type]
         else:
-            found = hunt(mutant, options.last or LAST[mutant.level], built)
+            found = hunt(mutant, options.last or LAST.get(mutant.level, LAST_OTHERWISE), built)
             if found.seed:
                 known[key] = list(found)
                 RESULTS.parent.mkdir(exist_ok=True)

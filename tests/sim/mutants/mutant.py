@@ -1,7 +1,8 @@
 """Loads a mutant, applies it to a copy of the code, and searches for a seed that detects it.
 
 A mutant's `level` names the simulator that must detect it: "raft" (the default) for Raft alone, "member" for whole
-members, "gossip", "backups" or "front_door". The levels "apply" and "isolation" name tests in tests/properties.
+members, "gossip", "backups", "workflows" or "front_door". The levels "apply" and "isolation" name tests in
+tests/properties.
 """
 
 import os
@@ -27,6 +28,7 @@ FOLDERS = {  # by level: the folders whose code a cached result depends on
     "member": ["raft", "kvstore", "tests/sim/member"],
     "gossip": ["raft/testing/sim", "kvstore/gossip", "tests/sim/gossip"],
     "backups": ["raft", "kvstore", "tests/sim/member", "tests/sim/backups"],
+    "workflows": ["raft", "kvstore", "tests/sim/member", "tests/sim/workflows"],
     "front_door": ["raft", "tests/sim/front_door"],
     "apply": ["kvstore", "tests/properties/apply"],
     "isolation": ["kvstore", "tests/properties/isolation"],
