@@ -4,11 +4,11 @@ import { html, nothing } from "../lit-html.js";
 import { call } from "../lib/api.js";
 import { beginning, fromBase64, fromUtf8, utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
-import { count, keyName, lastLine, relativeTime, shown, shownText } from "../lib/format.js";
+import { count, keyName, lastLine, moment, relativeTime, shown, shownText } from "../lib/format.js";
 import { groupOf } from "../lib/reserved.js";
 import { address, every } from "../lib/screen.js";
 import { perform } from "../lib/writes.js";
-import { block } from "../components/content.js";
+import { block, preview } from "../components/content.js";
 import { countLink, listTasks, matchesTask, pauseButton, retryAllButton } from "../components/queues.js";
 import {
   badge,
@@ -45,16 +45,17 @@ const QUEUE_COLUMNS = {
 };
 const MESSAGE_COLUMNS = { Message: "name", "Consumer group": "", State: "fit", Details: "", ID: "mono faint" };
 const TASK_COLUMNS = { Task: "name", Queue: "", State: "fit", Details: "", ID: "mono faint" };
+const ENTRY_COLUMNS = { "#": "number", Time: "fit", Kind: "fit", Name: "name", Duration: "number", Details: "wide" };
 
 export const title = "Tasks";
 
 const opened = {}; // the URL parameters, as bytes: {queue, state, id}
-const found = { queues: null, tasks: [], more: false, one: null };
+const found = { queues: null, tasks: [], more: false, one: null, journal: [] };
 let limit = PAGE;
 
 export async function open(query, signal) {
   for (const name of ["queue", "state", "id"]) opened[name] = query[name] ?? "";
-  Object.assign(found, { queues: null, tasks: [], more: false, one: null });
+  Object.assign(found, { queues: null, tasks: [], more: false, one: null, journal: [] });
   limit = PAGE;
   recordCommand();
   await every(POLL_MS, signal, () => read(signal));
@@ -73,6 +74,7 @@ function recordCommand() {
 async function read(signal) {
   if (opened.id) {
     found.one = (await call("tasks/get", { id: fromUtf8(opened.id) }, signal)).status;
+    if (found.one.task.is_workflow) found.journal = await readJournal(found.one.task.id, found.journal, signal);
     return;
   }
   const request = { queue: fromUtf8(opened.queue), state: opened.state || 0 };
@@ -87,6 +89,24 @@ async function read(signal) {
   ]);
   Object.assign(found, page, { queues: queues.filter(({ name }) => groupOf(name) === null) });
 }
+
+/** Return a run's journal. The `known` entries are read again only if the run was replaced or has continued as new. */
+async function readJournal(id, known, signal) {
+  const journal = [...known];
+  for (;;) {
+    const request = { id, after: journal.at(-1)?.number };
+    const { entries = [], more, serial, offset_ms: offset = 0 } = await call("tasks/journal", request, signal);
+    const isNew = serial !== known[0]?.serial || entries.some(({ kind }) => kind === "CONTINUED");
+    if (known.length && isNew) return readJournal(id, [], signal);
+    journal.push(...entries.map((entry) => ({ ...entry, serial, time: entry.time_ms - offset })));
+    if (more) continue;
+    // A run that has continued as new deletes its obsolete entries only in its next attempt.
+    const obsolete = new Set(journal.findLast(({ kind }) => kind === "CONTINUED")?.numbers);
+    return journal.filter(({ number }) => !obsolete.has(number));
+  }
+}
+
+const taskLink = (id) => html`<a class="mono" href=${address("tasks", { id })}>${shown(id)}</a>`;
 
 const queueOf = (task) => utf8(task.queue ?? "default");
 
@@ -155,7 +175,7 @@ function taskList(heading, search = nothing) {
 
 function taskCells({ task, state, progress, error, time_ms: time }) {
   const id = utf8(task.id);
-  const detail = lastLine(utf8((state === "RUNNING" ? progress : error) ?? ""));
+  const detail = lastLine(utf8((state === "RUNNING" ? progress : (task.is_workflow && progress) || error) ?? ""));
   return [
     html`<a data-row href=${address("tasks", { id })}>${nameOf(task)}</a>`,
     shown(groupOf(queueOf(task)) ?? queueOf(task)),
@@ -177,6 +197,8 @@ function details({ task, state, attempt = 0, progress, error, result, time_ms: t
   const act = (action) => () => perform(`tasks/${action}`, { id: task.id }, kvctl(["task", action], id), read);
   const leave = () => (location.hash = address("tasks", { queue }));
   const dismiss = () => perform("tasks/cancel", { id: task.id, dismiss: true }, kvctl(["task", "dismiss"], id), leave);
+  const fact = (name, content) => (content ? [html`<dt>${name}</dt>`, html`<dd>${content}</dd>`] : nothing);
+  const retry = task.is_workflow ? "Resume" : "Retry";
   const section = (name, bytes) =>
     bytes
       ? html`<h3>${name}</h3>
@@ -185,7 +207,7 @@ function details({ task, state, attempt = 0, progress, error, result, time_ms: t
   return html`
     <div class="bar">
       <h1>${nameOf(task)}</h1>
-      ${["FAILED", "CANCELLED"].includes(state) ? html`<button class="primary" @click=${act("retry")}>Retry</button>` : nothing}
+      ${["FAILED", "CANCELLED"].includes(state) ? html`<button class="primary" @click=${act("retry")}>${retry}</button>` : nothing}
       ${["DONE", "FAILED", "CANCELLED"].includes(state) ? nothing : html`<button @click=${act("cancel")}>Cancel task</button>`}
       ${state === "FAILED" ? confirmButton(id, "Dismiss", "Delete this dead letter", dismiss) : nothing}
       <a class="button" href=${address("tasks", { queue })}>Back</a>
@@ -198,18 +220,42 @@ function details({ task, state, attempt = 0, progress, error, result, time_ms: t
         <dd class="mono">${shown(id)}</dd>
         <dt>${group === null ? "Queue" : "Consumer group"}</dt>
         <dd>${shown(group ?? queue)}</dd>
-        <dt>Attempts</dt>
-        <dd>${count(attempt)} of ${count((task.retries ?? 3) + 1)}</dd>
-        ${
-          progress
-            ? html`<dt>Progress</dt>
-                <dd>${shownText(progress)}</dd>`
-            : nothing
-        }
+        ${fact("Parent", task.parent && taskLink(utf8(task.parent.id)))}
+        ${fact("Attempts", !task.is_workflow && `${count(attempt)} of ${count((task.retries ?? 3) + 1)}`)}
+        ${fact(task.is_workflow && state === "DELAYED" ? "Waits for" : "Progress", progress && shownText(progress))}
       </dl>
       ${section("Error", utf8(error ?? ""))}
       ${group === null ? section("Arguments", fromBase64(task.payload)) : nothing}
       ${section("Result", fromBase64(result))}
     </section>
+    ${found.journal.length ? timeline() : nothing}
   `;
+}
+
+/** Only the newest matching entries are drawn, because a journal may have tens of thousands. */
+function timeline() {
+  const entries = found.journal.filter(({ kind, name, error }) => matches(kind, name, error));
+  return html`
+    <div class="bar section">
+      <h1>Timeline</h1>
+      ${searchField("Search by kind, name or error")}
+    </div>
+    ${entries.length > limit ? showMore(() => (limit *= 2)) : nothing}
+    ${entries.length ? table(ENTRY_COLUMNS, entries.slice(-limit).map(entryCells)) : empty()}
+  `;
+}
+
+function entryCells({ number, time, kind, key, name, data, error, state, user, wait_ms: wait, took_ms: took = 0 }) {
+  const child = kind.startsWith("CHILD") && found.journal.find((one) => one.kind === "CHILD" && one.key === key);
+  const notes = [
+    child && taskLink(fromBase64(child.data)),
+    state && badge(...STATES[state]),
+    error && html`<span class="bad">${preview("", lastLine(utf8(error)))}</span>`,
+    data && !error && kind !== "CHILD" && preview("", fromBase64(data)),
+    wait && `until ${moment(time + Number(wait))}`,
+    user && html`by <bdi>${shownText(user)}</bdi>`,
+  ];
+  const duration = ["STEP", "RETRY"].includes(kind) ? `${count(took)} ms` : nothing;
+  const details = notes.filter(Boolean).map((note) => html`${note} `);
+  return [number, moment(time), badge(kind.toLowerCase()), shownText(name ?? child?.name ?? ""), duration, details];
 }
