@@ -96,3 +96,25 @@ async def test_task_errors_map_to_http_statuses(port: int) -> None:
         status, answer = await post(port, f"/v3/tasks/{verb}", document)
         assert status == wanted, verb
         assert text in answer["message"]
+
+
+async def test_run_takes_signals_and_returns_its_journal_in_pages(port: int) -> None:
+    async def ask(route: str, **document: Any) -> Any:
+        return (await post(port, f"/v3/{route}", json.dumps(document).encode()))[1]
+
+    signal = {"request_signal": {"id": "run", "name": "go", "data": "Nw=="}}
+    await ask(
+        "tasks/submit", tasks=[{"id": "run", "is_workflow": True}, {"id": "task"}], keys_txn={"success": [signal]}
+    )
+    for _ in range(10):
+        responses = (await ask("keys/txn", success=[signal] * 100))["responses"]
+        assert [list(one) for one in responses] == [["response_signal"]] * 100
+    first = await ask("tasks/journal", id="run")
+    last = await ask("tasks/journal", id="run", after=first["entries"][-1]["number"])
+    assert (first["more"], "more" in last) == (True, False)
+    assert [int(one["number"]) for one in first["entries"] + last["entries"]] == list(range(1, 1002))
+    assert last["entries"][-1].items() >= {"kind": "SIGNAL", "name": "go", "data": "Nw=="}.items()
+
+    assert "not a workflow run" in (await ask("tasks/journal", id="task"))["message"]
+    assert "no such task" in (await ask("tasks/journal", id="missing"))["message"]
+    assert "cannot have request_signal" in (await ask("kv/txn", success=[signal]))["message"]
