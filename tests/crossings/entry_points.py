@@ -36,6 +36,7 @@ class Site:
         command = self.command(*words, user=user)
         done = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, check=False)
         check_exit(done.returncode, done.stderr)
+        return done.stdout
 
 
 def check_exit(code, errors):
@@ -62,25 +63,54 @@ class EntryPoint(ExitStack):
         self.cross()
         self.write("put", key, "1", idempotency_key=key)
 
+    def start(self, function, id_):
+        """Start a run of a workflow without arguments, in the queue with the run's id."""
+        raise NotImplementedError
+
+    def signal(self, id_, name, value):
+        raise NotImplementedError
+
+    def resume(self, id_):
+        """Resume a failed run. Returns the kinds of the entries that its journal had before."""
+        raise NotImplementedError
+
     def cross(self):
         """A hook that runs between a write and its check. The backup entry points replace `site` with a restored
         cluster.
         """
 
 
+def run_of(function, id_):
+    return function.using(id=id_, queue=id_)
+
+
 class Async(EntryPoint):
     def write(self, operation, key, argument, **options):
-        async def write():
+        self._call(lambda client: getattr(client, operation)(key, argument, **options))
+
+    def start(self, function, id_):
+        self._call(lambda client: client.tasks.submit([run_of(function, id_).task()]))
+
+    def signal(self, id_, name, value):
+        self._call(lambda client: client.txn(then=[txn.signal(id_, name, value)]))
+
+    def resume(self, id_):
+        journal = self._call(lambda client: client.tasks.journal(id_))
+        self._call(lambda client: client.tasks.retry(id_))
+        return [entry.kind for entry in journal]
+
+    def _call(self, use):
+        async def call():
             async with Client(self.site.url, **ANN) as client:
-                await getattr(client, operation)(key, argument, **options)
+                return await use(client)
 
-        asyncio.run(write())
+        return asyncio.run(call())
 
 
-class Blocking(EntryPoint):
-    def write(self, operation, key, argument, **options):
+class Blocking(Async):
+    def _call(self, use):
         with SyncClient(self.site.url, **ANN) as client:
-            getattr(client, operation)(key, argument, **options)
+            return use(client)
 
 
 class Kvctl(EntryPoint):
@@ -90,6 +120,18 @@ class Kvctl(EntryPoint):
             operation, key, argument if operation == "put" else f"--by={argument}", *filter(flags.get, flags)
         )
 
+    def start(self, function, id_):
+        self.site.kvctl("task", "submit", function.name, "--workflow", f"--id={id_}", f"--queue={id_}")
+
+    def signal(self, id_, name, value):
+        self.site.kvctl("task", "signal", id_, name, json.dumps(value))
+
+    def resume(self, id_):
+        journal = json.loads(self.site.kvctl("task", "show", id_, "-w", "json"))["journal"]
+        self.site.kvctl("task", "retry", id_)
+        assert self.site.kvctl("task", "show", id_).endswith("\tresume\t\t\tby ann\n")
+        return [entry["kind"] for entry in journal]
+
 
 class Http(EntryPoint):
     def write(self, operation, key, argument, ttl=0, keep_ttl=False, idempotency_key=""):
@@ -97,6 +139,19 @@ class Http(EntryPoint):
         body |= {"value": encoded(argument)} if operation == "put" else {"by": argument}
         is_etcds = operation == "put" and not (ttl or keep_ttl)
         self.post("kv/put" if is_etcds else f"keys/{operation}", body, idempotency_key)
+
+    def start(self, function, id_):
+        task = {"id": id_, "queue": id_, "name": function.name, "payload": encoded("[[],{}]"), "is_workflow": True}
+        self.post("tasks/submit", {"tasks": [task]})
+
+    def signal(self, id_, name, value):
+        signal = {"id": id_, "name": name, "data": encoded(json.dumps(value))}
+        self.post("keys/txn", {"success": [{"request_signal": signal}]})
+
+    def resume(self, id_):
+        journal = self.post("tasks/journal", {"id": id_})["entries"]
+        self.post("tasks/retry", {"id": id_})
+        return [entry["kind"].lower() for entry in journal]
 
     def post(self, route, body, idempotency_key=""):
         token = self._post("auth/authenticate", {"name": "ann", "password": "pw"}, {})["token"]
@@ -129,18 +184,27 @@ class Browser(EntryPoint):
     def write_twice(self, key):
         self._ui.put_losing_response(key, "1")
 
+    def resume(self, id_):
+        return self._ui.resume(id_)
+
 
 class AppTransaction(EntryPoint):
     def write(self, operation, key, argument, idempotency_key="", **options):
         """The task id serves as the idempotency key."""
+        self._change(lambda change: getattr(change, operation)(key, argument, **options), idempotency_key)
 
-        async def write():
+    def start(self, function, id_):
+        self._change(lambda change: change.submit(run_of(function, id_)))
+
+    def signal(self, id_, name, value):
+        self._change(lambda change: change.signal(id_, name, value))
+
+    def _change(self, add, id_=""):
+        async def change():
             async with App(self.site.url, **ANN) as app:
-                await self.commit(
-                    app, lambda change: getattr(change, operation)(key, argument, **options), idempotency_key
-                )
+                await self.commit(app, add, id_)
 
-        asyncio.run(write())
+        asyncio.run(change())
 
     async def commit(self, app, add, id_):
         async with app.transaction() as change:
@@ -159,12 +223,21 @@ class GroupDone(EntryPoint):
     method = "consume"
 
     def write(self, operation, key, argument, times=1, **options):
+        self._done(getattr(txn, operation)(key, argument, **options), times)
+
+    def start(self, function, id_):
+        self._done(txn.submit(run_of(function, id_).task()))
+
+    def signal(self, id_, name, value):
+        self._done(txn.signal(id_, name, value))
+
+    def _done(self, operation, times=1):
         name = f"topic{next(numbers)}"
         self.site.root.publish(name, "")
         with SyncClient(self.site.url, **ANN) as client, getattr(client, self.method)(name, topic=name) as messages:
             message = next(iter(messages))
             for _ in range(times):
-                assert messages.done(message, [getattr(txn, operation)(key, argument, **options)])
+                assert messages.done(message, [operation])
 
     def write_twice(self, key):
         """Acknowledge one message twice. The message serves as the idempotency key."""

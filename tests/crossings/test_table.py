@@ -4,15 +4,19 @@ A new feature adds a row to FEATURES, and a new entry point a column to ENTRY_PO
 NOT_APPLICABLE says why it cannot. `python -m tests.crossings.test_table` prints the table.
 """
 
+import asyncio
+import json
 from contextlib import ExitStack
 from itertools import product
 
 import pytest
 
 from kvstore.client import SyncClient, errors, txn
+from kvstore.tasks import App, NonRetryable, current, workflows
 from tests.crossings.entry_points import ANN, ENTRY_POINTS, REFUSALS, Blocking, Http, Kvctl, Site, encoded, numbers
+from tests.kvstore.tasks.workers import working
 from tests.support.cluster import Cluster
-from tests.support.waiting import wait_for
+from tests.support.waiting import until, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -81,10 +85,67 @@ def watch_event(entry, key):
     assert stored.value == b"2"
 
 
-FEATURES = {
-    one.__name__: one
-    for one in (ttl, kept_ttl, increment, idempotency_key, prefix_quota, permission, audit_record, watch_event)
-}
+def work_until(state, entry, id_, app):
+    """Run a worker on the run's own queue until the run is in this state, and return the run's `TaskInfo`."""
+
+    async def reached():
+        info = await app.handle(id_).info()
+        return info.state == state and info
+
+    async def work():
+        app.endpoints = entry.site.url
+        async with app, working(app, queues=[id_]):
+            return await until(reached)
+
+    return asyncio.run(work())
+
+
+def count(key):
+    current().increment(key)
+
+
+def workflow(entry, key):
+    """The entry point starts a run, and wakes it with a signal."""
+    app, id_ = App(**ANN), f"run{next(numbers)}"
+
+    @app.workflow(name="order", queue=id_)
+    async def order():
+        await workflows.step(count, key)
+        return await workflows.wait_for("approved")
+
+    entry.start(order, id_)
+    assert work_until("delayed", entry, id_, app).progress == "signal approved"
+    entry.cross()
+    entry.signal(id_, "approved", [7])
+    assert json.loads(work_until("done", entry, id_, app).result) == [7]
+    assert entry.site.root.get(key).value == b"1"
+    assert entry.site.root.tasks.journal(id_)[-1].user == "ann"
+
+
+def workflow_resume(entry, key):
+    """The entry point shows the journal of a failed run, and resumes the run from its failed step."""
+    app, id_, errors_left = App(**ANN), f"run{next(numbers)}", [NonRetryable("closed")]
+
+    def ship():
+        if errors_left:
+            raise errors_left.pop()
+
+    @app.workflow(name="order", queue=id_)
+    async def order():
+        await workflows.step(count, key)
+        await workflows.step(ship)
+
+    Blocking(entry.site, entry.folder).start(order, id_)
+    work_until("failed", entry, id_, app)
+    entry.cross()
+    assert entry.resume(id_) == ["step", "step", "failed"]
+    work_until("done", entry, id_, app)
+    assert entry.site.root.get(key).value == b"1"
+    assert [(one.kind, one.user) for one in entry.site.root.tasks.journal(id_)[3:]] == [("resume", "ann"), ("step", "")]
+
+
+ON_KEYS = (ttl, kept_ttl, increment, idempotency_key, prefix_quota, permission, audit_record, watch_event)
+FEATURES = {one.__name__: one for one in (*ON_KEYS, workflow, workflow_resume)}
 NOT_APPLICABLE = {
     ("increment", "web UI"): "the editor saves whole values",
     ("idempotency_key", "history restore"): "it takes no key, since a repeat finds no difference to write",
@@ -92,6 +153,15 @@ NOT_APPLICABLE = {
     ("idempotency_key", "mirror"): "it makes many writes, and resumes from a revision",
     ("idempotency_key", "etcd snapshot"): "etcd's format has no receipts",
     ("audit_record", "etcd snapshot"): "etcd's format has no authors",
+    ("workflow", "web UI"): "it shows, cancels and resumes runs, but submits no tasks and sends no signals",
+    **dict.fromkeys(
+        product(["workflow_resume"], ["app.transaction", "task completion", "group done", "ordered done"]),
+        "retrying a task is no operation of a transaction",
+    ),
+    **dict.fromkeys(
+        product(["workflow", "workflow_resume"], ["history restore", "export and import", "mirror", "etcd snapshot"]),
+        "it copies keys, and a run is not made of keys",
+    ),
 }
 CELLS = [cell for cell in product(FEATURES, ENTRY_POINTS) if cell not in NOT_APPLICABLE]
 

@@ -1,4 +1,4 @@
-"""Writes keys through the web UI, by clicking and typing in Chromium."""
+"""Writes keys and resumes workflow runs through the web UI, by clicking and typing in Chromium."""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -50,6 +50,15 @@ class WebUi:
         self.browser.click(".editor .primary")
         self.browser.wait_text("not confirmed", ".editor .problem")
         self._submit(".editor")
+
+    def resume(self, id_: str) -> list[str]:
+        """Open a workflow run and press Resume. Returns the kinds in its timeline from before that."""
+        self.browser.run(f"location.hash = '#/tasks?id={quote(id_)}'")
+        cells = "[...document.querySelectorAll('td[data-label=Kind]')]"
+        kinds = self.browser.wait(f"{cells}.map(one => one.textContent.trim())")
+        self.browser.click("button", "Resume")
+        self.browser.wait_text(f"by {self._user}" if self._user else "resume", "tbody")
+        return list(kinds)
 
     def _fill_editor(self, key: str, value: str) -> None:
         browser = self.browser
