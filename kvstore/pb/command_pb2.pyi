@@ -84,69 +84,16 @@ Global___EncodedBatch: _TypeAlias = EncodedBatch  # noqa: Y015
 
 @_typing.final
 class EncodedFields(_message.Message):
-    """Any message, with some of its fields left encoded so that they can be removed (kvstore/state/newer_fields.py)."""
+    """Any message. Parsing it only checks the wire format (kvstore/state/newer_fields.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    FIELD_1_FIELD_NUMBER: _builtins.int
-    FIELD_2_FIELD_NUMBER: _builtins.int
-    FIELD_3_FIELD_NUMBER: _builtins.int
-    FIELD_4_FIELD_NUMBER: _builtins.int
-    FIELD_8_FIELD_NUMBER: _builtins.int
-    FIELD_9_FIELD_NUMBER: _builtins.int
-    FIELD_10_FIELD_NUMBER: _builtins.int
-    FIELD_11_FIELD_NUMBER: _builtins.int
-    FIELD_15_FIELD_NUMBER: _builtins.int
-    FIELD_48_FIELD_NUMBER: _builtins.int
-    FIELD_50_FIELD_NUMBER: _builtins.int
-    FIELD_53_FIELD_NUMBER: _builtins.int
-    FIELD_56_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def field_1(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def field_2(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def field_3(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def field_4(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def field_8(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def field_9(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def field_10(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def field_11(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def field_15(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def field_48(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def field_50(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def field_53(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def field_56(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
-        *,
-        field_1: _abc.Iterable[_builtins.bytes] | None = ...,
-        field_2: _abc.Iterable[_builtins.bytes] | None = ...,
-        field_3: _abc.Iterable[_builtins.bytes] | None = ...,
-        field_4: _abc.Iterable[_builtins.bytes] | None = ...,
-        field_8: _abc.Iterable[_builtins.bytes] | None = ...,
-        field_9: _abc.Iterable[_builtins.bytes] | None = ...,
-        field_10: _abc.Iterable[_builtins.bytes] | None = ...,
-        field_11: _abc.Iterable[_builtins.bytes] | None = ...,
-        field_15: _abc.Iterable[_builtins.bytes] | None = ...,
-        field_48: _abc.Iterable[_builtins.bytes] | None = ...,
-        field_50: _abc.Iterable[_builtins.bytes] | None = ...,
-        field_53: _abc.Iterable[_builtins.bytes] | None = ...,
-        field_56: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["field_1", b"field_1", "field_10", b"field_10", "field_11", b"field_11", "field_15", b"field_15", "field_2", b"field_2", "field_3", b"field_3", "field_4", b"field_4", "field_48", b"field_48", "field_50", b"field_50", "field_53", b"field_53", "field_56", b"field_56", "field_8", b"field_8", "field_9", b"field_9"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,15 +5,15 @@ same. Ignoring the field after parsing is not enough: if it is malformed, or ano
 whole request is parsed.
 """
 
-from contextlib import suppress
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
 from kvstore.common import levels
+from kvstore.mvcc.encoding import field
 from kvstore.pb.command_pb2 import EncodedFields
 from kvstore.state.command import Op
-from raft.varint import varint
+from raft.varint import varint, varint_at
 
 # The string, list and message fields that each level added, as paths of field numbers from a Request. Numeric and
 # boolean fields need no stripping, because they cannot be malformed; apply just ignores them.
@@ -39,6 +39,7 @@ _PATHS: Final[dict[int, dict[int, Any]]] = {
         Op.KEYS: _KEYS_OP,
     },
 }
+_FIXED_BYTES: Final = {1: 8, 5: 4}  # by wire type
 _DEPTH_MAX: Final = 128  # protobuf does not parse messages that are nested more than 100 deep
 
 
@@ -50,12 +51,19 @@ def without_newer_fields(batch: bytes, level: int) -> bytes:
 
 
 def _strip(raw: bytes, paths: dict[int, Any], depth: int) -> bytes:
-    if not depth:
+    """Remove fields from an encoded message. The others keep their order, because the last arm of a oneof counts."""
+    try:
+        EncodedFields.FromString(raw)
+    except DecodeError:  # a malformed request is left alone, since no member can read it
         return raw
-    with suppress(DecodeError):  # a malformed request is left alone, since no member can read it
-        message = EncodedFields.FromString(raw)
-        for number, inner in paths.items():
-            if values := getattr(message, f"field_{number}"):
-                values[:] = [] if inner is None else [_strip(value, inner, depth - 1) for value in values]
-        return raw if message.ByteSize() == len(raw) else message.SerializeToString()
-    return raw
+    parts, at = [], 0
+    while at < len(raw):
+        start = at
+        tag, at = varint_at(raw, at)
+        size, at = varint_at(raw, at) if tag & 7 in (0, 2) else (0, at)
+        at += size if tag & 7 == 2 else _FIXED_BYTES.get(tag & 7, 0)
+        if tag & 7 != 2 or tag >> 3 not in paths or not depth:
+            parts.append(raw[start:at])
+        elif (inner := paths[tag >> 3]) is not None:
+            parts.append(field(varint(tag), _strip(raw[at - size : at], inner, depth - 1)))
+    return b"".join(parts)

@@ -17,6 +17,7 @@ from tests.kvstore.state.support import MEMBER, Entry, State, state_hash
 
 LEASE = 1
 PUT = KeysOp(request_put={"key": b"a"}).SerializeToString()
+INCREMENT = KeysOp(request_increment=txn.increment("b")).SerializeToString()
 SIGNAL = KeysOp(request_signal={"id": "t", "name": "go"}).SerializeToString()
 CHECKPOINT = TaskCompleteRequest(checkpoint={"entry": {"kind": JournalEntry.STEP, "key": "k"}}).SerializeToString()
 MALFORMED = field(b"\x42", b"\xff")  # `request_signal`, `checkpoint` and `suspension` all have the number 8
@@ -46,6 +47,11 @@ def signal_in_nested_txn(_, new):
 def signal_in_else_branch(_, new):
     never = txn.mod_revision("missing").equals(1).SerializeToString()
     return Op.KEYS, encoded(4, encoded(1, never), encoded(3, PUT + new))
+
+
+def signal_after_two_operations(_, new):
+    """The last operation in a oneof counts, so stripping must keep the order of the fields."""
+    return Op.KEYS, in_txn(INCREMENT + PUT + new)
 
 
 def signal_in_submission(_, new):
@@ -90,6 +96,7 @@ async def hash_after(path, level, make, new):
         (signal_in_txn, SIGNAL),
         (signal_in_nested_txn, SIGNAL),
         (signal_in_else_branch, SIGNAL),
+        (signal_after_two_operations, SIGNAL),
         (signal_in_submission, SIGNAL),
         (signal_in_completion, SIGNAL),
         (checkpoint_in_completion, CHECKPOINT),
