@@ -6,7 +6,7 @@ from tests.properties.isolation.run import run, uncalled
 from tests.support.seed import tries_all
 
 SEEDS = (449396837385, 821449896608, 166013937382)  # multiples of 4 use JWTs instead of simple tokens
-MORE_SEEDS = (2, 3, 4) if tries_all() else ()
+MORE_SEEDS = (2, 3, 4) if tries_all() else ()  # a seed that is 3 modulo 4 also uses workflows
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysExpiry, KeysOp, KeysTxnRequest
 from kvstore.pb.quota_pb2 import QuotaCommand
-from kvstore.pb.tasks_pb2 import Task, TaskCommand
+from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCommand
 from kvstore.state import applier
 from kvstore.state.command import Op, encode_batch, encode_request
 from kvstore.state.receipts import OPAQUE
@@ -67,12 +67,18 @@ def in_completion(op, attempts):
     return TaskCommand(complete={"id": attempt.item, "token": attempt.number, **txn_field(txn.txn(then=[op]))})
 
 
+def in_checkpoint(op, attempts):
+    command = in_completion(op, attempts)
+    command.complete.checkpoint.entry.MergeFrom(JournalEntry(kind=JournalEntry.STEP, key="step"))
+    return command
+
+
 async def run(path, seed, carry, level=schema.LEVEL_NEWEST):
     """Apply a seed's random operations. Return the results, events, key-related rows and a hash of all rows."""
     state, rng = State(path), Random(seed)
     quota = QuotaCommand(set={"prefix": {"prefix": b"q/", "max_keys": 2, "max_bytes": 12}})
     await state.apply(FeatureLevel(level=level), pb.LeaseGrantRequest(ID=LEASE, TTL=100))
-    tasks = [Task(id=str(number), queue="w") for number in range(3 * ENTRIES)]
+    tasks = [Task(id=str(number), queue="w", is_workflow=carry is in_checkpoint) for number in range(3 * ENTRIES)]
     worker = {"worker": LEASE, "queues": ["w"], "capacity": len(tasks)}
     await state.apply(quota, TaskCommand(submit={"tasks": tasks}), TaskCommand(work=worker))
     attempts = list(state.applier.tasks.ledger.held.values())
@@ -106,7 +112,7 @@ async def test_fast_paths_give_the_same_result_as_the_general_path(tmp_path, mon
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_operation_has_the_same_effect_in_every_kind_of_request(tmp_path, seed):
     found = []
-    for carry in (alone, in_keys_txn, in_submission, in_completion):
+    for carry in (alone, in_keys_txn, in_submission, in_completion, in_checkpoint):
         results, events, rows, _ = await run(tmp_path / carry.__name__, seed, carry)
         found.append(([one if isinstance(one, KvError) else one.revision for one in results], events, rows))
         assert found[-1] == found[0], carry.__name__

@@ -20,7 +20,7 @@ from kvstore.pb import rpc_pb2 as rpc
 from kvstore.rpc.server.base import UNEXPECTED
 from kvstore.rpc.server.local import Origin
 from raft.testing.loop import SECOND, SimLoop, Stuck
-from tests.properties.isolation import admin_requests, key_requests, reads, task_requests
+from tests.properties.isolation import admin_requests, key_requests, reads, task_requests, workflow_requests
 from tests.properties.isolation.member import AS_ROOT, PATHS, Exchange, Member
 from tests.properties.isolation.model import User
 from tests.properties.isolation.obligations import GRACE_SECONDS, Obligations
@@ -61,7 +61,8 @@ def run(seed: int, steps: int = STEPS) -> Outcome:
     with tempfile.TemporaryDirectory(prefix="isolation-") as folder, _patched(seed), _logged_errors() as logged:
         member = Member(loop, Path(folder), seed, uses_jwt=seed % 4 == 0)
         try:
-            loop.run_until_complete(Steps(World(member, random.Random(seed)), outcome, logged).run(steps))
+            world = World(member, random.Random(seed), has_workflows=seed % 4 == 3)
+            loop.run_until_complete(Steps(world, outcome, logged).run(steps))
         except (Finding, Stuck) as finding:
             outcome.finding = " ".join(str(finding).split())
         finally:
@@ -204,6 +205,8 @@ class Steps:
             await self._observe(None)
 
     def _random_request(self, user: User) -> Request:
+        if self._world.has_workflows and self._world.chance(0.25):
+            return workflow_requests.any_request(self._world, user)
         return self._world.rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0](self._world, user)
 
     async def _log_in(self, user: User) -> Origin:

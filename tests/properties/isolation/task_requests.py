@@ -43,6 +43,8 @@ def _new_task(world: World, user: User, **fields: Any) -> pb.Task:
         "heartbeat_timeout_ms": rng.choice([0, 0, 1000, 3000]),
         "deadline_ms": rng.choice([0, 0, 0, 2000]),
     }
+    if world.has_workflows:
+        fields["is_workflow"] = world.chance(0.8)
     if world.chance(0.25):
         other = world.pick([*QUEUES, "kvstore/backup"], lambda one: one in QUEUES and user.may_write_queue(one))
         payload = world.marker(lambda reader: reader.may_read_queue(queue) or reader.may_read_queue(other))

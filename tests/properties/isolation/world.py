@@ -108,9 +108,10 @@ class Attempt:
 
 
 class World:
-    def __init__(self, member: Member, rng: random.Random) -> None:
+    def __init__(self, member: Member, rng: random.Random, has_workflows: bool = False) -> None:
         self.member = member
         self.rng = rng
+        self.has_workflows = has_workflows
         self.root = User("root", roles={"root": {}})
         self.users: dict[str, User] = {}
         self.roles: dict[str, Role] = {}

@@ -61,7 +61,7 @@ def seeds() -> list[bytes]:
 
 async def _saved(folder: Path) -> list[Buckets]:
     state, files = State(folder, options=_in_memory()), []
-    tasks = [Task(id=f"t{number}", queue="q", payload=b"x") for number in range(2)]
+    tasks = [Task(id=f"t{number}", queue="q", payload=b"x", is_workflow=bool(number)) for number in range(2)]
     for requests in (
         [pb.LeaseGrantRequest(ID=5, TTL=60), pb.PutRequest(key=b"a", value=b"1", lease=5), pb.PutRequest(key=b"b")],
         [
@@ -75,6 +75,7 @@ async def _saved(folder: Path) -> list[Buckets]:
         [
             TaskCommand(work=TaskWorkRequest(worker=5, queues=["q"], capacity=1)),
             TaskCommand(submit=TaskSubmitRequest(tasks=tasks)),
+            KeysOp(request_txn={"success": [{"request_signal": {"id": "t1", "name": "go"}}]}),
         ],
     ):
         for request in requests:
