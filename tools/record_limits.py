@@ -29,7 +29,18 @@ from kvstore.services.tasks import workers
 from kvstore.services.topics import dispatch, subscriptions
 from kvstore.settings.config import ServerConfig
 from kvstore.state import checks, cluster_time, draining, expiry, queue_commands, quota_commands, receipts
-from kvstore.state.tasks import attempts, clearing, limits, options, reads, staging, submission, timers
+from kvstore.state.tasks import (
+    attempts,
+    checkpoints,
+    clearing,
+    journals,
+    limits,
+    options,
+    reads,
+    staging,
+    submission,
+    timers,
+)
 from kvstore.state.tasks.ledger import assignment
 from raft.transport.base import SPEED_MAX
 
@@ -108,6 +119,13 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "task list | {} tasks or {}": [task_service.LISTED_MAX, size(reads.PAGE_BYTES)],
     "after {} tasks have been examined": [task_service.LOOKED_MAX],
     "a task to finish | {} per member": [task_service.WAITING_MAX],
+    # Workflows
+    "a run's journal | {} entries and {}": [journals.RECORDS_MAX, size(journals.RECORD_BYTES_MAX)],
+    "a run's journal | {} signals and {}": [journals.SIGNALS_MAX, size(journals.SIGNAL_BYTES_MAX)],
+    "one transaction sends | {}": [transactions.TASKS_MAX],
+    "a signal's name | 1 to {} bytes": [task_rules.SIGNAL_NAME_BYTES_MAX],
+    "levels of children | {}": [checkpoints.DEPTH_MAX],
+    "page of a journal | {} entries or {}": [task_rules.DROPPED_MAX, size(reads.PAGE_BYTES)],
     # Topics
     "a topic name | {} bytes": [topics.NAME_BYTES_MAX],
     "a subscription's name | 1 to {} bytes": [subscriptions.SUBSCRIPTION_NAME_BYTES_MAX],
@@ -167,6 +185,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
         assignment.SHARE,
     ],
     "copy or remove | {}": [size(timers.DUE_BYTES_MAX)],
+    "checkpoint deletes | {} entries or {}": [task_rules.DROPPED_MAX, size(task_rules.DROPPED_BYTES_MAX)],
     "accepted earlier | {}": [2 * limits.QUEUES_ALL_MAX],
     # Transactions that write
     "to {} requests that arrived together": [batcher.ENTRY_REQUESTS_MAX],

@@ -418,7 +418,8 @@ class SignalRequest(_message.Message):
     or Tasks.Complete may create the run. A dead-lettered run keeps the signal until it is resumed. Needs feature level 5.
     Permission: write on the queue key of the run.
     Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task is not a workflow run, if it has
-    completed or was cancelled, or if its journal has no room.
+    completed or was cancelled, or if its journal has no room. INVALID_ARGUMENT if the transaction sends more than 1,000
+    signals.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
