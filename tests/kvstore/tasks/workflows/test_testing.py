@@ -118,6 +118,18 @@ def test_time_stops_when_the_run_has_finished(offline):
     assert (run.keys, run.elapsed) == ({"rounds": b"3"}, 2.5 * DAY)
 
 
+def test_real_time_of_a_step_does_not_count_towards_a_timeout(offline):
+    @offline.workflow
+    async def hasty():
+        await wf.step(asyncio.sleep, 0.02)
+        await wf.wait_for("go", timeout=0.002)
+
+    run = InlineRun()
+    run.signal("go", after=0.001)
+    run.run(hasty)
+    assert run.elapsed == 0.001
+
+
 def test_each_step_is_crashed_before_and_after_its_commit(offline):
     calls = []
 
@@ -145,7 +157,7 @@ def test_recorded_values_and_ids_do_not_count_as_differences(offline):
     async def outer():
         started, before = await wf.child(inner), await wf.now("before")
         await wf.step(add, f"{await wf.random('luck')} {before} {started.id} {await started.result()}")
-        await wf.sleep(timedelta(days=2))
+        await wf.sleep(before + timedelta(days=2))
         return (await wf.now("after") - before).days
 
     assert InlineRun(crash=True).run(outer) == 2
