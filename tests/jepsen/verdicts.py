@@ -21,6 +21,7 @@ from tests.jepsen.checkers.tasks import check_tasks
 from tests.jepsen.checkers.topics import check_topics
 from tests.jepsen.checkers.ttl import check_ttl
 from tests.jepsen.checkers.watch import check_watch
+from tests.jepsen.checkers.workflows import check_workflows, summary
 from tests.jepsen.faults import NEMESES
 from tests.jepsen.faults.clocks import SPEEDS
 from tests.jepsen.record import NEVER, Call, history
@@ -115,6 +116,7 @@ CHECKS: dict[str, dict[str, tuple[About, Check]]] = {
         "leases": ("never early, never back, keys go together", lambda e: check_lease(e.calls, e.truth, e.fastest))
     },
     "tasks": {"tasks": ("each done once, with its key", lambda e: check_tasks(e.calls))},
+    "workflows": {"workflows": (lambda e: summary(e.calls, e.lines), lambda e: check_workflows(e.calls))},
     "topics": {"topics": ("each read once, in order, by one holder", lambda e: check_topics(e.calls))},
     "increments": {
         "exactly once": (lambda e: f"no error, an exact sum; {waits(e.calls)}", lambda e: check_increments(e.calls))

@@ -24,6 +24,7 @@ from tests.support.consistency.history import Endpoint
 async def run(spec: dict[str, Any]) -> int:
     workload = WORKLOADS[spec["workload"]]()
     workload.operations_max = spec["operations"] or workload.operations_max
+    workload.folder = Path(spec["history"]).parent
     endpoints = [Endpoint(name, target) for name, target in spec["members"].items()]
     stopping = asyncio.Event()
     count = spec["clients"] * workload.patient

@@ -16,6 +16,7 @@ from tests.jepsen.workloads.tasks import Tasks
 from tests.jepsen.workloads.topics import Topics
 from tests.jepsen.workloads.ttl import Ttl
 from tests.jepsen.workloads.watch import Watch
+from tests.jepsen.workloads.workflows import Workflows
 
 WORKLOADS: dict[str, Callable[[], Workload]] = {
     "register": Register,
@@ -31,6 +32,8 @@ WORKLOADS: dict[str, Callable[[], Workload]] = {
     "topics": Topics,
     "increments": Increments,
     "ttl": Ttl,
+    "workflows": Workflows,
 }
-NEWER_THAN_ETCD = ("tasks", "topics", "increments", "ttl")  # neither etcd nor our early releases can run these
+# Neither etcd nor our early releases can run these.
+NEWER_THAN_ETCD = ("tasks", "topics", "increments", "ttl", "workflows")
 PRUNED = ("topics",)  # these run with a retention policy that keeps no compacted history

@@ -10,6 +10,7 @@ import itertools
 import random
 import time
 from collections.abc import Awaitable, Coroutine, Sequence
+from pathlib import Path
 from typing import Any
 
 import grpc.aio
@@ -121,6 +122,7 @@ class Workload:
 
     prefix = ""
     patient = 1  # a multiplier for the number of clients, for workloads whose clients mostly wait
+    folder: Path  # where the files of the run are
 
     def __init__(self) -> None:
         self.begun = 0
