@@ -220,6 +220,9 @@ kubernetes-storage: $(DEV_READY) ## suite: Kubernetes' storage tests on kvstore 
 	$(BIN)/python -m tests.compat.suites.kubernetes_storage $(ARGS)
 backend-tests: $(DEV_READY) ## suite: other frameworks' tests on our backends and on theirs (micromamba; ARGS="--suite django")
 	$(BIN)/python -m tests.compat.backends $(ARGS)
+pydantic-ai: $(DEV_READY) ## suite: Pydantic AI's tests of durable engines, with the MCP case that `make test` leaves out
+	$(BIN)/uv run --no-project --python $(BIN)/python --with 'fastmcp-slim[client,server]==4.2.11' \
+		python -m pytest -rA tests/kvstore/contrib/test_pydantic_ai_conformance.py $(ARGS)
 chart: $(DEV_READY) build/kubernetes/.ready ## suite: the Helm chart on a real control plane, ten minutes (root, micromamba)
 	PATH="$(CURDIR)/build/kubernetes/bin:$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m tests.chart
 alerts: MINUTES = 10

@@ -1,0 +1,143 @@
+"""Makes Pydantic AI's agents durable: in a workflow, each model request, tool call and durable operation is a step.
+
+This module needs the extra `pydantic-ai`.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import fields, is_dataclass, replace
+from typing import Any, Final, Self
+from weakref import WeakKeyDictionary
+
+from pydantic import BaseModel
+from pydantic_ai import RunContext, UserError
+from pydantic_ai import durable_exec as durable
+from pydantic_ai.messages import ModelRequest, ModelResponse, SystemPromptPart, ToolCallPart, ToolReturnPart
+from pydantic_ai.tools import AgentDepsT
+
+from kvstore.tasks import NonRetryable, workflows
+from kvstore.tasks.workflows.identity import digest
+from kvstore.tasks.workflows.run import Run, current_run
+
+__all__ = ["KvstoreDurability"]
+
+# These types, and these fields of Pydantic AI's classes, may differ between replays. Instructions often hold the date.
+_VOLATILE_TYPES: Final = (RunContext, durable.ModelRequestContextProjection, SystemPromptPart)
+_VOLATILE_FIELDS: Final = ("timestamp", "duration", "run_id", "conversation_id", "tool_call_id", "instructions")
+
+_agent_runs: Final[WeakKeyDictionary[Run, dict[str | None, str]]] = WeakKeyDictionary()  # their keys, by `run_id`
+
+
+class KvstoreDurability(durable.BaseDurabilityCapability[AgentDepsT]):
+    """A capability that records an agent's work as the steps of the calling workflow. Elsewhere it has no effect.
+
+    steps: the options of these steps, such as `{"retries": 10}`.
+    options: `name`, `models` and `event_stream_handler`, as for Pydantic AI's own durability capabilities.
+    """
+
+    engine_spec = durable.DurabilityEngineSpec(
+        engine_name="kvstore",
+        durable_unit_noun="step",
+        durable_container_noun="workflow",
+        codec=durable.JSON_CODEC,
+        serialization_failure=lambda error: UserError(f"the result of a step must be JSON data: {error}"),
+        toolset_lifecycles={"function": "enter-always", "mcp": "enter-in-durable-unit", "dynamic": "enter-never"},
+        unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),  # they would not be recorded
+        cancellation_error_types=(workflows.Cancelled,),
+    )
+
+    def __init__(self, *, steps: workflows.StepOptions | None = None, **options: Any) -> None:
+        super().__init__(**options)
+        self._step = workflows.step.using(**steps or {})
+
+    @property
+    def in_durable_context(self) -> bool:
+        return workflows.in_workflow()
+
+    def get_durable_operation_backend(self) -> durable.DurableOperationBackend[Any]:
+        step = self._step
+        config = durable.RoleBasedOperationConfig(model=step, event=step, capability=step, tool=step)
+        return _Steps(agent_name=self.name, default_model_id=self.default_model_id, config=config)
+
+    def get_default_run_id(self) -> str | None:
+        if not self.in_durable_context:
+            return None
+        run = current_run()
+        return digest(run.journal.store.id, run.journal.serial, run.key("agent run id", self.name))
+
+    def get_default_conversation_id(self, run_id: str) -> str | None:
+        return durable.conversation_id_from_run_id(run_id) if self.in_durable_context else None
+
+    async def for_run(self, ctx: RunContext[AgentDepsT]) -> Self:
+        if self.in_durable_context:
+            _begin(ctx)  # before a thread can reorder equal runs, and before a tool can change the dependencies
+        return self
+
+    async def durable_sleep(self, seconds: float) -> None:
+        await workflows.sleep(max(seconds, 0), name="model poll")
+
+
+class _Steps(durable.JournalCallableOperationBackend[Any]):
+    def bind(self, operation: durable.DurableOperation[Any, Any, Any]) -> durable.BoundDurableOperation[Any, Any, Any]:
+        return super().bind(replace(operation, cache_identity=_Identity(operation)))
+
+    async def execute(
+        self, *, name: str, body: Callable[[], Awaitable[object]], cache_key: object, config: Any, **_: object
+    ) -> object:
+        async def unit() -> Any:
+            try:
+                return await body()
+            except Exception as error:
+                if durable.is_non_retryable(error):  # the workflow must still be able to catch it by its own class
+                    error.__class__ = type(type(error).__name__, (type(error), NonRetryable), {})
+                raise
+
+        return await config.using(name=name, key=cache_key)(unit)
+
+
+class _Identity(durable.CacheIdentity[Any]):
+    """Identifies a unit by its agent run, the tool calls and results so far, and the tool call that it belongs to."""
+
+    def __init__(self, operation: durable.DurableOperation[Any, Any, Any]) -> None:
+        self._operation = operation
+
+    def project(self, params: Any) -> tuple[object, ...]:
+        ctx: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
+        run = _agent_runs.get(current_run(), {}).get(ctx.run_id) or _begin(ctx)
+        calls = [part for one in ctx.messages for part in one.parts if isinstance(part, ToolCallPart | ToolReturnPart)]
+        # The arguments of a model request or a tool call follow from the rest, but validation fills in defaults.
+        has_arguments = self._operation.config_role in ("capability", "event")
+        arguments = self._operation.cache_identity.project(params) if has_arguments else ()
+        return run, ctx.run_step, ctx.tool_name, ctx.tool_call_id, _data([calls, arguments], ctx.run_id)
+
+
+def _begin(ctx: RunContext[Any]) -> str:
+    """Give an agent run its key. Its `run_id` is no part of that, because new code may add a run before it."""
+    inputs = _data([ctx.agent and ctx.agent.name, ctx.prompt, ctx.messages, ctx.deps, ctx.user_id], ctx.run_id)
+    key = _agent_runs.setdefault(current_run(), {})[ctx.run_id] = current_run().key("agent run", inputs)
+    return key
+
+
+def _data(value: Any, run_id: str | None, path: tuple[int, ...] = ()) -> Any:
+    """Return the part of a value that is data, and is the same in every replay."""
+    if isinstance(value, _VOLATILE_TYPES) or id(value) in path or (isinstance(value, str) and value == run_id):
+        return None
+    path = (*path, id(value))
+    if isinstance(value, ModelRequest | ModelResponse):
+        value = list(value.parts)
+    elif isinstance(value, BaseModel):
+        value = {name: getattr(value, name) for name in value.model_fields_set}
+    if isinstance(value, list | tuple):
+        return [_data(item, run_id, path) for item in value]
+    if isinstance(value, Mapping):
+        return {digest(_data(key, run_id, path)): _data(item, run_id, path) for key, item in value.items()}
+    if is_dataclass(type(value)):
+        kept = [one for one in fields(value) if one.compare]
+        if type(value).__module__.startswith("pydantic_ai."):
+            kept = [one for one in kept if one.name not in _VOLATILE_FIELDS and not one.name.startswith("_")]
+        found = [(one, _data(getattr(value, one.name, None), run_id, path)) for one in kept]
+        # Without the defaults, a new release of the class may add fields.
+        return {one.name: item for one, item in found if item not in ([], {}, _data(one.default, run_id, path))}
+    try:
+        return digest(value)
+    except TypeError:
+        return None  # such as a connection or a secret
