@@ -255,6 +255,8 @@ bench-catch-up: $(DEV_READY) ## bench: a new member joins four that hold 2 GB (A
 	$(BIN)/python -m bench.catching_up $(ARGS)
 bench-backlog: $(DEV_READY) ## bench: the cost of a million waiting tasks to puts and to task assignment (ARGS=--quick)
 	$(BIN)/python -m bench.backlog $(ARGS)
+bench-workflows: $(DEV_READY) ## bench: workflows beside DBOS, Absurd and Temporal; sleeping runs; replay (TEMPORAL=PROGRAM; ARGS=--quick)
+	$(BIN)/python -m bench.workflows $(ARGS)
 bench-keeping: $(DEV_READY) ## bench: the cost of a long history and 10,000 idle subscriptions to puts (ARGS=--quick)
 	$(BIN)/python -m bench.keeping $(ARGS)
 bench-shipping: $(DEV_READY) ## bench: the cost of log shipping to put-50 (ARGS=--every-member)

@@ -248,9 +248,10 @@ class Members:
         return "\n".join(path.read_text(errors="replace")[-2000:] for path in paths)
 
 
-def resident_bytes(pid: int) -> int:
+def resident_bytes(pid: int, field: str = "VmRSS") -> int:
+    """Return a process's resident memory. With the field "RssAnon", mapped files do not count."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-        if line.startswith("VmRSS:"):
+        if line.startswith(f"{field}:"):
             return int(line.split()[1]) * 1024
     return 0  # the process is exiting
 

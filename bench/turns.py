@@ -10,12 +10,17 @@ TURNS: Final = 200
 TURN: Final = {"seconds": 0.2, "warm_up": 0.05}  # fields of an Effort
 
 
+def warm_up_turns(turns: int) -> int:
+    """Return the number of additional turns that do not count, while the stores still compact their initial data."""
+    return turns // 8
+
+
 async def compare(sides: dict[str, Callable[[], Awaitable[Numbers]]], turns: int) -> None:
     """Print a table of both sides. Each ratio is the median, over all turns, of the second side divided by
     the first.
     """
     found: dict[str, list[Numbers]] = {name: [] for name in sides}
-    for turn in range(-(turns // 8), turns):  # warm-up turns, while the stores still compact their initial data
+    for turn in range(-warm_up_turns(turns), turns):
         for name in sides if turn % 2 else reversed(sides):
             numbers = await sides[name]()
             if turn >= 0:
