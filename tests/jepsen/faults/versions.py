@@ -15,7 +15,7 @@ OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older
 USUAL = "HEAD~40"
 # The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
 # cluster is raised as soon as tasks are used.
-OLDEST = "5b64b7a57611dfd76473d7562091275d0d718b10"
+OLDEST = "592341f14661f05e0c809998181e8aeb3eb742ca"
 
 
 def older_commit() -> str:
