@@ -49,8 +49,8 @@ class Threads:
                 call = self._calls.get(timeout=POLL_SECONDS)
             except Empty:
                 # Exit once the main thread has exited. Otherwise Python would wait forever for a pool that was never
-                # closed.
-                if not threading.main_thread().is_alive() and self._reserve():
+                # closed. A pool of daemon threads is never closed, and so shrinks whenever it is idle.
+                if (self._is_daemon or not threading.main_thread().is_alive()) and self._reserve():
                     return
                 continue
             if call is None:

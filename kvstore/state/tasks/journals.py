@@ -25,7 +25,9 @@ RECORD_BYTES_MAX: Final = 32 << 20
 SIGNALS_MAX: Final = 10_000
 SIGNAL_BYTES_MAX: Final = 32 << 20
 
-NOT_A_RUN: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: the task is not a workflow run")
+NOT_A_RUN: Final = KvError(
+    Code.FAILED_PRECONDITION, "kvstore: the task is not a workflow run: it was not submitted as one"
+)
 
 HEADS: Final = b"k"  # row prefixes
 ENTRIES: Final = b"j"

@@ -1,14 +1,15 @@
-"""Finds out whether a branch of a workflow waits for something that would not wake a suspended run, such as a thread.
+"""The branches of a workflow: the asyncio tasks that its function has started, and what they wait for.
 
-asyncio has no public way to list what its tasks wait for, so this reads two private attributes. If a wait is not
-recognised, the run merely keeps its worker.
+asyncio has no public way to tell what a task waits for, so this reads a private attribute. If a wait is not recognised,
+the run merely keeps its worker.
 """
 
 import asyncio
 import gc
 import inspect
-from collections.abc import Callable
-from contextvars import Context
+import sys
+from contextvars import ContextVar, copy_context
+from functools import partial
 from typing import Any, Final
 
 # The modules and functions in which a branch waits only for other branches, or for the journal.
@@ -18,17 +19,43 @@ _INSIDE: Final = (
 )
 
 
-def waits_outside(is_ours: Callable[[Context], bool]) -> bool:
-    tasks: set[Any] = asyncio.all_tasks()
-    for task in tasks:
-        waiter = task._fut_waiter
-        contexts = [context for _, context in getattr(waiter, "_callbacks", None) or ()]
-        # A task and the result of `gather` are subclasses of `Future`, and stand for branches.
-        if type(waiter) is asyncio.Future and any(map(is_ours, contexts)):
-            frame = _innermost(task.get_coro())
-            if not f"{frame.f_globals['__name__']}.{frame.f_code.co_qualname}".startswith(_INSIDE):
-                return True
-    return False
+active: ContextVar[Any] = ContextVar("kvstore workflow", default=None)  # the `Run` whose function is running
+# The branch was started in an `except` block, or runs an operation for a thread that is in one.
+in_handler: ContextVar[bool] = ContextVar("kvstore workflow handler", default=False)
+
+
+def is_handling() -> bool:
+    """Whether the caller is handling an exception, as compensation does."""
+    return in_handler.get() or sys.exception() is not None
+
+
+def track_branches(loop: asyncio.AbstractEventLoop) -> None:
+    """Have the loop report each task that a workflow's function starts to its `Run`."""
+    if getattr(before := loop.get_task_factory(), "func", None) is not _create_task:
+        loop.set_task_factory(partial(_create_task, before))
+
+
+def _create_task(factory: Any, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
+    context = options.get("context")
+    run = active.get() if context is None else context.get(active)
+    if run is not None and context is None and is_handling():
+        options["context"] = copy_context()
+        options["context"].run(in_handler.set, True)
+    task = factory(loop, coroutine, **options) if factory else asyncio.Task(coroutine, loop=loop, **options)
+    if run is not None:
+        run.add_branch(task)
+    return task
+
+
+def waits_outside(task: Any) -> bool:
+    """Whether the task can go on, or waits for something that would not wake a suspended run, such as a thread."""
+    waiter = task._fut_waiter
+    if waiter is None or waiter.done():
+        return True
+    if type(waiter) is not asyncio.Future:  # another task, or the result of `gather`
+        return False
+    frame = _innermost(task.get_coro())
+    return frame is None or not f"{frame.f_globals['__name__']}.{frame.f_code.co_qualname}".startswith(_INSIDE)
 
 
 def _innermost(awaited: Any) -> Any:

@@ -11,7 +11,7 @@ from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.change import current
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.workflows.errors import Cancelled, RunStopped
-from kvstore.tasks.workflows.journal import PROGRESS, Journal, Kind
+from kvstore.tasks.workflows.journal import Journal, Kind
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.store import Store
 from kvstore.tasks.workflows.threads import run_branch
@@ -68,9 +68,9 @@ class WorkflowFunction(TaskFunction[P, R]):
         await journal.load()
         if journal.continued.number:
             args, kwargs = self.decode_arguments(journal.continued.data)
-        run, loaded = Run(journal, self), journal.seen
+        run = Run(journal, self)
         outcome = await run.drive(self._call(partial(self._body, *args, **kwargs)))
-        _report_unused(journal, loaded)
+        _report_unused(journal)
         if isinstance(outcome, Suspension):
             raise _suspended(outcome)
         result, error = outcome.result()
@@ -104,8 +104,13 @@ async def _close_journal(run: Run, error: BaseException) -> None:
         raise _suspended(Suspension(seen=0))  # due at once, since the journal has entries
     found, is_cancelled = Failure.of(error), all(isinstance(one, Cancelled) for one in errors)
     summary = "" if is_cancelled else found.error.rstrip().rpartition("\n")[2]
-    numbers = sorted({number for one in errors for number in _causes(run, one)})
-    await journal.write(JournalEntry(kind=Kind.FAILED, key="failed", error=summary, numbers=numbers))
+    numbers = {number for one in errors for number in _causes(run, one)}
+    # Resuming also retries what has failed since then without being handled, as in the other branches of a `gather`.
+    others = [[one.number] for entries in journal.unclaimed.values() for one in entries if one.error]
+    others += [_causes(run, one) for one in run.branch_errors]
+    first = min(numbers, default=journal.seen)
+    numbers.update(*[causes for causes in others if causes and causes[-1] > first])
+    await journal.write(JournalEntry(kind=Kind.FAILED, key="failed", error=summary, numbers=sorted(numbers)))
     # A replay would raise the same error, so the run is not retried.
     current()._failure = Failure(found.error, found.traceback, is_final=True, is_cancelled=is_cancelled)
 
@@ -121,9 +126,9 @@ def _causes(run: Run, error: BaseException | None) -> list[int]:
     return []
 
 
-def _report_unused(journal: Journal, loaded: int) -> None:
-    unused = [one for entries in journal.unclaimed.values() for one in entries if one.number <= loaded]
-    if names := sorted({one.name or Kind.Kind.Name(one.kind).lower() for one in unused if one.kind in PROGRESS}):
+def _report_unused(journal: Journal) -> None:
+    unused = [journal.unclaimed[key][0] for key in journal.backlog if journal.unclaimed[key]]
+    if names := sorted({one.name or Kind.Kind.Name(one.kind).lower() for one in unused}):
         log.warning(
             "the replay left recorded steps unused; the code has changed, or their arguments differ between replays",
             task=journal.store.id,

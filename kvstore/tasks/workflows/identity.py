@@ -26,11 +26,11 @@ def digest(*values: object) -> str:
 def _text(value: Any) -> str:  # noqa: PLR0911
     """Return a text that does not depend on the order of a dict or a set."""
     if isinstance(value, Enum):
-        return _text(value.value)
+        return f"{type(value).__name__}:{_text(value.value)}"
     if value is None or isinstance(value, str | int | float):
         return json.dumps(value)
     if isinstance(value, list | tuple):
-        return f"[{','.join(map(_text, value))}]"
+        return f"{type(value).__name__ if hasattr(value, '_fields') else ''}[{','.join(map(_text, value))}]"
     if isinstance(value, Mapping):
         return f"{{{','.join(sorted([f'{_text(key)}:{_text(item)}' for key, item in value.items()]))}}}"
     if isinstance(value, set | frozenset):
@@ -39,7 +39,7 @@ def _text(value: Any) -> str:  # noqa: PLR0911
         return f"<{b64encode(value).decode()}>"
     if isinstance(value, date | time | timedelta | Decimal | UUID | PurePath):
         return json.dumps(str(value))
-    return _text(_fields(value))
+    return type(value).__name__ + _text(_fields(value))
 
 
 def _fields(value: Any) -> dict[str, Any]:

@@ -1,13 +1,14 @@
 """A worker's copy of a run's journal. A run acts only on what it finds here, whether it is replaying or not."""
 
 import asyncio
+from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from typing import Final, final
 
 from kvstore.common.task_rules import DROPPED_BYTES_MAX, DROPPED_MAX, is_record
 from kvstore.common.transactions import AnyTxn
-from kvstore.pb.tasks_pb2 import Checkpoint, JournalEntry, Task
+from kvstore.pb.tasks_pb2 import CANCELLED, Checkpoint, JournalEntry, Task
 from kvstore.tasks.workflows.store import Store
 
 Kind: Final = JournalEntry  # holds the constants of JournalEntry.Kind
@@ -37,7 +38,7 @@ class Journal:
         self.cancelling = 0  # the number of the CANCELLING entry, if there is one
         self.children: dict[str, str] = {}  # by key: the ids of the children that have not finished
         self.resumed: set[str] = set()  # the keys of operations whose failure was forgotten when the run was resumed
-        self.frontier = 0  # the number of the entry at which the replay has caught up with the earlier attempts
+        self.backlog: dict[str, int] = {}  # by key: the first entry of each operation that the replay has not come to
         self._last: dict[str, int] = {}  # by key: the number of the last entry that a worker has written
         self._clock_ms = 0.0  # the log time at which `store.clock` was 0, or a little earlier
         self._reading = asyncio.Lock()
@@ -56,24 +57,24 @@ class Journal:
         entries = await self._read()
         obsolete: set[int] = set()
         forgotten: set[int] = set()
+        abandoned: set[int] = set()  # what followed a failure; the resumed run does not come to its compensation
         failure: Sequence[int] = ()
-        for entry in entries:
+        for at, entry in enumerate(entries):
             if entry.kind == Kind.CONTINUED:
                 self.continued = entry
                 obsolete.update(entry.numbers)
-            elif entry.kind == Kind.RESUME:
-                forgotten.update(failure)
-            if is_record(entry):
+            elif entry.kind == Kind.RESUME and failure:
+                since = entries[bisect_left(entries, failure[0], key=lambda one: one.number) : at]
+                abandoned.update([one.number for one in since])
+                forgotten.update(failure, [one.number for one in since if one.state == CANCELLED])
+            if is_record(entry) or entry.kind == Kind.RESUME:
                 failure = entry.numbers if entry.kind == Kind.FAILED else ()
         await self._drop([entry for entry in entries if entry.number in obsolete])
         for entry in entries:
             if entry.number not in obsolete:
                 self._add(entry, is_forgotten=entry.number in forgotten)
-        # A resumed run does not come to the compensation steps that followed its failure.
-        end = min(forgotten - obsolete | {self.cancelling or self.seen + 1})
-        self.frontier = max(
-            [one.number for one in self.entries if one.kind in PROGRESS and one.number < end], default=0
-        )
+                if entry.kind in PROGRESS and entry.number not in abandoned and not self.cancelling:
+                    self.backlog.setdefault(entry.key, entry.number)
 
     async def refresh(self, wanted: int | None = None) -> None:
         """Read the new entries, unless the entry with the number `wanted` is known by now."""

@@ -7,7 +7,7 @@ An operation *wants* an entry, and may have an *action* that writes it. One loop
 3. If no action is running either, and all branches wait for the journal, it suspends the run.
 
 asyncio does not tell when a branch has got as far as it can. So with several branches, the loop first lets the event
-loop turn until no branch has begun or left an operation for a while.
+loop turn until no branch has moved for a while.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from typing import Any, Final, TypeAlias, final
 
 from kvstore.common.task_rules import is_record
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
-from kvstore.tasks.workflows.branches import waits_outside
+from kvstore.tasks.workflows.branches import active, track_branches, waits_outside
 from kvstore.tasks.workflows.errors import Cancelled
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Journal, Kind
@@ -34,7 +34,8 @@ QUIET_TURNS: Final = 10  # turns of the event loop after which the branches coun
 POLL_SECONDS: Final = 0.5  # how often to look for signals while one branch waits and another one runs a step
 CLOSE_SECONDS: Final = 2.0  # the time that an interrupted function has to return
 
-active: ContextVar["Run | None"] = ContextVar("kvstore workflow", default=None)
+# The number of the last entry of `Journal.backlog` that this branch, or the one that started it, has come to.
+position: ContextVar[int] = ContextVar("kvstore workflow position", default=0)
 
 
 def in_workflow() -> bool:
@@ -43,7 +44,7 @@ def in_workflow() -> bool:
 
 
 def current_run() -> "Run":
-    run = active.get()
+    run: Run | None = active.get()
     if run is None:
         raise LookupError("this works only in a function with @app.workflow, and not in its steps or in other threads")
     return run
@@ -53,11 +54,12 @@ def current_run() -> "Run":
 class Want:
     """An operation's request for the next entry of one of its slots."""
 
-    slots: tuple[str, ...]
+    slots: tuple[str, ...]  # the first is the operation's key
     action: Action | None = None
     due_ms: int = 0  # the log time before which the action does not start, and after which no signal is accepted
     reason: str = ""  # what the operation waits for, if it may have to wait without a worker
     is_step: bool = True  # the run does not finish before the operation has
+    is_shielded: bool = False  # a request to cancel the run waits for the operation
     future: "asyncio.Future[JournalEntry]" = field(default_factory=asyncio.Future)
     context: Context = field(default_factory=copy_context)
     task: "asyncio.Task[object] | None" = None
@@ -68,8 +70,9 @@ class Run:
     def __init__(self, journal: Journal, function: Any) -> None:
         self.journal = journal
         self.function = function  # the WorkflowFunction
-        self.is_caught_up = not journal.frontier  # the function has come as far as in its earlier attempts
-        self.step_origins: dict[str, str] = {}  # by step name: where its function is defined
+        self.step_functions: dict[str, object] = {}  # by the digest of a step's name and arguments
+        self.value_owners: dict[tuple[str, str], object] = {}  # by kind and name of a value: the branch that uses it
+        self.branch_errors: list[BaseException] = []  # the exceptions that have ended a branch
         self.thread_turn = asyncio.Lock()  # lets the branches of an ordinary function run one at a time
         self._threads = 0  # the branches that run in a thread, or wait for `thread_turn`
         self._counts: Counter[str] = Counter()
@@ -81,10 +84,11 @@ class Run:
         self._order = count()
         self._actions: set[asyncio.Task[object]] = set()
         self.causes: dict[int, tuple[BaseException, list[int]]] = {}  # by id: see `caused_by`
-        self._moves = 0  # how often a branch has begun or left an operation
+        self._moves = 0  # how often a branch has begun or left an operation, or has finished
         self._changed = asyncio.Event()
         self._root: asyncio.Task[Any]  # runs the function, from `drive` on
-        self._has_branches = False
+        self._has_branches = False  # the function has started a task
+        self._branches: set[asyncio.Task[Any]] = set()  # the root, and the tasks that the function has started
         self._is_cancel_raised = False
         self._is_closed = False
         self._error: BaseException | None = None
@@ -103,7 +107,6 @@ class Run:
         if self._is_closed:
             await asyncio.sleep(0)  # a function that catches everything in a loop must not block the event loop
             raise asyncio.CancelledError
-        self._has_branches |= asyncio.current_task() is not self._root
         self._wants[want] = None
         for slot in want.slots:
             self._listeners[slot][want] = None
@@ -117,16 +120,21 @@ class Run:
             return await want.future
         finally:
             self._forget(want)
+            position.set(self.journal.backlog.pop(want.slots[0], position.get()))
 
-    async def record(self, key: str, entry: Callable[[], JournalEntry]) -> JournalEntry:
-        """Return the next entry with this key. If there is none, write the one that `entry` makes."""
+    def is_behind(self, context: Context) -> bool:
+        """Whether earlier attempts have come further than the branch with this context."""
+        return next(reversed(self.journal.backlog.values()), 0) > context.get(position, 0)
+
+    async def record(self, key: str, entry: Callable[[], JournalEntry], *slots: str) -> JournalEntry:
+        """Return the next entry with this key or in these slots. If there is none, write the one that `entry` makes."""
 
         async def write() -> None:
             made = entry()
             made.key = key
             await self.journal.write(made)
 
-        return await self.receive(Want((key,), write))
+        return await self.receive(Want((key, *slots), write))
 
     def caused_by(self, error: Exception, numbers: list[int]) -> Exception:
         """Note that the error comes from these entries. If it fails the run, resuming the run forgets them."""
@@ -147,8 +155,22 @@ class Run:
                 return await turn()
         finally:
             self._threads -= 1
-            self._moves += 1
-            self._changed.set()
+            self._moved()
+
+    def add_branch(self, task: "asyncio.Task[Any]") -> None:
+        def finished(_: object) -> None:
+            self._branches.discard(task)
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self.branch_errors.append(error)
+            self._moved()
+
+        self._has_branches |= bool(self._branches)
+        self._branches.add(task)
+        task.add_done_callback(finished)
+
+    def _moved(self) -> None:
+        self._moves += 1
+        self._changed.set()
 
     # The loop
 
@@ -156,8 +178,8 @@ class Run:
         """Run the function until it has finished, and return its task, or until it can be suspended."""
         context = copy_context()
         context.run(active.set, self)
+        track_branches(asyncio.get_running_loop())
         root = self._root = asyncio.create_task(body, context=context)
-        root.add_done_callback(lambda _: self._changed.set())
         try:
             while not await self._advance(root):
                 pass
@@ -176,15 +198,10 @@ class Run:
             if self._deliver():
                 return False
             self._start_actions()
-            if not self._actions and (self._wants or root.done()) and not self._waits_outside():
-                if self._wants or self._has_branches:
-                    await self._settle()
-                return not (self._changed.is_set() or self._waits_outside())
+            if not self._actions and (root.done() or (self._wants and not any(map(waits_outside, self._branches)))):
+                return True
         await self._wait()
         return False
-
-    def _waits_outside(self) -> bool:
-        return not self._root.done() and waits_outside(lambda context: context.get(active) is self)
 
     async def _settle(self) -> None:
         moves = -1
@@ -218,13 +235,13 @@ class Run:
                 del self._listeners[slot][want]
             if want.task is not None and want.future.cancelled():
                 want.task.cancel()
-            self._moves += 1
-            self._changed.set()
+            self._moved()
 
     def _receiver(self, number: int, slot: str) -> Want | None:
         entries, requests = self.journal.unclaimed[slot], [] if self._is_cancel_raised else self.journal.cancel_requests
         # What arrives after a request to cancel must not overtake it: it may be the end of a child that was cancelled.
-        is_late = bool(requests) and requests[0] < number
+        # And a signal must not go to a branch that the function has left behind.
+        is_late = (bool(requests) and requests[0] < number) or self._root.done()
         if entries and (entry := entries[0]).number == number and (is_record(entry) or not is_late):
             for want in self._listeners[slot]:
                 if not (want.future.done() or (entry.kind == Kind.SIGNAL and 0 < want.due_ms < entry.time_ms)):
@@ -242,8 +259,7 @@ class Run:
             return True
         if want is None:
             return False
-        number, slot = heappop(offers)
-        self.is_caught_up |= number == self.journal.frontier
+        _, slot = heappop(offers)
         want.future.set_result(self.journal.unclaimed[slot].popleft())
         self._forget(want)
         self._offer(slot)
@@ -269,6 +285,7 @@ class Run:
             if not task.cancelled() and (error := task.exception()) is not None:
                 self.stop(error)
 
+        context.run(active.set, None)  # an action is no part of the function
         task = asyncio.create_task(action(), context=context)
         task.add_done_callback(finished)
         self._actions.add(task)
@@ -290,12 +307,12 @@ class Run:
     # Cancellation. It waits for the steps that are running, so that the function knows what it has to compensate.
 
     def _must_cancel(self) -> bool:
-        is_requested = bool(self.journal.cancel_requests) and not self._is_cancel_raised
-        return is_requested and not self._root.done() and self._may_cancel()
+        return bool(self.journal.cancel_requests) and not self._is_cancel_raised and self._may_cancel()
 
     def _may_cancel(self) -> bool:
-        """Whether the replay is over. New code may first have to run new steps to come to the recorded ones."""
-        return self.is_caught_up or not any(want.is_step and not want.due_ms for want in self._wants)
+        """Steps that compensate for a failure go first. So do those that new code runs before the recorded ones."""
+        steps = [want for want in self._wants if want.is_step]
+        return not any(want.is_shielded or (not want.due_ms and self.is_behind(want.context)) for want in steps)
 
     async def _begin_cancelling(self) -> None:
         journal, slots = self.journal, asyncio.Semaphore(ACTIONS_MAX)
@@ -308,7 +325,7 @@ class Run:
         await journal.write(JournalEntry(kind=Kind.CANCELLING, key="cancelling"))
 
     def _raise_cancelled(self) -> None:
-        self._is_cancel_raised = self.is_caught_up = True
+        self._is_cancel_raised = True
         numbers = [*self.journal.cancel_requests, self.journal.cancelling]
         for want in list(self._wants):
             if not want.future.done():

@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import random
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack, final, overload
@@ -21,10 +22,11 @@ from kvstore.tasks.django import check_async_connections
 from kvstore.tasks.errors import NonRetryable
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.options import task_template
+from kvstore.tasks.workflows.branches import is_handling
 from kvstore.tasks.workflows.errors import RunStopped, StepFailed, dump_error, load_error
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Kind
-from kvstore.tasks.workflows.run import Run, Want, active, current_run
+from kvstore.tasks.workflows.run import Run, Want, current_run
 from kvstore.tasks.workflows.threads import awaited, call_in_thread
 
 P = ParamSpec("P")
@@ -68,14 +70,27 @@ class StepDefaults:
         run = current_run()
         while isinstance(function, partial):
             function, args, kwargs = function.func, (*function.args, *args), {**function.keywords, **kwargs}
-        name = self._template.name or _name_of(run, function)
+        name = self._template.name or _name_of(function)
         signature = _signature(name, function)
-        identity = [self._options["key"]] if "key" in self._options else signature.normalise(args, kwargs)
         try:
-            key = run.key("step", name, identity)
+            key = run.key("step", name, self._identity(run, name, function, signature.normalise(args, kwargs)))
         except TypeError as error:
             raise InvalidOption(f"cannot identify the step {name}, because {error}; use step.using(key=...)") from None
         return await _Step(run, key, name, partial(function, *args, **kwargs), signature, self._template).outcome()
+
+    def _identity(self, run: Run, name: str, function: Any, arguments: object) -> str:
+        """Return a digest of the step's key or arguments. The module does not count, so a function can be moved."""
+        if "key" in self._options:
+            return digest(self._options["key"])
+        identity = digest(name, arguments)
+        if inspect.ismethod(function):
+            with suppress(TypeError):  # the object counts as an argument if it is data
+                identity, function = digest(identity, function.__self__), function.__func__
+        # Only their order would tell such steps apart, and new code may change that order.
+        if run.step_functions.setdefault(identity, function) != function:
+            problem = f"different functions or objects make the step {name} with equal arguments; give it a key="
+            raise run.stop(RunStopped(Failure(problem, is_final=True)))
+        return identity
 
 
 @final
@@ -100,7 +115,7 @@ class Step(StepDefaults):
 step: Final = Step()
 
 
-def _name_of(run: Run, function: Any) -> str:
+def _name_of(function: Any) -> str:
     if isinstance(function, TaskFunction):
         raise InvalidOption(f"{function.name} is a task; start it with child(), or pass an ordinary function to step()")
     if not callable(function):
@@ -108,11 +123,6 @@ def _name_of(run: Run, function: Any) -> str:
     name: str = getattr(function, "__qualname__", "<lambda>")
     if name.endswith("<lambda>"):
         raise InvalidOption("a step needs a function with a name; give it one with step.using(name=..., key=...)")
-    # The module is no part of the name, so that a function can be moved while runs are in progress.
-    module = getattr(function, "__module__", None) or ""
-    if (other := run.step_origins.setdefault(name, module)) != module:
-        problem = f"{other} and {module} both have a step named {name}; give one of them step.using(name=...)"
-        raise run.stop(RunStopped(Failure(problem, is_final=True)))
     return name
 
 
@@ -147,18 +157,19 @@ class _Step:
 
     async def outcome(self) -> Any:
         failures: list[int] = []  # the numbers of the RETRY entries
-        want = Want((self.key,), partial(self._try, 1))
+        want = Want((self.key,), partial(self._try, 1), is_shielded=is_handling())
         while (entry := await self.run.receive(want)).kind == Kind.RETRY:
             failures.append(entry.number)
             action = partial(self._try, len(failures) + 1)
-            want = Want((self.key,), action, entry.time_ms + entry.wait_ms, f"retry of {self.name}")
+            want = Want(
+                (self.key,), action, entry.time_ms + entry.wait_ms, f"retry of {self.name}", is_shielded=is_handling()
+            )
         if entry.error:
             raise self.run.caused_by(load_error(entry), [*failures, entry.number])
         return decoded(self.run, self.signature.decode_result, entry.data)
 
     async def _try(self, number: int) -> None:
         """Call the function, and write an entry for its result or its exception."""
-        active.set(None)
         journal, loop = self.run.journal, asyncio.get_running_loop()
         started = loop.time()
         try:

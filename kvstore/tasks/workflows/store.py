@@ -37,7 +37,7 @@ class Store:
         """Return what `current()` is in one try of a step."""
         run = self._attempt
         made = Attempt(run.id, number, run._report_progress, token=run.token, app=run._app, on_outage=run._on_outage)
-        made.name, made._limits = name, run._limits
+        made.name, made.results, made.failure, made._limits = name, run.results, run.failure, run._limits
         return made
 
     async def read(self, after: int) -> TaskJournalResponse:
@@ -57,6 +57,8 @@ class Store:
             await self._retry(lambda: self._tasks.cancel(id_))
 
     async def resume_child(self, id_: str) -> None:
+        if (await self._retry(lambda: self._tasks.get(id_))).parent != self.id:
+            raise errors.NotFound("another task has taken its id")
         await self._retry(lambda: self._tasks.retry(id_))
 
     async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:

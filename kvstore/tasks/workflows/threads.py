@@ -11,6 +11,7 @@ from typing import Any, ParamSpec, TypeAlias, TypeVar, cast
 
 from kvstore.tasks.django import fresh_connections
 from kvstore.tasks.threads import Threads
+from kvstore.tasks.workflows.branches import in_handler, is_handling
 from kvstore.tasks.workflows.run import current_run
 
 P = ParamSpec("P")
@@ -59,6 +60,11 @@ async def call_in_thread(function: Callable[[], R]) -> R:
     return cast(R, _unpack(await results.get()))
 
 
+async def _carry_out(operation: _Operation, is_in_handler: bool) -> Any:
+    in_handler.set(is_in_handler)
+    return await operation()
+
+
 async def run_branch(function: Callable[[], R]) -> R:
     """Run an ordinary function as a part of the workflow. This coroutine carries out the function's operations."""
     run, loop = current_run(), asyncio.get_running_loop()
@@ -74,7 +80,7 @@ async def run_branch(function: Callable[[], R]) -> R:
 
     def call(operation: _Operation) -> Any:
         wanted: Future[_Result] = Future()
-        loop.call_soon_threadsafe(receive, operation, wanted)
+        loop.call_soon_threadsafe(receive, partial(_carry_out, operation, is_handling()), wanted)
         return _unpack(wanted.result())
 
     def main() -> R:

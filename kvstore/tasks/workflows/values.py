@@ -5,10 +5,13 @@ Each has a name. If they were only counted, new code with one more of them would
 
 import json
 import secrets
+from asyncio import current_task
 from collections.abc import Callable
+from contextvars import copy_context
 from datetime import UTC, datetime
 from uuid import UUID, uuid4
 
+from kvstore.client.durations import InvalidOption
 from kvstore.client.task_ids import check_name
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.journal import Kind
@@ -40,10 +43,13 @@ async def uuid(name: str) -> UUID:
 async def patched(name: str) -> bool:
     """Return False in a run that had passed this point before the call was added to the code, and True in any other."""
     run = current_run()
-    return (await _recorded("patch", name, lambda: json.dumps(run.is_caught_up))).data == b"true"
+    return (await _recorded("patch", name, lambda: json.dumps(not run.is_behind(copy_context())))).data == b"true"
 
 
 async def _recorded(what: str, name: str, make: Callable[[], str]) -> JournalEntry:
     check_name("a value", name)
     run, kind = current_run(), Kind.PATCH if what == "patch" else Kind.VALUE
+    # The order of branches may change with new code, so it must not decide which of them gets which value.
+    if kind == Kind.VALUE and run.value_owners.setdefault((what, name), current_task()) is not current_task():
+        raise InvalidOption(f"several branches call {what}({name!r}); give each its own name, such as with its item")
     return await run.record(run.key(what, name), lambda: JournalEntry(kind=kind, name=name, data=make().encode()))

@@ -2,11 +2,11 @@
 
 import json
 from collections.abc import Coroutine
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, TypeVar, overload
 
-from kvstore.client.durations import Duration, duration_ms, time_ms
+from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_ms
 from kvstore.client.task_ids import check_name
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks import codec
@@ -22,10 +22,11 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
     """Wait for some seconds, for a `timedelta`, or until a `datetime`. The run holds no worker in the meantime.
 
     name: identifies the sleep in place of its duration. Without it, a run sleeps anew if the duration changes.
+        A sleep until a `datetime` must have a name.
     """
     run, wait_ms = current_run(), _limit("duration", duration)
-    if name:
-        check_name("a sleep", name)
+    if name or isinstance(duration, datetime):  # a time that is computed anew in each replay would never come
+        check_name("a sleep until a time" if isinstance(duration, datetime) else "a sleep", name)
     key = run.key("sleep", name or wait_ms)
     begun = await run.record(key, lambda: JournalEntry(kind=Kind.SLEEP, name=name, wait_ms=_left(run, duration)))
     await _wait(run, begun, (key,), f"sleep {name}".rstrip())
@@ -44,13 +45,19 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
     """
     run = current_run()
     check_name("a signal", name)
+    if isinstance(kind, int | float | timedelta):
+        raise InvalidOption(f"the second argument of wait_for is a type; did you mean timeout={kind!r}?")
     if timeout is not None:
         _limit("timeout", timeout)
-    key = run.key("wait", name)
-    begun = await run.record(
-        key, lambda: JournalEntry(kind=Kind.WAIT, name=name, wait_ms=None if timeout is None else _left(run, timeout))
-    )
-    entry = await _wait(run, begun, (key, signal_slot(name)), f"signal {name}")
+
+    def begin() -> JournalEntry:
+        return JournalEntry(kind=Kind.WAIT, name=name, wait_ms=None if timeout is None else _left(run, timeout))
+
+    # A signal that is there already is taken without an entry, so that competing waits get signals in their order.
+    key, slot = run.key("wait", name), signal_slot(name)
+    entry = begun = await run.record(key, begin, slot)
+    if begun.kind == Kind.WAIT:
+        entry = await _wait(run, begun, (key, slot), f"signal {name}")
     if entry.kind == Kind.TIMEOUT:
         raise run.caused_by(TimeoutError(f"the signal {name} has not arrived in time"), [begun.number, entry.number])
     try:

@@ -252,7 +252,7 @@ async def test_steps_that_cannot_be_told_apart_are_refused(app):
             await wf.step(count, "compensated")
 
     async with working(app):
-        with pytest.raises(TaskFailed, match="both have a step named count"):
+        with pytest.raises(TaskFailed, match="different functions or objects make the step count"):
             await (await app.submit(job)).result(SECONDS)
     assert await counted(app, "compensated") == 0
 

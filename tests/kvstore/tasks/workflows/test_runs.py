@@ -264,7 +264,7 @@ async def test_continue_as_new_keeps_signals_in_order_and_drops_the_rest(app):
     async with working(app):
         assert await app.handle("c").result(SECONDS) == [0, 1, 2, 3, 4]
     assert await counted(app, "rounds") == 5
-    assert await kinds(app.handle("c")) == ["signal", "continued", "wait", "step"]
+    assert await kinds(app.handle("c")) == ["signal", "continued", "step"]
 
 
 async def test_new_code_resumes_and_compensates_old_runs(app):

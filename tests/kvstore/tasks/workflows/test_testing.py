@@ -157,7 +157,7 @@ def test_recorded_values_and_ids_do_not_count_as_differences(offline):
     async def outer():
         started, before = await wf.child(inner), await wf.now("before")
         await wf.step(add, f"{await wf.random('luck')} {before} {started.id} {await started.result()}")
-        await wf.sleep(before + timedelta(days=2))
+        await wf.sleep(before + timedelta(days=2), name="due")
         return (await wf.now("after") - before).days
 
     assert InlineRun(crash=True).run(outer) == 2
