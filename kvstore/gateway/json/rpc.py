@@ -28,6 +28,7 @@ from kvstore.gateway.json.memory import Converter, Dropped, next_chunk, send_cou
 from kvstore.gateway.json.routes import ROUTES, Route
 from kvstore.rpc.server.local import LocalMethods, Origin
 from kvstore.rpc.wire.framing import PART_BYTES, too_large
+from kvstore.rpc.wire.metadata import decode_timeout
 
 Scope = MutableMapping[str, Any]
 Receive = Any
@@ -35,8 +36,6 @@ Send = Any
 
 # A body may be this many times the message limit. Base64 adds a third, and escapes and spaces add more.
 BODY_FACTOR: Final = 2
-TIMEOUT_UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
-TIMEOUT_DIGITS: Final = 8
 METADATA_PREFIX: Final = "grpc-metadata-"
 TRACE_HEADERS: Final = ("traceparent", "tracestate")  # W3C Trace Context; gRPC metadata has the same names
 ACCEPT: Final = "grpcgateway-accept"  # the metadata by which etcd recognises a call from its JSON gateway
@@ -351,10 +350,10 @@ def origin_of(scope: Scope, token: str = "") -> Origin:
 
 
 def _seconds(timeout: str) -> float:
-    digits, unit = timeout[:-1], timeout[-1:]
-    if not (digits.isascii() and digits.isdigit() and len(digits) <= TIMEOUT_DIGITS and unit in TIMEOUT_UNITS):
-        raise KvError(Code.INVALID_ARGUMENT, f"invalid grpc-timeout: {timeout[:40]}")
-    return int(digits) * TIMEOUT_UNITS[unit]
+    try:
+        return decode_timeout(timeout.encode())
+    except KvError:
+        raise KvError(Code.INVALID_ARGUMENT, f"invalid grpc-timeout: {timeout[:40]}") from None
 
 
 def _retry_headers(error: KvError) -> list[tuple[bytes, bytes]]:
