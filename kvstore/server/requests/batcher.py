@@ -108,7 +108,6 @@ class Batcher(ProposalSource):
         error for a caller that has waited since then. linger: decides whether an entry waits for more requests.
         round_trip: in seconds; it decides how many entries may be in flight.
         """
-        self._member_id = member_id
         self._boot = boot
         self._head = encode_head(member_id, boot)
         self._request_bytes_max = request_bytes_max
