@@ -21,16 +21,14 @@ from kvstore.server.maintenance import alarms, history_retention, space_quota
 from kvstore.server.members import membership
 from kvstore.server.requests import batcher
 from kvstore.server.tasks import cron
-from kvstore.services import auth, downloads, kv, lease, lock_queue, put_many, writes
+from kvstore.services import auth, downloads, kv, lease, lock_queue, writes
 from kvstore.services.history import service as history
 from kvstore.services.tasks import checks as task_checks
 from kvstore.services.tasks import service as task_service
-from kvstore.services.tasks import workers
 from kvstore.services.topics import dispatch, subscriptions
 from kvstore.settings.config import ServerConfig
 from kvstore.state import checks, cluster_time, draining, expiry, queue_commands, quota_commands, receipts
 from kvstore.state.tasks import (
-    attempts,
     checkpoints,
     clearing,
     journals,
@@ -78,7 +76,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "#wrong-clocks) | {}": [cluster_time.CORRECTIONS_MAX],
     # Keys and leases
     "`--max-request-bytes` ({})": [REQUEST_SIZE],
-    "puts in one `Keys.PutMany` | {}": [put_many.PUTS_MAX],
+    "puts in one `Keys.PutMany` | {}": [transactions.PUTS_MAX],
     "`--max-txn-ops` ({}) on each path, {}": [DEFAULTS.max_txn_ops, checks.ALL_OPS_MAX],
     "watches on one stream | {}": [WatchLimits().watches_per_stream_max],
     "ms to {} years": [YEARS_MAX],
@@ -101,12 +99,12 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     ],
     "a {}th of what is left, and always {} bytes": [receipts.RESPONSE_PARTS, receipts.INLINE_BYTES_MAX],
     # Tasks
-    "to {} bytes of printable text": [task_checks.NAME_BYTES_MAX],
-    "a task name; a cron expression | {} bytes; {} bytes": [task_checks.FUNCTION_BYTES_MAX, cron.CRON_BYTES_MAX],
+    "to {} bytes of printable text": [task_rules.NAME_BYTES_MAX],
+    "a task name; a cron expression | {} bytes; {} bytes": [task_rules.FUNCTION_BYTES_MAX, cron.CRON_BYTES_MAX],
     "its time zone | {} bytes; {} bytes": [task_checks.SCHEDULE_NAME_BYTES_MAX, cron.TIME_ZONE_BYTES_MAX],
     "timeout or interval | {} years": [YEARS_MAX],
-    "a stored error | {} characters": [attempts.ERROR_LENGTH_MAX],
-    "a progress text | {} characters": [workers.PROGRESS_LENGTH_MAX],
+    "a stored error | {} characters": [task_rules.ERROR_LENGTH_MAX],
+    "a progress text | {} characters": [task_rules.PROGRESS_LENGTH_MAX],
     "tasks in one request | {}": [transactions.TASKS_MAX],
     "| {}, nested at most {} deep": [size(task_rules.HANDLER_BYTES_MAX), task_rules.HANDLER_DEPTH_MAX],
     "one request replaces | {}": [submission.REPLACED_MAX],
@@ -154,18 +152,18 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "permissions of one role | {}": [auth.PERMISSIONS_MAX],
     "| all users and roles | {}": [size(auth.TABLE_BYTES_MAX)],
     # Fields of logged requests
-    "the first {} characters are stored": [attempts.ERROR_LENGTH_MAX],
+    "the first {} characters are stored": [task_rules.ERROR_LENGTH_MAX],
     "the first {} bytes are stored": [dispatch.KEY_BYTES_MAX],
     "{} characters | `Request.request_id`": [writes.REQUEST_ID_LENGTH_MAX],
-    "{} characters | `TaskBeat.progress`": [workers.PROGRESS_LENGTH_MAX],
+    "{} characters | `TaskBeat.progress`": [task_rules.PROGRESS_LENGTH_MAX],
     "{} characters of an idempotency key": [idempotency.KEY_LENGTH_MAX],
-    "{} bytes | `GroupPart.group`": [task_checks.NAME_BYTES_MAX],
+    "{} bytes | `GroupPart.group`": [task_rules.NAME_BYTES_MAX],
     "{} bytes | `TaskSchedule.name`": [task_checks.SCHEDULE_NAME_BYTES_MAX],
     "{} bytes | `Subscription.name`": [subscriptions.SUBSCRIPTION_NAME_BYTES_MAX],
     "{} bytes | `TaskSchedule.time_zone`": [cron.TIME_ZONE_BYTES_MAX],
     "a prefix of up to {} bytes": [quota_commands.PREFIX_BYTES_MAX],
     "{} bytes | `Task.then`": [task_checks.ANY_ID_BYTES_MAX],
-    "{} bytes | `Task.name`": [task_checks.FUNCTION_BYTES_MAX],
+    "{} bytes | `Task.name`": [task_rules.FUNCTION_BYTES_MAX],
     "{} bytes | `TaskSchedule.cron`": [cron.CRON_BYTES_MAX],
     "{} bytes | `PrefixAge.prefix`": [history_retention.PREFIX_BYTES_MAX],
     "{} bytes | `Subscription.key`": [subscriptions.KEY_BYTES_MAX],

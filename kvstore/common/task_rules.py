@@ -13,6 +13,11 @@ RETRIES: Final = 3
 BACKOFF_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 600_000
 
+NAME_BYTES_MAX: Final = 128  # for a queue's name, a new task's id and a unique key
+FUNCTION_BYTES_MAX: Final = 1024  # for Task.name
+ERROR_LENGTH_MAX: Final = 4_000  # characters; the cluster stores no more
+PROGRESS_LENGTH_MAX: Final = 128  # the longest progress text that the cluster stores
+
 # Limits on the size and nesting of a task's failure handler. One log entry may dead-letter thousands of tasks and must
 # read each task's handler, so these limits bound the time to apply that entry.
 HANDLER_BYTES_MAX: Final = 8 << 10

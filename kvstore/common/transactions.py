@@ -13,6 +13,7 @@ from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnReq
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskSubmitRequest
 
 TASKS_MAX: Final = 1000  # maximum number of tasks per transaction
+PUTS_MAX: Final = 100  # maximum number of puts per call of Keys.PutMany
 
 AnyPut: TypeAlias = PutRequest | KeysPutRequest
 AnyOp: TypeAlias = RequestOp | KeysOp

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Final, final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
+from kvstore.common.transactions import PUTS_MAX
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.encoding import field
 from kvstore.pb.keys_pb2 import PutFailure, PutManyRequest, PutManyResponse
@@ -17,8 +18,6 @@ from kvstore.rpc.server.counts import MethodCounts
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.server import KvServer
 from kvstore.services.calls import parsed
-
-PUTS_MAX: Final = 100
 
 BAD_LISTS: Final = KvError(
     Code.INVALID_ARGUMENT, f"kvstore: keys, values and idempotency_keys must have the same length, of 1 to {PUTS_MAX}"

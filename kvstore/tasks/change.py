@@ -14,6 +14,7 @@ from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import ClientError, NotANumber, RequestTooLarge
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, TxnResult, to_bytes
+from kvstore.common.task_rules import PROGRESS_LENGTH_MAX
 from kvstore.common.transactions import TASKS_MAX, AnyPut, AnyTxn, all_ops
 from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, KeysPutRequest, SignalRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
@@ -28,7 +29,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 _Write: TypeAlias = AnyPut | DeleteRangeRequest | IncrementRequest  # a write of a single key
 
-PROGRESS_LENGTH_MAX: Final = 128  # the longest progress text that the cluster stores
 OUTAGE_SECONDS: Final = 1.0  # a read that takes longer counts as an outage
 RETRY_SECONDS: Final = 0.5
 

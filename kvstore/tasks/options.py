@@ -11,11 +11,8 @@ from typing import Any, Final, TypedDict
 from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_ms
 from kvstore.client.task_ids import is_chosen
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import handler_problem
+from kvstore.common.task_rules import FUNCTION_BYTES_MAX, NAME_BYTES_MAX, handler_problem
 from kvstore.pb.tasks_pb2 import Task
-
-NAME_BYTES_MAX: Final = 128  # the limit for a queue name, a task id or a unique key
-FUNCTION_BYTES_MAX: Final = 1024  # the limit for a task's name
 
 
 class TaskOptions(TypedDict, total=False):

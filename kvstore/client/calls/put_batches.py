@@ -14,10 +14,10 @@ from kvstore.client.calls.hedge import slow_seconds
 from kvstore.client.calls.idempotency import REFRESH_SECONDS
 from kvstore.client.errors import NotConnected
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
+from kvstore.common.transactions import PUTS_MAX
 from kvstore.pb.keys_pb2 import PutManyRequest
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse, ResponseHeader
 
-PUTS_MAX: Final = 100  # the most puts that a member accepts in one call
 PUT_BYTES_MAX: Final = 4096  # a larger put is sent alone
 PUT_OVERHEAD_BYTES: Final = 64  # an upper bound on the size of a put's idempotency key and protobuf tags
 

@@ -5,8 +5,9 @@ import traceback
 from typing import Final
 
 from kvstore.client.errors import RateLimited, SessionExpired, Unavailable
+from kvstore.common.task_rules import ERROR_LENGTH_MAX
 
-ERROR_LENGTH_MAX: Final = 4000  # characters; the cluster stores no more
+PRUNED: Final = "the message was pruned from the history, or erased"
 BLAMELESS: Final = (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit, Unavailable, SessionExpired, RateLimited)
 
 

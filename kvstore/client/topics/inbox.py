@@ -16,7 +16,7 @@ from kvstore.client.errors import NotFound, PreconditionFailed, SessionExpired, 
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.tasks.work import WorkStream, must_confirm
-from kvstore.client.topics.failures import error_text
+from kvstore.client.topics.failures import PRUNED, error_text
 from kvstore.client.topics.gaps import OnGap, PendingGap, gap_in
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.throttling import T, until_admitted
@@ -25,7 +25,6 @@ from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
 
 RETRY_SECONDS: Final = 0.2
 STALL_SECONDS: Final = 0.1
-PRUNED: Final = "the message was pruned from the history, or erased"
 
 
 @final

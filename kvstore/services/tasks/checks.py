@@ -7,7 +7,15 @@ from typing import Any, Final
 from kvstore.auth.table import Identity
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.reserved import QUALIFIED_ID
-from kvstore.common.task_rules import DROPPED_MAX, handler_problem, is_record, newest_option
+from kvstore.common.task_rules import (
+    DROPPED_MAX,
+    ERROR_LENGTH_MAX,
+    FUNCTION_BYTES_MAX,
+    NAME_BYTES_MAX,
+    handler_problem,
+    is_record,
+    newest_option,
+)
 from kvstore.common.transactions import TASKS_MAX, AnyTxn, txn_of
 from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
@@ -28,7 +36,6 @@ from kvstore.pb.tasks_pb2 import (
     TaskWorkRequest,
 )
 from kvstore.state.checks import check_all_ops, check_txn
-from kvstore.state.tasks.attempts import ERROR_LENGTH_MAX
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.lifecycle import unknown_tasks
@@ -38,9 +45,7 @@ from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
 
 DEFAULT_QUEUE: Final = "default"
-NAME_BYTES_MAX: Final = 128  # for a queue's name, a new task's id and a unique key
 ANY_ID_BYTES_MAX: Final = 256  # for existing tasks, since ids that the cluster generates can be longer
-FUNCTION_BYTES_MAX: Final = 1024  # for Task.name
 GROUP_MAX: Final = 100_000  # tasks in one group
 SCHEDULE_NAME_BYTES_MAX: Final = 100  # below NAME_BYTES_MAX, since a time is appended to form a task id
 QUEUES_MAX: Final = 64  # queues that one worker may serve

@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import Identity
 from kvstore.common import levels
+from kvstore.common.task_rules import PROGRESS_LENGTH_MAX
 from kvstore.errors import PERMISSION_DENIED, TOO_MANY_REQUESTS, KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
@@ -35,7 +36,6 @@ from kvstore.state.tasks.permissions import refuse_task, refuse_work_guarded
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.rows import TaskRows
 
-PROGRESS_LENGTH_MAX: Final = 128
 MESSAGE_BYTES: Final = 1 << 20  # the size limit of a response; sending pauses while this much is unread
 QUEUED_BYTES_MAX: Final = 16 << 20  # a stream with more unread bytes is closed
 PROGRESS_SECONDS: Final = 1.0  # how often a worker's progress reports are written to the log

@@ -8,7 +8,7 @@ from kvstore.auth.table import Identity
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import message_prefixes
+from kvstore.common.task_rules import ERROR_LENGTH_MAX, NAME_BYTES_MAX, message_prefixes
 from kvstore.common.topics import foreign_syntax, pattern_prefix
 from kvstore.errors import FUTURE_REVISION, NO_SPACE, KvError
 from kvstore.mvcc import schema
@@ -24,13 +24,12 @@ from kvstore.server.members.features import CONSUMER_GROUPS
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check
-from kvstore.services.tasks.checks import NAME_BYTES_MAX, bad_request, check_early, check_name, check_size
+from kvstore.services.tasks.checks import bad_request, check_early, check_name, check_size
 from kvstore.services.tasks.service import TaskService
 from kvstore.services.topics import dispatch
 from kvstore.services.topics.lag import LagMeter
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
-from kvstore.state.tasks.attempts import ERROR_LENGTH_MAX
 from kvstore.state.tasks.consumer_groups import NO_SUBSCRIPTION, OPTIONS, updated
 from kvstore.state.tasks.permissions import refuse, refuse_work_guarded
 from kvstore.state.tasks.reads import list_tasks

@@ -9,6 +9,7 @@ from typing import Final
 from kvstore import errors
 from kvstore.auth.table import Identity
 from kvstore.common.durations import DURATION_MS_MAX
+from kvstore.common.task_rules import ERROR_LENGTH_MAX
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
@@ -41,7 +42,6 @@ from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER
 from kvstore.state.tasks.txns import run_txn, with_txn
 from kvstore.state.txn import AppliedResult
 
-ERROR_LENGTH_MAX: Final = 4_000  # characters
 REASON_LENGTH_MAX: Final = 128
 
 STALE_ATTEMPT: Final = KvError(

@@ -6,6 +6,7 @@ Apply has no clock. The leader finds the timers that are due and proposes them (
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from kvstore.common.task_rules import ERROR_LENGTH_MAX
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.tasks_pb2 import (
@@ -14,7 +15,6 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state import cluster_time
 from kvstore.state.tasks import schedules, staging, submission
-from kvstore.state.tasks.attempts import ERROR_LENGTH_MAX
 from kvstore.state.tasks.clearing import continue_clearing
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.ids import id_in_queue

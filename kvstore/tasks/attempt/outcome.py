@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from kvstore.client.errors import NoSpace, RateLimited, RequestTooLarge
-from kvstore.client.topics.failures import ERROR_LENGTH_MAX
+from kvstore.common.task_rules import ERROR_LENGTH_MAX
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb.tasks_pb2 import Suspension, Task
 from kvstore.tasks.errors import NonRetryable, Retry

@@ -18,7 +18,7 @@ from kvstore.client.errors import (
     TooManyOperations,
 )
 from kvstore.client.recipes.session import Session
-from kvstore.client.topics.failures import ERROR_LENGTH_MAX
+from kvstore.common.task_rules import ERROR_LENGTH_MAX
 from kvstore.common.transactions import TASKS_MAX, AnyTxn
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.tasks.app import App

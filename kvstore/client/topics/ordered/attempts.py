@@ -14,12 +14,11 @@ from typing import Final, NamedTuple, final
 from kvstore.client import txn
 from kvstore.client.topics.ordered.turn import Turn
 from kvstore.common.offsets import Offset, attempts_key
+from kvstore.common.task_rules import BACKOFF_MAX_MS, BACKOFF_MS
 from kvstore.pb.tasks_pb2 import Subscription
 
 # Maximum number of changes whose start is recorded after a crash, to identify the change that caused it.
 SUSPECTS_MAX: Final = 2048
-BACKOFF_MS: Final = 1_000
-BACKOFF_MAX_MS: Final = 600_000
 SUBSCRIBER_GONE: Final = "the subscriber is gone"
 
 

@@ -14,6 +14,7 @@ from typing import Final, final
 from kvstore.client import txn
 from kvstore.client.errors import ClientError, PreconditionFailed, StaleAttempt
 from kvstore.client.tasks import TaskCalls
+from kvstore.client.topics.failures import PRUNED
 from kvstore.client.topics.ordered.turn import Turn
 from kvstore.client.types import Change
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
@@ -21,7 +22,6 @@ from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
 
 REFUSED_SECONDS: Final = 5.0
-PRUNED: Final = "the message was pruned from the history, or erased"
 
 
 @final
