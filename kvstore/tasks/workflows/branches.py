@@ -26,7 +26,7 @@ in_handler: ContextVar[bool] = ContextVar("kvstore workflow handler", default=Fa
 
 def is_handling() -> bool:
     """Whether the caller is handling an exception, as compensation does."""
-    return in_handler.get() or sys.exception() is not None
+    return in_handler.get() or sys.exception() not in (None, active.get().outer_error)
 
 
 def track_branches(loop: asyncio.AbstractEventLoop) -> None:

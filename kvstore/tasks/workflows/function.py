@@ -96,7 +96,7 @@ async def _close_journal(run: Run, error: BaseException) -> None:
     journal, errors = run.journal, leaves(error)
     if all(isinstance(one, _ContinueAsNew) for one in errors):
         kept = {one.number for entries in journal.unclaimed.values() for one in entries if one.kind == Kind.SIGNAL}
-        kept.update(() if journal.cancelling else journal.cancel_requests)
+        kept.update(() if run.has_seen_cancel else journal.cancel_requests)
         obsolete = [one.number for one in journal.entries if one.number not in kept]
         await journal.write(
             JournalEntry(kind=Kind.CONTINUED, key="continued", data=errors[0].args[0], numbers=obsolete)
@@ -104,13 +104,11 @@ async def _close_journal(run: Run, error: BaseException) -> None:
         raise _suspended(Suspension(seen=0))  # due at once, since the journal has entries
     found, is_cancelled = Failure.of(error), all(isinstance(one, Cancelled) for one in errors)
     summary = "" if is_cancelled else found.error.rstrip().rpartition("\n")[2]
-    numbers = {number for one in errors for number in _causes(run, one)}
-    # Resuming also retries what has failed since then without being handled, as in the other branches of a `gather`.
-    others = [[one.number] for entries in journal.unclaimed.values() for one in entries if one.error]
-    others += [_causes(run, one) for one in run.branch_errors]
-    first = min(numbers, default=journal.seen)
-    numbers.update(*[causes for causes in others if causes and causes[-1] > first])
-    await journal.write(JournalEntry(kind=Kind.FAILED, key="failed", error=summary, numbers=sorted(numbers)))
+    numbers = sorted({number for one in errors for number in _causes(run, one)})
+    # Resuming also retries the failures that the function has never seen, as in the other branches of a `gather`.
+    unseen = [one for entries in journal.unclaimed.values() for one in entries if one.error and one.kind != Kind.FAILED]
+    numbers += {one.number for one in unseen}.union(*[_causes(run, one) for one in run.branch_errors]) - {*numbers}
+    await journal.write(JournalEntry(kind=Kind.FAILED, key="failed", error=summary, numbers=numbers))
     # A replay would raise the same error, so the run is not retried.
     current()._failure = Failure(found.error, found.traceback, is_final=True, is_cancelled=is_cancelled)
 

@@ -11,6 +11,7 @@ loop turn until no branch has moved for a while.
 """
 
 import asyncio
+import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -22,7 +23,7 @@ from typing import Any, Final, TypeAlias, final
 
 from kvstore.common.task_rules import is_record
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
-from kvstore.tasks.workflows.branches import active, track_branches, waits_outside
+from kvstore.tasks.workflows.branches import active, is_handling, track_branches, waits_outside
 from kvstore.tasks.workflows.errors import Cancelled
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Journal, Kind
@@ -69,10 +70,11 @@ class Want:
 class Run:
     def __init__(self, journal: Journal, function: Any) -> None:
         self.journal = journal
+        self.outer_error = sys.exception()  # what the caller of the event loop is handling
         self.function = function  # the WorkflowFunction
         self.step_functions: dict[str, object] = {}  # by the digest of a step's name and arguments
-        self.value_owners: dict[tuple[str, str], object] = {}  # by kind and name of a value: the branch that uses it
-        self.branch_errors: list[BaseException] = []  # the exceptions that have ended a branch
+        self.value_owners: dict[tuple[str, str], Any] = {}  # by kind and name of a value: the branch that uses it
+        self.branch_errors: list[BaseException] = []  # those of the branches that have outlived the function
         self.thread_turn = asyncio.Lock()  # lets the branches of an ordinary function run one at a time
         self._threads = 0  # the branches that run in a thread, or wait for `thread_turn`
         self._counts: Counter[str] = Counter()
@@ -90,6 +92,7 @@ class Run:
         self._has_branches = False  # the function has started a task
         self._branches: set[asyncio.Task[Any]] = set()  # the root, and the tasks that the function has started
         self._is_cancel_raised = False
+        self.has_seen_cancel = False  # `Cancelled` was raised before the function had finished
         self._is_closed = False
         self._error: BaseException | None = None
         journal.on_entry = self._offer
@@ -104,9 +107,12 @@ class Run:
 
     async def receive(self, want: Want) -> JournalEntry:
         """Wait for an entry. Raises `Cancelled` if the run is cancelled first."""
+        # Right after a `throw` into a coroutine, `sys.exception` does not see the handlers of its callers.
+        # The pause also keeps a function that catches everything in a loop from blocking the event loop.
+        await asyncio.sleep(0)
         if self._is_closed:
-            await asyncio.sleep(0)  # a function that catches everything in a loop must not block the event loop
             raise asyncio.CancelledError
+        want.is_shielded = is_handling()
         self._wants[want] = None
         for slot in want.slots:
             self._listeners[slot][want] = None
@@ -160,7 +166,7 @@ class Run:
     def add_branch(self, task: "asyncio.Task[Any]") -> None:
         def finished(_: object) -> None:
             self._branches.discard(task)
-            if not task.cancelled() and (error := task.exception()) is not None:
+            if not task.cancelled() and (error := task.exception()) is not None and self._root.done():
                 self.branch_errors.append(error)
             self._moved()
 
@@ -185,7 +191,7 @@ class Run:
                 pass
             return root if root.done() and not any(want.is_step for want in self._wants) else self._suspension()
         finally:
-            await self._close(root)
+            await self._close()
 
     async def _advance(self, root: "asyncio.Task[Any]") -> bool:
         """Do what can be done now, or wait for a change. Returns True if nothing is left to do in this attempt."""
@@ -275,7 +281,7 @@ class Run:
             self._ready.append(heappop(self._timed)[2])
         while self._ready and len(self._actions) < ACTIONS_MAX:
             want = self._ready.popleft()
-            if want.action is not None and not want.future.done():
+            if want.action is not None and not want.future.done() and self._may_start(want):
                 want.task = self._start(want.action, want.context)
 
     def _start(self, action: Action, context: Context) -> "asyncio.Task[object]":
@@ -293,15 +299,15 @@ class Run:
 
     def _suspension(self) -> Suspension:
         reasons = dict.fromkeys([want.reason for want in self._wants if want.reason])
-        due = [want.due_ms for want in self._wants if want.due_ms]
+        due = [want.due_ms for want in self._wants if want.due_ms and self._may_start(want)]
         return Suspension(seen=self.journal.seen, until_ms=min(due, default=0), reason="; ".join(reasons)[:1000])
 
-    async def _close(self, root: "asyncio.Task[Any]") -> None:
+    async def _close(self) -> None:
         """Interrupt what is still running. From now on, each operation raises `CancelledError` and does nothing."""
         self._is_closed = True
         for want in self._wants:
             want.future.cancel()
-        if running := [task for task in (root, *self._actions) if task.cancel()]:
+        if running := [task for task in (*self._branches, *self._actions) if task.cancel()]:
             await asyncio.wait(running, timeout=CLOSE_SECONDS)
 
     # Cancellation. It waits for the steps that are running, so that the function knows what it has to compensate.
@@ -310,9 +316,14 @@ class Run:
         return bool(self.journal.cancel_requests) and not self._is_cancel_raised and self._may_cancel()
 
     def _may_cancel(self) -> bool:
+        return not any(map(self._goes_first, self._wants))
+
+    def _may_start(self, want: Want) -> bool:
+        return not self.journal.cancel_requests or self._is_cancel_raised or self._goes_first(want)
+
+    def _goes_first(self, want: Want) -> bool:
         """Steps that compensate for a failure go first. So do those that new code runs before the recorded ones."""
-        steps = [want for want in self._wants if want.is_step]
-        return not any(want.is_shielded or (not want.due_ms and self.is_behind(want.context)) for want in steps)
+        return want.is_step and (want.is_shielded or (not want.due_ms and self.is_behind(want.context)))
 
     async def _begin_cancelling(self) -> None:
         journal, slots = self.journal, asyncio.Semaphore(ACTIONS_MAX)
@@ -325,7 +336,7 @@ class Run:
         await journal.write(JournalEntry(kind=Kind.CANCELLING, key="cancelling"))
 
     def _raise_cancelled(self) -> None:
-        self._is_cancel_raised = True
+        self._is_cancel_raised, self.has_seen_cancel = True, not self._root.done()
         numbers = [*self.journal.cancel_requests, self.journal.cancelling]
         for want in list(self._wants):
             if not want.future.done():

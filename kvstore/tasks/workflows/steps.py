@@ -4,7 +4,6 @@ import asyncio
 import inspect
 import random
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack, final, overload
@@ -22,7 +21,6 @@ from kvstore.tasks.django import check_async_connections
 from kvstore.tasks.errors import NonRetryable
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.options import task_template
-from kvstore.tasks.workflows.branches import is_handling
 from kvstore.tasks.workflows.errors import RunStopped, StepFailed, dump_error, load_error
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Kind
@@ -83,9 +81,6 @@ class StepDefaults:
         if "key" in self._options:
             return digest(self._options["key"])
         identity = digest(name, arguments)
-        if inspect.ismethod(function):
-            with suppress(TypeError):  # the object counts as an argument if it is data
-                identity, function = digest(identity, function.__self__), function.__func__
         # Only their order would tell such steps apart, and new code may change that order.
         if run.step_functions.setdefault(identity, function) != function:
             problem = f"different functions or objects make the step {name} with equal arguments; give it a key="
@@ -157,13 +152,11 @@ class _Step:
 
     async def outcome(self) -> Any:
         failures: list[int] = []  # the numbers of the RETRY entries
-        want = Want((self.key,), partial(self._try, 1), is_shielded=is_handling())
+        want = Want((self.key,), partial(self._try, 1))
         while (entry := await self.run.receive(want)).kind == Kind.RETRY:
             failures.append(entry.number)
             action = partial(self._try, len(failures) + 1)
-            want = Want(
-                (self.key,), action, entry.time_ms + entry.wait_ms, f"retry of {self.name}", is_shielded=is_handling()
-            )
+            want = Want((self.key,), action, entry.time_ms + entry.wait_ms, f"retry of {self.name}")
         if entry.error:
             raise self.run.caused_by(load_error(entry), [*failures, entry.number])
         return decoded(self.run, self.signature.decode_result, entry.data)

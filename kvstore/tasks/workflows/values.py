@@ -50,6 +50,7 @@ async def _recorded(what: str, name: str, make: Callable[[], str]) -> JournalEnt
     check_name("a value", name)
     run, kind = current_run(), Kind.PATCH if what == "patch" else Kind.VALUE
     # The order of branches may change with new code, so it must not decide which of them gets which value.
-    if kind == Kind.VALUE and run.value_owners.setdefault((what, name), current_task()) is not current_task():
+    owner, run.value_owners[what, name] = run.value_owners.get((what, name)), current_task()
+    if kind == Kind.VALUE and owner not in (None, current_task()) and not owner.done():
         raise InvalidOption(f"several branches call {what}({name!r}); give each its own name, such as with its item")
     return await run.record(run.key(what, name), lambda: JournalEntry(kind=kind, name=name, data=make().encode()))

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
@@ -150,39 +151,127 @@ async def test_patched_is_false_in_a_branch_of_a_run_that_was_resumed(app):
 
 
 @dataclass
-class Account:
-    name: str
-
-    def debit(self):
-        return count(self.name)
+class Reserve:
+    order: int
 
 
 @dataclass
-class Wallet(Account):
-    pass
+class Release:
+    order: int
 
 
+@dataclass
 class Connection:
-    def send(self):
-        return count("sent")
+    token: str = ""
+
+    def send(self, command=None):
+        self.token = "fetched"
+        return count(type(command).__name__)
 
 
-async def test_class_and_object_of_a_method_are_part_of_a_steps_identity(app):
-    accounts = [Account("ann")]
+async def test_class_of_an_argument_counts_and_the_state_of_an_object_does_not(app):
+    commands, connection = [Reserve(7)], Connection()
 
     @app.workflow
     async def job():
-        names = [await wf.step(account.debit) for account in accounts]
+        names = [await wf.step(connection.send, command) for command in commands]
         await wf.wait_for("go")
         return names
 
     async with working(app):
         handle = await app.submit(job)
         await suspended(handle)
-        accounts[:0] = [Account("bob"), Wallet("ann")]
+        commands.insert(0, Release(7))
         await handle.signal("go")
-        assert await handle.result(SECONDS) == ["bob", "ann", "ann"]
-    assert [await counted(app, "ann"), await counted(app, "bob")] == [2, 1]
+        assert await handle.result(SECONDS) == ["Release", "Reserve"]
+    assert [await counted(app, "Release"), await counted(app, "Reserve")] == [1, 1]
+
+
+async def test_resume_does_not_retry_a_parallel_failure_that_was_handled(app):
+    is_down = True
+
+    def flaky(name):
+        assert not is_down
+        count(name)
+
+    @app.workflow
+    async def job():
+        stock, card = await asyncio.gather(once(flaky, "stock"), once(flaky, "card"), return_exceptions=True)
+        if card:
+            await wf.step(count, "invoice")
+        if stock:
+            raise stock
+
+    async with working(app):
+        handle = await app.submit(job)
+        await fails(handle)
+        is_down = False
+        await handle.retry()
+        await handle.result(SECONDS)
+    assert [await counted(app, key) for key in ("stock", "card", "invoice")] == [1, 0, 1]
+
+
+async def test_cancellation_survives_continue_as_new_with_a_branch_left_behind(app):
+    async def bill():
+        count("billed")
+        await app.handle(current().id).cancel()
+
+    @app.workflow
+    async def loop(month: int):
+        stop = asyncio.create_task(wf.wait_for("stop"))
+        await wf.sleep(0.01)
+        await wf.step(bill)
+        if month < 3 and not stop.done():
+            wf.continue_as_new(month + 1)
+
+    async with working(app):
+        await fails(await app.submit(loop, 1), TaskCancelled)
+    assert await counted(app, "billed") == 1
+
+
+async def test_compensation_with_values_and_helpers_is_not_cancelled(app):
+    async def ship():
+        await app.handle(current().id).cancel()
+        refuse()
+
+    async def undo():
+        with suppress(NonRetryable):
+            await asyncio.gather(wf.step(refuse))
+        await wf.step(count, "refunded")
+
+    @app.workflow
+    async def order():
+        try:
+            await wf.step(ship)
+        except Exception:
+            await wf.uuid("refund")
+            await undo()
+            raise
+
+    async with working(app):
+        await fails(await app.submit(order), match="refused")
+    assert await counted(app, "refunded") == 1
+
+
+def test_other_branches_stand_still_while_a_cancellation_waits_for_compensation():
+    async def compensating():
+        try:
+            await wf.step(refuse)
+        except Exception:
+            await wf.step.using(backoff=60)(divmod, 1, 0)
+
+    async def shipping():
+        await wf.sleep(10)
+        await wf.step(count, "shipped")
+
+    async def both():
+        await asyncio.gather(compensating(), shipping())
+
+    test = InlineRun()
+    test.cancel(after=5)
+    with pytest.raises(TaskFailed, match="ZeroDivisionError"):
+        test.run(App().workflow(both))
+    assert test.keys == {}
 
 
 async def test_calls_that_only_their_order_would_tell_apart_are_refused(app):
