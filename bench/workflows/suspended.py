@@ -12,7 +12,7 @@ from bench.measure import MIB, REST_SECONDS, Effort, RefusedError, Scene, seed
 from bench.turns import Numbers, compare, warm_up_turns
 from bench.workflows.systems import OURS, Program, System, serving
 
-AT_ONCE: Final = 50  # the worker's concurrency while the runs go to sleep
+AT_ONCE: Final = 200  # the worker's concurrency while the runs go to sleep
 PARTS: Final = 4  # memory is measured after each part of the runs
 
 

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvstore.client import txn
 from kvstore.client.errors import NotFound, PreconditionFailed, Unavailable, UpgradeRequired
 from kvstore.kvctl.arguments import IdempotencyKey, json_value
 from kvstore.kvctl.changes import iso_time
@@ -429,6 +428,8 @@ async def task_signal(
 
     kvctl task signal order-7 approved '{"by": "ann"}'
     """
+    from kvstore.client import txn
+
     signal = txn.signal(id_, name, json_value("task signal", value))
     await session.client.txn(then=[signal], idempotency_key=idempotency_key)
     session.show({"id": id_, "signal": name}, "OK")
