@@ -15,7 +15,7 @@ OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older
 USUAL = "HEAD~40"
 # The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
 # cluster is raised as soon as tasks are used.
-OLDEST = "592341f14661f05e0c809998181e8aeb3eb742ca"
+OLDEST = "d2dffc3317640895a5c053254fd255699f5bb99f"
 
 
 def older_commit() -> str:
