@@ -15,6 +15,7 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 RUN = pb.Task(id="run", queue="q", is_workflow=True)
 SUBMISSION = pb.TaskSubmitRequest(tasks=[RUN]).SerializeToString()
+PUT = KeysOp(request_put={"key": b"forwarded"}).SerializeToString()
 COMPLETION = pb.TaskCompleteRequest(id="run", token=1).SerializeToString()
 
 
@@ -49,9 +50,8 @@ def check_old_member(member):
     """An old member ignores the new fields. It forwards those that are not part of a task."""
     assert send(member, "Tasks/Submit", SUBMISSION) == "OK"
     assert send(member, "Keys/Txn", encoded(2, SIGNAL)) != "OK"
-    put = KeysOp(request_put={"key": b"forwarded"}).SerializeToString()
     for new in (SIGNAL, MALFORMED):
-        assert send(member, "Keys/Txn", encoded(2, put + new)) == "OK"
+        assert send(member, "Keys/Txn", encoded(2, PUT + new)) == "OK"
     for new in (CHECKPOINT, MALFORMED):
         assert "this attempt is over" in send(member, "Tasks/Complete", COMPLETION + new)
 
@@ -65,6 +65,11 @@ def test_workflows_are_refused_until_all_members_are_upgraded(make_cluster, stor
                 check_client(asked)
             for asked in members[:upgraded]:
                 check_new_member(asked)
+            if upgraded:
+                # A leader parses what is forwarded to it. For a new one, the signal replaces the put before the log.
+                cluster.move_leader(members[0])
+                assert "key not found" in send(members[-1], "Keys/Txn", encoded(2, PUT + SIGNAL))
+            cluster.move_leader(members[-1])  # only an old leader lets the new fields into the log as they were sent
             for asked in members[upgraded:]:
                 check_old_member(asked)
             upgrade(member)
