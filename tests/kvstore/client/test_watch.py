@@ -49,10 +49,11 @@ def scripted(*streams: Callable[..., Awaitable[None]]) -> Callable[..., Awaitabl
 
 
 async def test_watch_resumes_after_the_last_revision_on_another_member() -> None:
-    starts = []
+    starts, is_checked = [], asyncio.Event()
 
     async def first(requests: Any, context: Any) -> None:
         starts.append((await create(requests, context, 0, at=6)).start_revision)
+        await is_checked.wait()  # the events would advance `next_revision` as soon as they arrive
         await context.write(response(0, 7, 7, 8))
 
     async def second(requests: Any, context: Any) -> None:
@@ -64,6 +65,7 @@ async def test_watch_resumes_after_the_last_revision_on_another_member() -> None
     async with FakeMember(watch=scripted(first)) as a, FakeMember(watch=scripted(second)) as b:
         async with Client([a.url, b.url]) as client, client.watch("k") as watch:
             assert watch.next_revision == 7
+            is_checked.set()
             assert revisions(await anext(watch)) == [7, 7, 8]
             assert revisions(await anext(watch)) == [9, 10]
     assert starts == [0, 9]
