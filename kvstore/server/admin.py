@@ -6,7 +6,7 @@ Each line is a JSON request, and the response is one line: {"ok": true, ...} or 
     {"do": "set", "name": "walBeforeSync", "actions": "error"}
     {"do": "clear", "name": "walBeforeSync"}                   without a name: clears all of them
     {"do": "status"}                                           raft state, revisions, queues, clocks
-    {"do": "lag"}                                              the longest stall of the event loop since last asked
+    {"do": "lag"}                                              the longest stall and CPU time of an event loop turn
     {"do": "tasks"}                                            what each asyncio task is waiting for
 
 Anyone who can open the socket can crash the process, so it is a Unix socket that only its owner can open (mode 0600).

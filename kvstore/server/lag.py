@@ -5,6 +5,7 @@ was. SIGUSR1 logs the worst value since the last report.
 
 On a machine with more busy processes than cores, most of the delay comes from the kernel: the thread was ready but had
 no core. Linux counts that waiting time per thread. `late_ms` is the whole delay, `stall_ms` is the delay without it.
+`cpu_ms` is the CPU time that the loop's own thread used between two wake-ups, which other processes hardly affect.
 """
 
 import asyncio
@@ -28,6 +29,7 @@ class LoopLag:
     def __init__(self) -> None:
         self._late = 0.0
         self._stall = 0.0
+        self._cpu = 0.0
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGUSR1, self.report)
         self._task = loop.create_task(self._run())
@@ -38,17 +40,18 @@ class LoopLag:
 
     async def _run(self) -> None:
         while True:
-            asked, waited = time.perf_counter(), core_wait_seconds()
+            asked, waited, used = time.perf_counter(), core_wait_seconds(), time.thread_time()
             await asyncio.sleep(EVERY_SECONDS)
             late = time.perf_counter() - asked - EVERY_SECONDS
             self._late = max(self._late, late)
             self._stall = max(self._stall, late - (core_wait_seconds() - waited))
+            self._cpu = max(self._cpu, time.thread_time() - used)
 
     def take(self) -> dict[str, float]:
         """Return the longest delays since the last call, in milliseconds."""
-        worst = {"stall_ms": round(self._stall * 1000, 1), "late_ms": round(self._late * 1000, 1)}
-        self._late = self._stall = 0.0
-        return worst
+        worst = {"stall_ms": self._stall, "late_ms": self._late, "cpu_ms": self._cpu}
+        self._late = self._stall = self._cpu = 0.0
+        return {name: round(seconds * 1000, 1) for name, seconds in worst.items()}
 
     def report(self) -> None:
         """Log the longest delays since the last report."""

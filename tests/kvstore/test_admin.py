@@ -84,7 +84,7 @@ async def test_status_lag_and_tasks_commands_report_the_members_state(path: Path
     status, lag, tasks = await ask(path, '{"do": "status"}', '{"do": "lag"}', '{"do": "tasks"}')
     assert status["raft"] == {"node_id": "ab", "role": "leader", "progress": {"ab": 7}}
     assert (status["member"], status["revision"], status["connected"]) == ("ab", 5, ["ef"])
-    assert set(lag) == {"ok", "stall_ms", "late_ms"}
+    assert set(lag) == {"ok", "stall_ms", "late_ms", "cpu_ms"}
     assert any("LoopLag._run" in line for line in tasks["tasks"])
 
 
@@ -145,6 +145,7 @@ async def test_a_stale_socket_is_replaced_and_a_live_one_is_not(path: Path, tmp_
     lag.close()
 
 
+@pytest.mark.slow
 def test_member_does_not_start_with_an_unknown_failpoint(tmp_path: Path) -> None:
     flags = [f"--data-dir={tmp_path / 'data'}", "--failpoints=raftBeforeSav=panic"]
     command = [sys.executable, "-m", "kvstore", "serve", *flags]
