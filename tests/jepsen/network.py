@@ -97,7 +97,7 @@ class Network(Guarded):
         return True
 
     def _number(self) -> None:
-        taken = run("ip", "-4", "-o", "address")
+        taken = run("ip", "-4", "route", "show", "table", "all")
         thirds = itertools.islice(itertools.cycle(range(16, 256)), os.getpid() % 240, None)
         self._third = next(third for third in thirds if f" 198.18.{third}." not in taken and self._reserve(third))
         self.address = {name: f"198.18.{self._third}.{number}" for number, name in enumerate(self.names, 1)}
@@ -122,10 +122,18 @@ class Network(Guarded):
             run("ip", "-n", switch, "link", "set", f"to{number}", "master", "bridge0", "up")
 
     def _reach(self, namespace: str, bridge: str) -> None:
-        """Link the harness to a bridge in another namespace."""
+        """Link the harness to a bridge in another namespace.
+
+        The harness gets its address by a route, and the link itself has none: Chromium aborts its requests whenever
+        an address of the machine appears or disappears, which would fail the tests of the web UI.
+        """
+        subnet = f"198.18.{self._third}"
         run("ip", "link", "add", self.prefix, "type", "veth", "peer", "name", "harness", "netns", namespace)
-        run("ip", "address", "add", f"198.18.{self._third}.254/24", "dev", self.prefix)
+        with contextlib.suppress(FileNotFoundError):  # the kernel has no IPv6
+            Path("/proc/sys/net/ipv6/conf", self.prefix, "disable_ipv6").write_text("1")
         run("ip", "link", "set", self.prefix, "up")
+        run("ip", "route", "add", "local", f"{subnet}.254", "dev", self.prefix)
+        run("ip", "route", "add", f"{subnet}.0/24", "dev", self.prefix, "src", f"{subnet}.254")
         run("ip", "-n", namespace, "link", "set", "harness", "master", bridge, "up")
 
     def member(self, name: str, *arguments: Any) -> Member:
