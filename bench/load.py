@@ -93,13 +93,11 @@ class Load:
     async def closed(self, in_flight: int, seconds: float, warm_up: float = WARM_UP_SECONDS) -> Measured:
         """Keep `in_flight` calls in flight for `seconds`."""
         self._begin(in_flight)
-        deadline = time.perf_counter() + DRAIN_SECONDS
         await self._until(warm_up)
-        # The warm-up lasts until `in_flight` responses have arrived. Polling is cheaper than an event per response.
-        while self.answered < in_flight and not self._ended.is_set() and time.perf_counter() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(OPEN_LOOP_TICK)
-        window = self._window()
+        await self._until_answered(in_flight)
+        window, answered = self._window(), self.answered
         await self._until(seconds)
+        await self._until_answered(answered + 1)  # a stall makes the window longer, and not empty
         measured = window.close(0, self.failed)
         self._record = Histogram().record
         await self._drain()
@@ -148,6 +146,12 @@ class Load:
             await asyncio.wait_for(self._ended.wait(), seconds)
         except TimeoutError:
             return
+
+    async def _until_answered(self, count: int) -> None:
+        """Wait until `count` responses have arrived in all. Polling is cheaper than an event per response."""
+        deadline = time.perf_counter() + DRAIN_SECONDS
+        while self.answered < count and not self._ended.is_set() and time.perf_counter() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(OPEN_LOOP_TICK)
 
     async def _drain(self) -> None:
         self._left = 0
