@@ -31,6 +31,11 @@ FLAGS = (
     "--disable-component-update",
     "--disable-sync",
     "--no-first-run",
+    # Each test loads the page anew. These spare it a new process, and the browser's own pages and services.
+    "--disable-site-isolation-trials",
+    "--disable-extensions",
+    "--disable-features=BackForwardCache,ProactivelySwapBrowsingInstance,RenderDocument,SpareRendererForSitePerProcess,"
+    "WebUIOmniboxPopup,WebUIOmniboxAimPopup,InitialWebUI,OptimizationHints,MediaRouter,Translate",
     "--no-proxy-server",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",  # no other host resolves
     "--remote-debugging-port=0",

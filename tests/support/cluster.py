@@ -86,28 +86,31 @@ class Member:
             with self.trace_path.open("a") as trace:
                 trace.write("\n")
         command, environment = self.command(), {**clean_environment(), **self.environment}
-        network = self._network()
+        options = self._nursery_options()
         is_ours = command == [*self.wrapper, *PROGRAM, *self.arguments]
-        if is_ours and network is not None and can_bear(environment):
+        if is_ours and options is not None and can_bear(environment):
             log, arguments = self.log_path, [PROGRAM[-1], *self.arguments]
-            self.process = bear("kvstore", arguments, environment, log, log, seed=self.peer_port, network=network)
+            self.process = bear("kvstore", arguments, environment, log, log, seed=self.peer_port, **options)
             return
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
                 command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, env=environment, start_new_session=True
             )
 
-    def _network(self) -> str | None:
-        """Return the network namespace that the wrapper enters.
-
-        The result is "" if there is no wrapper, and None if the wrapper is not `nsenter`.
-        """
-        match self.wrapper:
-            case []:
-                return ""
-            case ["nsenter", option] if option.startswith("--net="):
-                return option.removeprefix("--net=")
-        return None
+    def _nursery_options(self) -> dict[str, Any] | None:
+        """Return the options with which the nursery does what the wrapper would, or None if it cannot."""
+        options: dict[str, Any] = {}
+        for program, option in itertools.zip_longest(self.wrapper[::2], self.wrapper[1::2], fillvalue=""):
+            match program, *option.split("=", 1):
+                case "nsenter", "--net", namespace:
+                    options["network"] = namespace
+                case "env", "--chdir", build:
+                    options["build"] = build
+                case "prlimit", "--data", size:
+                    options["data_bytes"] = int(size)
+                case _:
+                    return None
+        return options
 
     @property
     def running(self) -> bool:

@@ -4,7 +4,8 @@ The tests start thousands of these processes, and each would spend most of its t
 nursery, imports everything and forks on request. Each child has the environment, files, signals and exit code of a
 normally started process.
 
-There is one nursery per hash seed, because members with the same seed would hide a dependence on set order.
+There is one nursery per hash seed, because members with the same seed would hide a dependence on set order. An earlier
+build has a nursery of its own.
 """
 
 import ctypes
@@ -13,6 +14,8 @@ import importlib
 import json
 import os
 import pkgutil
+import resource
+import runpy
 import signal
 import subprocess
 import sys
@@ -21,8 +24,6 @@ import time
 from pathlib import Path
 from typing import Any, NoReturn
 
-from kvstore.cli.process import load_structlog
-
 SEEDS = 3
 SUBREAPER = 36  # PR_SET_CHILD_SUBREAPER: makes the test process adopt the forked processes
 CLONE_NEWNET = 0x40000000
@@ -30,7 +31,16 @@ POLL_SECONDS = 0.005
 # Prefixes of the variables that are read only when the interpreter starts.
 OF_THE_START = ("PYTHON", "LD_", "LC_", "LANG", "MALLOC_", "GRPC_")
 
-_nurseries: dict[tuple[int, str], "subprocess.Popen[bytes]"] = {}
+ROOT = Path(__file__).parents[2]
+OF_A_MEMBER = (
+    *("bcrypt", "uvloop", "uvicorn", "starlette.applications", "prometheus_client"),
+    *("kvstore.auth.jwt", "kvstore.cli.serve"),
+    *("kvstore.gateway.app", "kvstore.gateway.ports", "kvstore.member.app", "kvstore.rpc.client.channel"),
+    *("kvstore.rpc.server.http1", "kvstore.rpc.server.native", "kvstore.server.admin", "kvstore.server.lag"),
+    *("kvstore.server.server", "kvstore.services"),
+)
+
+_nurseries: dict[tuple[int, str, str], "subprocess.Popen[bytes]"] = {}
 
 
 class Born:
@@ -89,18 +99,20 @@ def bear(
     stdin: str = os.devnull,
     seed: int = 0,
     network: str = "",
+    build: str = "",
+    data_bytes: int = 0,
 ) -> Born:
     """Fork one of the tools from the nursery, in a new session.
 
     Its stdout and stderr are appended to the files `out` and `error`. `network` is the file of a network namespace for
-    it to enter.
+    it to enter, `build` the folder of an earlier build for it to run, and `data_bytes` a limit on its memory.
     """
     for file in (out, error):
         file.touch()  # so that the caller can read the file before the child has opened it
-    order = {"tool": tool, "arguments": arguments, "environment": environment, "cwd": str(Path.cwd())}
-    order["network"] = network
+    order = {"tool": tool, "arguments": arguments, "environment": environment, "cwd": build or str(Path.cwd())}
+    order |= {"network": network, "data_bytes": data_bytes}
     order["files"] = [stdin, str(out), str(error)]
-    nursery = _nursery(seed % SEEDS, tool)
+    nursery = _nursery(0 if build else seed % SEEDS, tool, build)
     assert nursery.stdin is not None
     assert nursery.stdout is not None
     nursery.stdin.write(json.dumps(order).encode() + b"\n")
@@ -123,18 +135,17 @@ def run(
         return subprocess.CompletedProcess([tool, *arguments], code, out.read_bytes(), error.read_bytes())
 
 
-def _nursery(seed: int, tool: str) -> "subprocess.Popen[bytes]":
-    if (seed, tool) not in _nurseries:
+def _nursery(seed: int, tool: str, build: str) -> "subprocess.Popen[bytes]":
+    if (seed, tool, build) not in _nurseries:
         ctypes.CDLL(None).prctl(SUBREAPER, 1, 0, 0, 0)
-        _nurseries[seed, tool] = subprocess.Popen(
-            [sys.executable, "-m", "tests.support.nursery", tool],
+        _nurseries[seed, tool, build] = subprocess.Popen(
+            [sys.executable, "-P", __file__, tool, build],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            cwd=Path(__file__).parents[2],
             env={name: value for name, value in os.environ.items() if name != "COLUMNS"}
             | {"PYTHONHASHSEED": str(seed + 1)},
         )
-    return _nurseries[seed, tool]
+    return _nurseries[seed, tool, build]
 
 
 # Code that runs in the nursery process
@@ -166,6 +177,8 @@ def _become(order: dict[str, Any]) -> NoReturn:
     os.setsid()
     if order["network"]:
         enter_network(order["network"])
+    if order["data_bytes"]:
+        resource.setrlimit(resource.RLIMIT_DATA, (order["data_bytes"],) * 2)
     os.chdir(order["cwd"])
     os.environ.clear()
     os.environ.update(order["environment"])
@@ -177,9 +190,10 @@ def _become(order: dict[str, Any]) -> NoReturn:
     sys.argv = [*order["tool"].split(), *order["arguments"]]
     if order["tool"] == "kvctl":
         from kvstore.kvctl.main import main
+
+        main()
     else:
-        from kvstore.cli.main import main
-    main()
+        runpy.run_module("kvstore", run_name="__main__")
     sys.exit(0)
 
 
@@ -191,30 +205,25 @@ def enter_network(namespace: str | Path) -> None:
             raise OSError(ctypes.get_errno(), f"setns {namespace}")
 
 
+def import_member(build: Path) -> None:
+    """Import what a member needs. An earlier build lacks some of these modules, and must not get them from this one."""
+    for name in OF_A_MEMBER:
+        path = build / name.replace(".", "/")
+        if not name.startswith("kvstore.") or path.is_dir() or path.with_suffix(".py").exists():
+            importlib.import_module(name)
+    "a.b".encode("idna")  # preloads the codec that a socket imports when it first gets an address
+
+
 def import_all(tool: str) -> None:
+    from kvstore.cli.process import load_structlog
+
     load_structlog()
     if tool.startswith("kvstore"):
         from kvstore.cli.main import GRPC_ENVIRONMENT
 
         os.environ.update(GRPC_ENVIRONMENT | os.environ)
     if tool == "kvstore":
-        import bcrypt  # noqa: F401
-        import uvloop  # noqa: F401
-
-        import kvstore.auth.jwt
-        import kvstore.cli.serve
-        import kvstore.gateway.app
-        import kvstore.gateway.ports
-        import kvstore.member.app
-        import kvstore.rpc.client.channel
-        import kvstore.rpc.server.http1
-        import kvstore.rpc.server.native
-        import kvstore.server.admin
-        import kvstore.server.lag
-        import kvstore.services
-
-        "a.b".encode("idna")  # preloads the codec that a socket imports when it first gets an address
-
+        import_member(ROOT)
         return
     importlib.import_module("typer._adapters")
     importlib.import_module("typer._click.decorators")
@@ -243,7 +252,14 @@ def import_all(tool: str) -> None:
 
 
 if __name__ == "__main__":
-    import_all(sys.argv[1])
+    _, tool, build = sys.argv
+    sys.path.insert(0, build or str(ROOT))
+    if build:
+        # The program sets these before it imports gRPC.
+        os.environ.update({"GRPC_VERBOSITY": "NONE", "GRPC_ENABLE_FORK_SUPPORT": "0"} | os.environ)
+        import_member(Path(build))
+    else:
+        import_all(tool)
     gc.collect()
     gc.freeze()
     _become(_serve())

@@ -1,32 +1,37 @@
 """Free loopback ports for test servers.
 
-The ports are below the kernel's ephemeral range, so a restarted member finds its port still free. Each worker of a
-parallel test run has its own range.
+The ports are below the kernel's ephemeral range, and belong to the process that took them until it exits. So a
+restarted member finds its port still free, however many workers and test runs share the machine.
 """
 
+import fcntl
 import os
 import socket
 from itertools import count
 from typing import Final
 
 _FIRST: Final = 12_000
-_SPAN: Final = 5_000  # ports per worker; four ranges end at 32,000, and Linux's ephemeral ports begin at 32,768
-_WORKER: Final = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 4
-_next = count(os.getpid() * 101)  # depends on the PID, so that concurrent test runs start at different ports
+_SPAN: Final = 20_000  # Linux's ephemeral ports begin at 32,768
+# A lock on byte n of this file is a claim to port n. Its folder is fixed, because test runs may differ in TMPDIR.
+_CLAIMS: Final = os.open(f"/tmp/kvstore-test-ports-{os.getuid()}", os.O_RDWR | os.O_CREAT, 0o600)
+_next = count(os.getpid() * 1009)  # processes start far apart, so that each finds consecutive ports
 
 
 def free_ports(number: int) -> list[int]:
     """Return ports on which nothing listens. A port is reused only after the whole range has been tried."""
     ports: list[int] = []
-    while len(ports) < number:
-        port = _FIRST + _WORKER * _SPAN + next(_next) % _SPAN
+    for _ in range(_SPAN):
+        if len(ports) == number:
+            return ports
+        port = _FIRST + next(_next) % _SPAN
         with socket.socket() as probe:
             try:
+                fcntl.lockf(_CLAIMS, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
                 probe.bind(("127.0.0.1", port))
             except OSError:
                 continue
         ports.append(port)
-    return ports
+    raise OSError("all ports are in use, or claimed by other test processes")
 
 
 def ports_in_a_row(number: int) -> int:
