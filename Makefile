@@ -12,10 +12,10 @@ SCRATCH = $(shell df -m /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 6000 {print
 # The tests start thousands of processes: without bytecode on the disk, each would compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
 PYTEST := $(BIN)/pytest -rfEs
-# One more than there are cores, because tests often wait, and a background worker (tests/support/scheduling.py).
-CORES = $(shell nproc 2>/dev/null || echo 2)
-WORKERS ?= $(shell expr $(CORES) + 2)
-FAST_TESTS := tests/raft/paper $(addprefix tests/kvstore/, state mvcc auth gossip backup)
+# Tests often wait, so there are more workers than cores. Each worker takes 300 MB and imports all tests, hence the limit.
+WORKERS ?= $(shell nproc 2>/dev/null | awk '{cores = $$1} END {print (cores > 8 ? 8 : cores ? cores : 2) + 2}')
+# A file's tests stay together, since they share fixtures. xdist's own order would put the files with one long test last.
+PARALLEL = $(SCRATCH) $(PYTEST) -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 COMPILED_TESTS := tests/test_builds.py tests/raft/test_codec.py $(addprefix tests/kvstore/, client/test_keyed_writes.py \
 	state/test_determinism.py state/test_ttls.py state/test_plain_puts.py services/test_subscriptions.py mvcc/test_watch.py)
 # The newest Python for which all our dependencies have wheels; rocksdict has none for 3.15.
@@ -80,20 +80,24 @@ clean: ## remove .venv and all build output; data directories stay
 
 ##@ Edit
 
-test-fast: WORKERS = $(CORES)
-test-fast: $(DEV_READY) ## the quick tests of Raft, the state and the store; a minute
-	$(SCRATCH) $(PYTEST) -n $(WORKERS) -m "not slow and not long" -x $(if $(filter tests%,$(ARGS)),,$(FAST_TESTS)) $(ARGS)
+test: $(DEV_READY) ## the tests that need only Python; four minutes on two cores
+	$(PARALLEL) -m "not slow and not long" --ignore=tests/e2e $(ARGS)
 
-test: $(DEV_READY) ## the whole suite, in WORKERS processes
-	$(SCRATCH) $(PYTEST) -n $(WORKERS) --dist loadfile --no-loadscope-reorder -m "not long" --durations=10 $(ARGS)
+test-slow: $(DEV_READY) ## the tests with real members and other programs; ten minutes
+	$(PARALLEL) -m "slow and not long" --durations=10 $(ARGS)
 
-test-all: $(DEV_READY) ## the whole suite with many more random cases, and new seeds
+# An earlier name.
+.PHONY: test-fast
+test-fast: test
+
+test-all: $(DEV_READY) ## both, with many more random cases and new seeds; hours
 	JEPSEN_SECONDS=$${JEPSEN_SECONDS:-140} $(PYTEST) --durations=20 --timeout=1800 --hypothesis-profile=thorough $(ARGS)
 
 lint: $(DEV_READY) ## check style and format (ruff) and types (mypy --strict)
 	$(BIN)/ruff check $(CODE)
 	$(BIN)/ruff format --check $(CODE)
 	$(BIN)/mypy $(TYPED)
+	$(BIN)/python -m tests.test_tidy
 
 format: $(DEV_READY) ## format the code, and fix what ruff can fix
 	$(BIN)/ruff format $(CODE)
@@ -283,9 +287,9 @@ test-newest-python: $(NEWEST)/.ready ## more: TLS, real members and Django 6 on 
 	set -f; $(SCRATCH) $(NEWEST)/bin/pytest -rfEs -n 2 --dist loadfile -o cache_dir=.pytest_cache/newest $(NEWEST_TESTS) $(ARGS)
 
 # The copy has its own .venv, so that the programs that the tests start also come from the wheel.
-test-compiled: build ## more: the whole suite on the compiled wheel
+test-compiled: build ## more: `make test` and `make test-slow` on the compiled wheel
 	cd build/compiled && make install && $(PIP) --force-reinstall *.whl
-	cd build/compiled && make test
+	cd build/compiled && make test test-slow
 
 test-compiled-fast: build/unoptimized ## more: many kinds of requests on an unoptimized compiled build, in a minute (tcc)
 	cd build/compiled && PYTHONPATH=$$PWD $(SCRATCH) ../../$(PYTEST) -m "not long" $(COMPILED_TESTS) $(ARGS)

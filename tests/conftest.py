@@ -3,6 +3,7 @@
 import os
 import signal
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -13,9 +14,7 @@ from tests.support.seed import tries_all
 if TYPE_CHECKING:
     from tests.support.certificates import Certificates
 
-pytest_plugins = [
-    f"tests.support.{name}" for name in ("ci_rules", "compiled", "quick_collection", "turns", "scheduling")
-]
+pytest_plugins = [f"tests.support.{name}" for name in ("tiers", "compiled", "quick_collection")]
 
 # No deadline per example: on a busy machine a deadline causes failures that reveal no bug.
 UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], database=None)
@@ -31,12 +30,31 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # The tests start etcdctl thousands of times, and these settings save a fifth of its CPU time.
 os.environ.update({"GOMAXPROCS": "1", "GOGC": "400"} | os.environ)
 
+# grpcio and urllib would send calls to the tests' own servers through the user's proxy, which downloads still need.
+UNPROXIED = "localhost,127.0.0.1,::1,127.0.0.0/8,198.18.0.0/16"
+os.environ["no_proxy"] = ",".join(filter(None, [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), UNPROXIED]))
+
+# grpcio's threads would log each connection that a test closes, also while pytest does not capture the output. grpcio
+# reads this variable when it is first used. The programs that the tests start must not inherit it.
+with mock.patch.dict(os.environ, {"GRPC_VERBOSITY": "ERROR"} | os.environ):
+    import grpc
+
+    grpc.insecure_channel("127.0.0.1:1").close()
+
 
 @pytest.hookimpl(tryfirst=True)  # before Hypothesis parses every imported module for literals
 def pytest_collection_modifyitems() -> None:
     """Stop Hypothesis from drawing literals from imported modules, which would make examples depend on other tests."""
     if not tries_all():
         providers.is_local_module_file = lambda path: False
+
+
+def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
+    """Keep binary data out of test IDs.
+
+    An archive contains timestamps, so its ID would differ between xdist's workers, and xdist would then run no tests.
+    """
+    return argname if isinstance(val, bytes) and not val.decode("latin-1").isprintable() else None
 
 
 @pytest.fixture(scope="session")

@@ -48,6 +48,7 @@ def test_checked_in_manifests_are_up_to_date_with_the_chart() -> None:
     assert f"{first}\n" == head(rest), "run `make manifests`, which needs helm"
 
 
+@pytest.mark.slow
 def test_manifests_match_the_kubernetes_schemas() -> None:
     packages = list(SCHEMAS.glob("*.whl"))
     if not packages:
@@ -117,6 +118,7 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
         member.close()
 
 
+@pytest.mark.slow
 def test_pods_form_a_cluster_that_grows_and_is_backed_up(pods: Pods, tmp_path: Path) -> None:
     initial = [pods.start() for _ in range(manifests()["StatefulSet", "kvstore"]["spec"]["replicas"])]
     for member in initial:
@@ -157,6 +159,7 @@ def fake(folder: Path, program: str, script: str) -> dict[str, str]:
     return {"PATH": f"{folder}:/usr/bin:/bin"}
 
 
+@pytest.mark.slow
 def test_removed_member_idles_in_its_pod_and_rejoins_with_an_empty_directory_in_the_next_pod(tmp_path: Path) -> None:
     data, member = tmp_path / "data", container(manifests()["StatefulSet", "kvstore"]["spec"])
     command = [*member["command"], *member["args"]]
@@ -185,6 +188,7 @@ def backup_command() -> list[str]:
     return [*found["command"], *found["args"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verify", ["exit 1", "kill -9 $PPID"])
 def test_backup_that_fails_verification_is_not_kept(tmp_path: Path, verify: str) -> None:
     environment = fake(tmp_path, "kvctl", f"[ $2 = create ] && touch $3 || {verify}")
@@ -259,6 +263,7 @@ def hook_command(job: dict[str, Any]) -> list[str]:
     return [*found["command"], *found["args"]]
 
 
+@pytest.mark.slow
 def test_an_existing_backup_claim_keeps_its_size_unless_one_is_given(tmp_path: Path) -> None:
     existing = {"spec": {"resources": {"requests": {"storage": "10Gi"}}}}
     for values, size in ([], "10Gi"), (["--set=backup.size=20Gi"], "20Gi"):
@@ -266,6 +271,7 @@ def test_an_existing_backup_claim_keeps_its_size_unless_one_is_given(tmp_path: P
         assert claim["spec"]["resources"]["requests"]["storage"] == size
 
 
+@pytest.mark.slow
 def test_the_scale_down_hook_is_stored_for_rollbacks_and_runs_in_upgrades_that_need_it(tmp_path: Path) -> None:
     for replicas, in_upgrade in (3, False), (5, True):
         job = rendered(tmp_path, "fewer.yaml", {"spec": {"replicas": replicas}})["Job"]
@@ -273,6 +279,7 @@ def test_the_scale_down_hook_is_stored_for_rollbacks_and_runs_in_upgrades_that_n
         assert ("pre-rollback" in hooks, "pre-upgrade" in hooks) == (True, in_upgrade)
 
 
+@pytest.mark.slow
 def test_scale_down_hook_removes_the_highest_ordinal_first_and_fails_if_members_would_remain(tmp_path: Path) -> None:
     command = hook_command(rendered(tmp_path, "fewer.yaml", {}, "--set=replicas=2")["Job"])
     members = "".join(
@@ -292,6 +299,7 @@ def test_scale_down_hook_removes_the_highest_ordinal_first_and_fails_if_members_
         assert (done.returncode, done.stdout) == expected
 
 
+@pytest.mark.slow
 def test_upgrade_is_blocked_if_it_would_restart_a_pod_while_a_lower_ordinal_is_down(tmp_path: Path) -> None:
     _, flag, script, *pods = hook_command(rendered(tmp_path, "ready.yaml", {})["Job"])
     assert pods == [f"kvstore-{number}.kvstore-peers.default.svc:2381" for number in range(3)]

@@ -77,6 +77,7 @@ def health_check(member: Member, **variables: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_the_health_check_needs_no_login_and_sees_an_alarm(tmp_path: Path) -> None:
     with Cluster(1, tmp_path, program=PROGRAM, flags=["--host-whitelist=kvstore.example"]) as cluster:
         member = cluster.members[0]
@@ -93,6 +94,7 @@ def test_the_health_check_needs_no_login_and_sees_an_alarm(tmp_path: Path) -> No
         assert health_check(member) == (0, f'{member.client_url}: {{"health":"true","reason":""}}\n')
 
 
+@pytest.mark.slow
 def test_the_health_check_presents_a_certificate(tmp_path: Path, certificates: Certificates) -> None:
     with Cluster(1, tmp_path, program=PROGRAM, tls=certificates) as cluster:
         member, other = cluster.members[0], certificates.other
@@ -101,6 +103,7 @@ def test_the_health_check_presents_a_certificate(tmp_path: Path, certificates: C
         assert (code, output.startswith(member.client_url)) == (1, True), "the member's CA has not signed this one"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["--listen-metrics-urls=unix://{}/metrics", "--rpc=grpcio"])
 def test_health_check_works_without_http_on_the_client_port(tmp_path: Path, flag: str) -> None:
     flags = ["--rpc=grpcio", flag.format(tmp_path)]
@@ -135,6 +138,7 @@ def test_health_check_derives_its_url_from_the_members_command_and_environment(
     assert health_url(member_config(command.split(), image_variables() | variables)) == url
 
 
+@pytest.mark.slow
 def test_compose_leaves_a_removed_member_idle(tmp_path: Path) -> None:
     (tmp_path / "kvstore").write_text('#!/bin/sh\necho "$$ $*"\n')
     (tmp_path / "kvstore").chmod(0o755)
@@ -159,6 +163,7 @@ def unit(key: str) -> str:
     return " ".join(re.findall(rf"(?m)^{key}=(.*)", (DEPLOY / "kvstore.service").read_text()))
 
 
+@pytest.mark.slow
 def test_systemd_unit_does_not_start_a_removed_member(tmp_path: Path) -> None:
     condition = shlex.split(unit("ExecCondition").replace("${KVSTORE_DATA_DIR}", str(tmp_path)))
     assert subprocess.call(condition) == 0

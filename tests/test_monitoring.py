@@ -247,6 +247,7 @@ def promtool(tmp_path: Path) -> Any:
     return run
 
 
+@pytest.mark.slow
 def test_members_expose_the_queried_metrics(page: list[str]) -> None:
     samples = [line for line in page if not line.startswith("#")]
     known = {"up", "job", "instance", "namespace", *re.findall(r"(\w+)(?=[{=])", "\n".join(samples))}
@@ -320,6 +321,7 @@ def test_each_alert_has_a_scenario() -> None:
     assert named | {"KvstoreNotScraped"} == {rule["alert"] for rule in alerts()}
 
 
+@pytest.mark.slow
 def test_alerts_fire_in_their_scenarios_and_in_no_others(page: list[str], promtool: Any) -> None:
     """Scenarios of equal length share one promtool test as separate jobs, because each test costs 0.25 s."""
     real = real_samples(page)
@@ -335,6 +337,7 @@ def test_alerts_fire_in_their_scenarios_and_in_no_others(page: list[str], promto
     promtool({"rule_files": [str(FOLDER / "alerts.yaml")], "tests": tests}, "test", "rules")
 
 
+@pytest.mark.slow
 def test_dashboard_queries_are_valid_promql(promtool: Any) -> None:
     rules = [{"record": f"panel:{number}", "expr": expression} for number, expression in enumerate(dashboard_queries())]
     promtool({"groups": [{"name": "dashboard", "rules": rules}]}, "check", "rules")

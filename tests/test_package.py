@@ -102,6 +102,7 @@ def module_of(path: str) -> str:
     return path.rpartition(".")[0].removesuffix("/__init__").replace("/", ".")
 
 
+@pytest.mark.slow
 def test_the_client_wheel_holds_exactly_what_the_client_imports(client_wheel: Path) -> None:
     with zipfile.ZipFile(client_wheel) as packed:
         files = {name for name in packed.namelist() if ".dist-info/" not in name}

@@ -15,6 +15,7 @@ def generated(root: Path) -> dict[str, str]:
     }
 
 
+@pytest.mark.slow
 def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
     subprocess.run([sys.executable, str(ROOT / "proto" / "generate.py"), str(tmp_path)], check=True, timeout=100)
     made, checked_in = generated(tmp_path), generated(ROOT)

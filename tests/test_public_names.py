@@ -50,6 +50,7 @@ def _function(parameters: str) -> Callable[..., int]:
     return eval(f"lambda {parameters.removesuffix(')')}: 0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_served", [False, True], ids=["in the code", "over HTTP"])
 @pytest.mark.plain_only("`inspect` cannot read the signatures of some compiled functions")
 def test_no_public_name_is_gone(is_served: bool) -> None:

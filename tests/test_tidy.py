@@ -8,7 +8,6 @@ import ast
 import functools
 import gc
 import re
-import warnings
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -397,11 +396,12 @@ def long_parts(source: Source) -> list[str]:
     return [f"{source.path}: {name} has {count} lines, over {most}" for name, count, most in sizes if count > most]
 
 
-def test_long_files_and_functions_cause_a_warning() -> None:
-    """This warns and does not fail, because a long function may still be the simplest solution."""
-    found = [line for source in sources() for line in long_parts(source)]
-    if found:
-        warnings.warn("\n".join(found), stacklevel=1)
+def test_long_files_and_functions_are_listed() -> None:
+    text = "def long():\n" + "    pass\n" * FILE_LINES + "def short(): pass\n"
+    assert long_parts(Source("raft/a.py", text)) == [
+        f"raft/a.py: long has {FILE_LINES + 1} lines, over {FUNCTION_LINES}",
+        f"raft/a.py: the file has {FILE_LINES + 2} lines, over {FILE_LINES}",
+    ]
 
 
 def test_exempted_paths_exist() -> None:
@@ -476,3 +476,8 @@ def test_import_cycle_is_detected() -> None:
 def test_rules_accept_good_code() -> None:
     good = Source("raft/core/step.py", '"""Steps."""\n\nfrom raft.core import roles\nfrom raft.types import Index\n')
     assert [complaint for rule in RULES for complaint in rule(good)] == []
+
+
+if __name__ == "__main__":
+    # `make lint` only lists these, because a long function may still be the simplest solution.
+    print(*[line for source in sources() for line in long_parts(source)], sep="\n")

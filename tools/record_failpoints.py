@@ -29,7 +29,7 @@ def places() -> list[Place]:
     for folder in ("raft", "kvstore"):
         for file in sorted((ROOT / folder).rglob("*.py")):
             text = file.read_text()
-            if "fail" not in text or "/pb/" in file.as_posix():
+            if "failpoints" not in text or "/pb/" in file.as_posix():
                 continue
             for node in ast.walk(ast.parse(text)):
                 if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in CALLS:

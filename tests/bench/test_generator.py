@@ -171,7 +171,6 @@ async def test_counted_loop_makes_exactly_the_requested_number_of_calls(url: str
     await disconnect(opened)
 
 
-@pytest.mark.load_sensitive
 async def test_closed_loop_counts_all_writes_but_times_only_the_measurement_window(
     url: str, member: FakeMember
 ) -> None:
@@ -183,7 +182,6 @@ async def test_closed_loop_counts_all_writes_but_times_only_the_measurement_wind
     await disconnect(opened)
 
 
-@pytest.mark.load_sensitive
 async def test_open_loop_makes_calls_at_the_requested_rate(url: str) -> None:
     opened = await connect([url], 2)
     measured = await Load(opened, put, []).paced(rate=500, seconds=0.4)
@@ -191,7 +189,6 @@ async def test_open_loop_makes_calls_at_the_requested_rate(url: str) -> None:
     await disconnect(opened)
 
 
-@pytest.mark.load_sensitive
 async def test_open_loop_latency_includes_a_server_stall() -> None:
     """Latency counts from the time at which each call was due, so a stall affects every call that was due during it."""
     loop = asyncio.get_running_loop()

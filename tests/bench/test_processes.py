@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,14 +17,15 @@ from bench.rows import PUT, one
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
+
 EFFORT = Effort(seconds=0.3, keys=600, seed=300, watchers=20)
 ROOT = Path(__file__).parent.parent.parent
 
 
-@pytest.mark.load_sensitive
 async def test_each_measurement_runs_against_a_real_member() -> None:
     async with cluster("kvstore", size=1) as (members, leader):
         scene = Scene(members, leader, EFFORT)
+        longer = Scene(members, leader, replace(EFFORT, seconds=1))  # a stall can leave these windows empty
         assert (await measure.idle(scene))["rss_mb"] > 1
         put = await measure.counted(scene)
         assert put["done"] == EFFORT.keys
@@ -33,9 +35,9 @@ async def test_each_measurement_runs_against_a_real_member() -> None:
         assert (await measure.closed(scene, PUT, connections=4))["batch"] >= 1
         assert (await measure.closed(scene, one(Keys.txn), connections=4))["done"] > 0
         assert (await measure.closed(scene, one(lambda keys: keys.put(1 << 20)), connections=2, large=True))["done"] > 0
-        assert (await streams.fan_out(scene))["watchers"] == EFFORT.watchers
+        assert (await streams.fan_out(longer))["watchers"] == EFFORT.watchers
         assert (await streams.full_rate(scene, connections=2, each=2))["done"] > 0
-        assert (await streams.keep_alives(scene))["done"] > 0
+        assert (await streams.keep_alives(longer))["done"] > 0
         assert (await measure.sizes(scene))["disk_mb"] > 0
 
 

@@ -17,8 +17,6 @@ from bench.progress import Progress
 from bench.rows import PUT, chosen
 from tests.bench.fakes import FakeMember, FakeMembers, serving
 
-pytestmark = pytest.mark.load_sensitive  # on a stalled machine, these short measurements can be empty
-
 SHORT = Effort(seconds=0.05, warm_up=0.02, keys=50, seed=10)
 
 
@@ -120,6 +118,7 @@ async def test_cluster_startup_failure_is_recorded_as_a_result(monkeypatch: pyte
     assert ours["not_served"] == "--cert-file"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("each", "code"), [(0, 0), (30, 1)])
 def test_exit_code_is_1_only_if_a_row_is_refused(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str], each: int, code: int

@@ -187,6 +187,7 @@ def test_row_without_a_target_shows_the_tools_own_verdict() -> None:
     assert line(found, row).met == "PASS / FAIL"
 
 
+@pytest.mark.slow  # matplotlib starts fc-list
 def test_the_pictures_of_the_manual_can_be_drawn_from_the_published_results(tmp_path: Path) -> None:
     names = [path.name for path in pictures.draw(tmp_path)]
     assert names == ["growth.png", "soak.png"]

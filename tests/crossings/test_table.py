@@ -183,7 +183,7 @@ def site(tmp_path_factory):
 
 @pytest.mark.parametrize(
     ("feature", "entry_point"),
-    [pytest.param(*cell, marks=[pytest.mark.calm] if "web UI" in cell else []) for cell in CELLS],
+    CELLS,
 )
 def test_feature_works_through_entry_point(site, tmp_path, feature, entry_point):
     with ENTRY_POINTS[entry_point](site, tmp_path) as entry:

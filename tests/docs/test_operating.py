@@ -28,6 +28,7 @@ def test_code_blocks_are_not_indented() -> None:
     assert [page.name for page in PAGES.glob("*.md") if re.search(r"^ +```", page.read_text(), re.MULTILINE)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", sorted(NOT_RUN))
 def test_skipped_blocks_have_valid_syntax_and_set_their_variables(block: str) -> None:
     text = page_blocks()[block]

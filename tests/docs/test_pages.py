@@ -141,6 +141,7 @@ def test_shell_examples_run_and_print_the_documented_output(page: Path, folder: 
             assert plain(output) == plain(expected), command
 
 
+@pytest.mark.slow
 def test_documented_make_targets_and_variables_exist() -> None:
     pages = (*PAGES, *ROOT.glob("*.md"), ROOT / "deploy" / "README.md")
     found = {
@@ -154,6 +155,7 @@ def test_documented_make_targets_and_variables_exist() -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page in PROGRAMS if blocks(page, "python")], ids=name_of)
 def test_python_examples_run_and_print_the_documented_output(page: Path, folder: Path, member: Member) -> None:
     text = "\n".join(blocks(page, "python"))

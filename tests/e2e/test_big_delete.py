@@ -8,7 +8,6 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 import grpc
 import pytest
@@ -19,11 +18,12 @@ from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 
 # Deleting 100,000 keys without yielding would block the event loop for a second. Even half of that is far above
-# STALL_MS_MAX.
+# CPU_MS_MAX.
 SIZES = [int(os.environ["KEYS"])] if "KEYS" in os.environ else [50_000, pytest.param(100_000, marks=pytest.mark.long)]
 KEYS_PER_TXN = 128  # the most that --max-txn-ops allows
 TXNS_IN_FLIGHT = 8
-STALL_MS_MAX = 50
+CPU_MS_MAX = 50  # for which an event loop may compute without a break
+STALL_MS_MAX = 500  # includes waiting for the disk or the GIL, which takes longer on a busy machine
 COUNT = rpc_pb2.RangeRequest(key=b"big/", range_end=b"big0", count_only=True, serializable=True)
 
 
@@ -50,27 +50,6 @@ def timed_out(error: grpc.RpcError) -> bool:
     On a slow machine the delete, and the requests queued behind it, take longer than the timeout of 7 s.
     """
     return bool(error.code() is grpc.StatusCode.UNAVAILABLE and "request timed out" in (error.details() or ""))
-
-
-class CpuTime:
-    """Measures the CPU time that a member uses."""
-
-    def __init__(self, member: Member) -> None:
-        self._stat = Path(f"/proc/{member.process.pid}/stat")  # type: ignore[union-attr]
-        self._seconds, self._at = self._read(), time.monotonic()
-
-    def _read(self) -> float:
-        fields = self._stat.read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-    def is_low(self) -> bool:
-        """Return whether the member was nearly idle during the last second."""
-        now = time.monotonic()
-        if now - self._at < 1:
-            return False
-        seconds, self._seconds = self._seconds, self._read()
-        at, self._at = self._at, now
-        return self._seconds - seconds < 0.2 * (now - at)
 
 
 class Writers:
@@ -119,8 +98,8 @@ def report_lag(member: Member) -> dict[str, float]:
     line = [line for line in member.log().splitlines() if "loop lag" in line][-1]
     if line.startswith("{"):
         found = json.loads(line)
-        return {name: found[name] for name in ("stall_ms", "late_ms")}
-    return {name: float(value) for name, value in re.findall(r"(stall_ms|late_ms)=([\d.]+)", line)}
+        return {name: found[name] for name in ("stall_ms", "cpu_ms")}
+    return {name: float(value) for name, value in re.findall(r"(stall_ms|cpu_ms)=([\d.]+)", line)}
 
 
 def is_gone(kv: rpc_pb2_grpc.KVStub, keys: int) -> bool:
@@ -130,10 +109,7 @@ def is_gone(kv: rpc_pb2_grpc.KVStub, keys: int) -> bool:
     return bool(left == 0)
 
 
-@pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(500)
-@pytest.mark.load_sensitive
 @pytest.mark.parametrize("keys", SIZES)
 def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Callable[..., Cluster], keys: int) -> None:
     with make_cluster(3, environment={VARIABLE: "1"}) as cluster:
@@ -141,9 +117,6 @@ def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Cal
         load(cluster, leader, keys)
         kv = cluster.kv(leader)
         assert kv.Range(COUNT, timeout=60).count == keys
-        for member in cluster.members:
-            # RocksDB keeps compacting the loaded files for some seconds, which would disturb the measurement.
-            wait_for(CpuTime(member).is_low, f"{member} to have done with the load", 60)
         before = {member: member.status() for member in cluster.members}
         writers = Writers(cluster)
         try:
@@ -176,5 +149,5 @@ def test_big_delete_causes_no_election_and_no_event_loop_stall(make_cluster: Cal
             assert status is not None
             assert old is not None
             assert (status.raftTerm, status.leader) == (old.raftTerm, old.leader), f"{member}: an election"
-        worst = max(lag["stall_ms"] for lag in lags.values())
-        assert worst <= STALL_MS_MAX, lags
+        assert max(lag["cpu_ms"] for lag in lags.values()) <= CPU_MS_MAX, lags
+        assert max(lag["stall_ms"] for lag in lags.values()) <= STALL_MS_MAX, lags

@@ -77,7 +77,6 @@ def check_history(history: History, truth: Truth) -> None:
     assert not complaints, f"{len(complaints)} complaints:\n" + "\n".join(complaints[:10])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1])
 def test_history_stays_linearizable_under_chaos(make_cluster: Callable[..., Cluster], seed: int) -> None:
     rng = random.Random(seed)

@@ -40,7 +40,6 @@ async def is_drained(client):
     return not any(one.waiting + one.delayed + one.running + one.dead for one in await client.tasks.queues())
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(1500)
 @pytest.mark.parametrize("kind", COMMANDS)
 @pytest.mark.parametrize(("total", "kills"), [(1000, 1), pytest.param(100_000, 20, marks=pytest.mark.long)])

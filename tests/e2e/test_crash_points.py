@@ -323,7 +323,6 @@ def check_all(children: Children, jobs: list[Job], hashes: list[int], one_in: in
     return died
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_member_recovers_from_a_kill_at_every_step_of_a_flush_compaction_or_segment_rollover(
     children: Children, tmp_path: Path
@@ -367,7 +366,6 @@ def left_behind(names: list[str]) -> list[Point]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_member_recovers_from_a_second_kill_at_every_step_of_its_recovery(children: Children, tmp_path: Path) -> None:
     hashes = asyncio.run(reference(tmp_path / "reference"))
@@ -393,7 +391,6 @@ TABLE_CALLS = [(TABLE, call, 1) for call in ("openat", "write", "fdatasync", "cl
 MANIFEST_CALLS = [(MANIFEST, "write", 7), (MANIFEST, "write", 8), (MANIFEST, "fdatasync", 3)]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 def test_member_recovers_from_a_kill_at_every_system_call_of_a_rocksdb_flush(tmp_path: Path) -> None:
     hashes = asyncio.run(reference(tmp_path / "reference"))

@@ -3,7 +3,6 @@
 import os
 import signal
 import threading
-import time
 from collections.abc import Callable
 
 import grpc
@@ -155,16 +154,16 @@ def test_acknowledged_writes_survive_when_a_single_member_dies(make_cluster: Mak
         assert {key: found.get(key) for key in recorder.acknowledged} == recorder.acknowledged
 
 
-@pytest.mark.load_sensitive
 def test_sigterm_transfers_leadership_and_exits_cleanly(make_cluster: MakeCluster) -> None:
-    # With this election timeout, replacing the leader without a leadership transfer would take at least 10 s.
+    # The transfer may take an election timeout, so a long one keeps it from failing on a busy machine.
     with make_cluster(3, flags=["--election-timeout=10000"]) as cluster:
         leader = cluster.wait_leader()
         put(cluster, b"key", b"value", leader)
-        began = time.monotonic()
         assert leader.stop() == 0
-        new = cluster.wait_leader(other_than=leader)
-        assert time.monotonic() - began < 10
+        assert "transferring leadership" in leader.log()
+        assert "leadership transfer failed" not in leader.log()
+        new = cluster.leader()
+        assert new is not None, "the leader exited before it had a successor"
         assert get(cluster, b"key", new) == b"value"
         assert "Traceback" not in leader.log()
 

@@ -32,7 +32,6 @@ async def follow(client: Client, caught_up: asyncio.Event) -> list[Any]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_client_that_follows_the_history_misses_no_change_when_members_die(tmp_path: Path) -> None:
     with Cluster(3, tmp_path) as cluster:

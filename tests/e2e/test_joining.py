@@ -44,7 +44,6 @@ def put(cluster: Cluster, member: Member, key: bytes) -> None:
     cluster.kv(member).Put(rpc_pb2.PutRequest(key=key), timeout=10)
 
 
-@pytest.mark.slow
 def test_cluster_grows_from_one_to_three_members_and_replaces_a_lost_one(make_cluster: Callable[..., Cluster]) -> None:
     """The operator only starts processes and issues no membership command."""
     with make_cluster(1, flags=["--replace-after=3s"]) as cluster:
@@ -69,7 +68,6 @@ def test_cluster_grows_from_one_to_three_members_and_replaces_a_lost_one(make_cl
         first.close()
 
 
-@pytest.mark.slow
 def test_three_members_with_the_same_join_flags_bootstrap_a_cluster(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(3)
     addresses = ",".join(member.peer_url.partition("://")[2] for member in cluster.members)
@@ -91,7 +89,6 @@ def test_three_members_with_the_same_join_flags_bootstrap_a_cluster(make_cluster
         assert len({member.status().header.cluster_id for member in cluster.members}) == 1
 
 
-@pytest.mark.slow
 def test_members_and_clients_discover_the_cluster_through_srv_records(make_cluster: Callable[..., Cluster]) -> None:
     pytest.importorskip("dns", reason="needs the package dnspython")
     from tests.support.name_server import NameServer
@@ -119,7 +116,6 @@ def test_members_and_clients_discover_the_cluster_through_srv_records(make_clust
     wait_for(lambda: "continuing without SRV records" in first.log(), "it starts")
 
 
-@pytest.mark.slow
 def test_peer_certificate_authorizes_a_join_while_authentication_is_enabled(
     make_cluster: Callable[..., Cluster], certificates: Certificates
 ) -> None:
@@ -137,7 +133,6 @@ def test_peer_certificate_authorizes_a_join_while_authentication_is_enabled(
         assert "or one side rejects the other's certificate" in stranger.log()
 
 
-@pytest.mark.alone
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_cluster_grows_to_seven_replaces_lost_members_and_shrinks_to_three(

@@ -8,8 +8,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import rpc_pb2_grpc
 from tests.support.cluster import Cluster, Member
@@ -32,8 +30,6 @@ def all_of(call: Any, requests: Iterator[Any]) -> list[Any]:
     return answers + [one.result() for one in flying]
 
 
-@pytest.mark.calm
-@pytest.mark.load_sensitive
 def test_many_leases_survive_a_leader_change_and_then_expire_together(tmp_path: Path) -> None:
     """The leader is killed. Its successor resets every lease to its full TTL, so all leases expire at the same time."""
     with Cluster(3, tmp_path) as cluster:

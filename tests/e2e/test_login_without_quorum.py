@@ -4,8 +4,6 @@ import pytest
 
 from kvstore.client import SyncClient, errors
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.timeout(100)
 def test_snapshot_download_does_not_wait_its_whole_timeout_for_a_login(make_cluster):

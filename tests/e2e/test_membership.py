@@ -201,8 +201,6 @@ def check_end(cluster: Cluster, writers: list[Writer], writes: int) -> None:
             assert not lost, f"{member.name} lost {len(lost)} acknowledged writes, such as {lost[:3]}"
 
 
-@pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_membership_changes_under_load_lose_no_write(make_cluster: Callable[..., Cluster]) -> None:
     with make_cluster(5, flags=[*FLAGS, "--log-segment-bytes=1048576"], admin=True) as cluster:

@@ -24,7 +24,7 @@ from tests.support.builds import build_of, commit_of
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 RELEASED = "e29df08"  # a commit that writes store format 6
 FORMATS = {7: "84b9fa7", 8: "4e29708", 9: "099fef2", 10: "e7436df7"}  # a commit that writes each store format
 OLDER = "141811d"

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import grpc
 import psutil
-import pytest
 
 from bench.channel import dial
 from kvstore.errors import Code
@@ -36,7 +35,7 @@ class Keeper:
     def __init__(self, member: Member) -> None:
         self.renewed, self._stop = 0, threading.Event()
         self._stub = rpc_pb2_grpc.LeaseStub(member.channel)
-        self._stub.LeaseGrant(pb.LeaseGrantRequest(ID=LEASE, TTL=10), timeout=5)
+        self._stub.LeaseGrant(pb.LeaseGrantRequest(ID=LEASE, TTL=10), timeout=30)
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
@@ -85,10 +84,8 @@ async def flood(url: str, sent: Callable[[], None]) -> Counter[int]:
     return ended
 
 
-@pytest.mark.alone
-@pytest.mark.load_sensitive
 def test_excess_requests_are_rejected_and_the_cluster_recovers(tmp_path: Path) -> None:
-    with Cluster(3, tmp_path, admin=True) as cluster:
+    with Cluster(3, tmp_path, admin=True, flags=["--election-timeout=3000"]) as cluster:
         leader = cluster.wait_leader()
         status = leader.status()
         assert status is not None
@@ -112,10 +109,10 @@ def test_excess_requests_are_rejected_and_the_cluster_recovers(tmp_path: Path) -
         # A rejected request is never applied. Only the outcome of UNAVAILABLE is unknown.
         assert ended[Code.OK] <= stored <= ended[Code.OK] + ended[Code.UNAVAILABLE]
         for member in cluster.members:
-            cluster.kv(member).Put(pb.PutRequest(key=b"after"), timeout=5)
+            cluster.kv(member).Put(pb.PutRequest(key=b"after"), timeout=30)
             assert psutil.Process(member.pid).memory_info().rss < RSS_MAX
         assert keeper.stop() > 0
-        ttl = rpc_pb2_grpc.LeaseStub(leader.channel).LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=LEASE), timeout=5)
+        ttl = rpc_pb2_grpc.LeaseStub(leader.channel).LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=LEASE), timeout=30)
         assert ttl.TTL > 0
         after = leader.status()
         assert after is not None

@@ -55,7 +55,6 @@ def hash_kv(member: Member, revision: int) -> tuple[int, int]:
     return response.hash, response.compact_revision
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_import_of_the_standard_library_survives_a_leader_failure(
     make_cluster: Callable[..., Cluster], tmp_path: Path

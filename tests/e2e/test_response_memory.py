@@ -37,7 +37,6 @@ def stall(member: Member, method: str, request: Message, count: int, flags: int)
     return connection
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux applies RLIMIT_DATA to all allocations")
 def test_a_member_survives_requests_for_more_than_its_memory(tmp_path: Path) -> None:

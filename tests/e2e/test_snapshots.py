@@ -168,7 +168,6 @@ def test_paused_member_catches_up_by_snapshot_and_its_watch_continues(make_clust
         assert not any(response.canceled for response in watch.responses)
 
 
-@pytest.mark.slow
 def test_killed_member_catches_up_by_snapshot_repeatedly(make_cluster: MakeCluster) -> None:
     """Scenarios S-24, S-27: after a restart, the member also starts from the snapshot that it installed."""
     with make_cluster(3, flags=FLAGS) as cluster:
@@ -195,7 +194,6 @@ def test_killed_member_catches_up_by_snapshot_repeatedly(make_cluster: MakeClust
         assert folders == [current]
 
 
-@pytest.mark.slow
 def test_slow_snapshot_transfer_causes_no_election_and_survives_a_kill_of_the_receiver(
     make_cluster: MakeCluster,
 ) -> None:

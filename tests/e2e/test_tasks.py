@@ -105,7 +105,6 @@ async def break_things(cluster: Cluster, workers: Workers, app: App) -> int:
             return leaders
 
 
-@pytest.mark.alone
 @pytest.mark.timeout(600 + TASKS // 20)
 def test_writes_of_every_task_commit_exactly_once(tmp_path: Path) -> None:
     with Cluster(3, tmp_path) as cluster:

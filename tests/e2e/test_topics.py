@@ -90,7 +90,6 @@ async def break_things(cluster: Cluster, readers: Readers, client: Client, total
         down.start()
 
 
-@pytest.mark.alone
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("count", "kills"), [(30, (3, 1)), pytest.param(1000, (40, 12), marks=pytest.mark.long)])
 def test_writes_of_every_message_commit_exactly_once_and_in_order(

@@ -94,7 +94,6 @@ async def upgrade_all(cluster: Cluster) -> Load:
     return load
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_rolling_upgrade_loses_no_write_watch_event_or_lease(make_cluster: Callable[..., Cluster]) -> None:
     try:

@@ -85,7 +85,6 @@ async def upgrade_at_work(cluster, client):
     print(f"{load.rounds} each of tasks, messages, increments, kept TTLs and expiries; none lost or repeated")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 async def test_an_upgrade_from_0_2_loses_no_task_message_or_ttl(make_cluster):
     with old_cluster(make_cluster, RELEASED) as cluster:
@@ -106,7 +105,6 @@ async def test_an_upgrade_from_0_2_loses_no_task_message_or_ttl(make_cluster):
         assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMAT_WORKFLOWS
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 async def test_dismissing_all_dead_letters_fails_before_the_upgrade(make_cluster):
     with old_cluster(make_cluster, RELEASED, size=1) as cluster:

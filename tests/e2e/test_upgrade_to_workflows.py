@@ -12,7 +12,7 @@ from tests.e2e.test_upgrade import upgrade
 from tests.kvstore.state.test_newer_fields import CHECKPOINT, MALFORMED, SIGNAL, encoded
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.timeout(400)
 RUN = pb.Task(id="run", queue="q", is_workflow=True)
 SUBMISSION = pb.TaskSubmitRequest(tasks=[RUN]).SerializeToString()
 PUT = KeysOp(request_put={"key": b"forwarded"}).SerializeToString()

@@ -272,7 +272,6 @@ async def test_no_child_process_outlives_a_killed_worker(app: App, start: Start,
     assert not (tmp_path / "log").read_text()
 
 
-@pytest.mark.load_sensitive
 async def test_worker_keeps_its_lease_while_the_gil_is_held_but_loses_it_when_suspended(
     start: Start, tmp_path: Path
 ) -> None:

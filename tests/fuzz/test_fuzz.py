@@ -11,6 +11,8 @@ from tests.fuzz.ports import PORTS
 from tests.fuzz.target import Target, fuzz, running_target, send_batch
 from tests.support.seed import seeds, tries_all
 
+pytestmark = pytest.mark.slow
+
 # The run is limited by batches and not by time, so that its inputs do not depend on the machine's speed.
 BATCHES = 2 if tries_all() else 1
 

@@ -10,6 +10,7 @@ from tests.jepsen.engine import BASE, IMAGE
 from tests.support.cluster import PROGRAM
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("program", "end"), [(PROGRAM, IMAGE), (["/usr/bin/etcd"], BASE)], ids=["kvstore", "etcd"])
 def test_container_member_is_started_with_docker_run(
     program: list[str], end: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -44,6 +44,7 @@ def network_of(count: int, backend: str = Network.backend) -> Iterator[Network]:
         yield network
 
 
+@pytest.mark.slow
 def test_every_partition_and_packet_duplication_takes_effect_and_heals(netns: dict[str, str], tmp_path: Path) -> None:
     with network_of(COUNT) as network:
         system = make_system(network, COUNT, tmp_path)
@@ -142,6 +143,7 @@ class Forever(Partition):
         pass
 
 
+@pytest.mark.slow
 def test_self_test_reports_a_fault_that_has_no_effect_or_never_heals(netns: dict[str, str], tmp_path: Path) -> None:
     with network_of(3) as network:
         system = make_system(network, 3, tmp_path)
@@ -158,6 +160,7 @@ def test_partition_shapes_cut_the_expected_pairs() -> None:
         assert sum(sender == name for sender, _ in ring(names, random.Random(1))) == 2
 
 
+@pytest.mark.slow
 def test_drop_times_out_and_reject_refuses_a_connection(netns: dict[str, str], tmp_path: Path) -> None:
     with network_of(2) as network:
         assert network.connects("m1", "m2", 9) == "refused"  # nothing listens on the port
@@ -225,6 +228,7 @@ def test_interrupted_run_leaves_no_processes_or_resources(
         harness.wait()
 
 
+@pytest.mark.slow
 def test_sweep_removes_the_leftovers_of_a_killed_guard(netns: dict[str, str]) -> None:
     ended = subprocess.Popen(["true"])
     ended.wait()

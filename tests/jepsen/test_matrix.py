@@ -60,6 +60,7 @@ def test_generated_tables_report_violations_and_outages() -> None:
     assert document({"older": [bad], "abc": [good, bad]}) == text
 
 
+@pytest.mark.slow
 def test_run_without_a_report_counts_as_a_harness_failure(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("tests.jepsen.apart.sys.executable", "false")  # exits with 1, as Python does after a traceback
     with pytest.raises(HarnessFailedError, match="exit code 1"):

@@ -49,7 +49,6 @@ def keys(member: Member) -> set[bytes]:
     return {kv.key for kv in stub.Range(request, timeout=60).kvs}
 
 
-@pytest.mark.alone
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_voters_are_replaced_without_losing_writes_when_a_zone_is_partitioned(

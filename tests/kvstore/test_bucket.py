@@ -27,6 +27,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyS3]:
         yield server
 
 
+@pytest.mark.slow
 def test_large_file_survives_upload_and_download(served: Path, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(large := os.urandom(bucket.CHUNK_BYTES_MIN + 1000))
     bucket.Bucket("s3://backups/ours").upload("k.db", tmp_path / "file")
@@ -35,6 +36,7 @@ def test_large_file_survives_upload_and_download(served: Path, tmp_path: Path) -
     assert (tmp_path / "back").read_bytes() == large
 
 
+@pytest.mark.slow
 def test_errors_name_the_wrong_s3_setting(served: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(drivers.Missing, match=r"s3://backups: .*none.db not found"):
         read(Bucket("s3://backups"), "none.db")

@@ -31,6 +31,7 @@ def kvstore(*arguments: str, module: str = "kvstore", columns: int = 200) -> sub
     )
 
 
+@pytest.mark.slow
 def test_version_matches_the_package_version() -> None:
     result = kvstore("version")
     assert result.returncode == 0
@@ -41,6 +42,7 @@ def test_version_matches_the_package_version() -> None:
     assert __version__ == VERSION == tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["serve", "local", "version"])
 def test_every_command_has_help_with_an_example(command: str) -> None:
     result = kvstore(command, "--help")
@@ -48,6 +50,7 @@ def test_every_command_has_help_with_an_example(command: str) -> None:
     assert f"kvstore {command}" in result.stdout.replace(f"Usage: kvstore {command}", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "command"), [("kvstore", "serve"), ("kvstore.kvctl.main", "get"), ("kvstore.kvctl.main", "member add")]
 )
@@ -70,6 +73,7 @@ def test_local_cluster_prints_how_many_members_serve_clients(size: int, text: st
     assert text in console.file.getvalue()  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 def test_serve_help_lists_the_settings() -> None:
     text = kvstore("serve", "--help").stdout
     for flag in ("--name", "--data-dir", "--initial-cluster", "--snapshot-count", "--election-timeout"):
@@ -78,6 +82,7 @@ def test_serve_help_lists_the_settings() -> None:
     assert "--wal-dir" not in text  # unsupported flags are not listed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
@@ -113,6 +118,7 @@ def test_go_style_flags_are_normalized(given: str, taken: str) -> None:
     assert as_ours(given) == taken
 
 
+@pytest.mark.slow
 def test_importing_the_command_line_loads_no_heavy_modules() -> None:
     """Shell completion and --help import it on every invocation."""
     heavy = ("grpc", "google.protobuf", "rocksdict", "yaml", "asyncio")
@@ -142,6 +148,7 @@ def test_plain_known_flags_are_parsed_without_the_full_parser(
     assert known_flags(arguments) == flags
 
 
+@pytest.mark.slow
 def test_serve_does_not_import_the_help_rendering_libraries() -> None:
     code = "import sys; from kvstore.cli.serve import serve; print(serve({'election-timeout': 'x'}), "
     code += "[name for name in ('typer', 'rich', 'click') if name in sys.modules])"

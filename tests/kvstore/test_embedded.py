@@ -69,6 +69,7 @@ def test_member_failure_does_not_terminate_the_program() -> None:
             client.put("a", "2")
 
 
+@pytest.mark.slow
 def test_member_stops_when_the_program_exits(tmp_path: Path) -> None:
     program = "from kvstore.embedded import Member; member = Member(); member.start(); print(member.address)"
     environment = {**clean_environment(), "TMPDIR": str(tmp_path), "PYTHONPATH": os.pathsep.join(sys.path)}

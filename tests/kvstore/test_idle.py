@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import pytest
+
 from kvstore.gateway.ports import Shared
 from tests.support.ports import free_ports
 
@@ -73,12 +75,14 @@ class Serving:
         return answer.startswith(b"HTTP/1.1 200 OK\r\n") and b'"health":"true"' in answer
 
 
+@pytest.mark.slow
 async def test_idle_member_imports_no_optional_modules(tmp_path: Path) -> None:
     async with Serving(tmp_path) as serving:
         loaded = await serving.loaded()
     assert WITHOUT & loaded == set()
 
 
+@pytest.mark.slow
 async def test_first_http_requests_load_the_gateway_and_succeed(tmp_path: Path) -> None:
     async with Serving(tmp_path) as serving:
         assert all(await asyncio.gather(*(serving.is_healthy_twice() for _ in range(5))))

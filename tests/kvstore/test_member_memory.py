@@ -27,6 +27,7 @@ def growth_mib(**environment: str) -> int:
     return int(subprocess.check_output([sys.executable, "-c", PROGRAM], env=os.environ | environment))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has arenas")
 def test_threads_reuse_the_memory_that_others_have_freed() -> None:
     assert growth_mib() < 3 * BUFFERS_MIB < growth_mib(MALLOC_ARENA_MAX="16")

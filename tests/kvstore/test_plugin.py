@@ -13,10 +13,11 @@ from kvstore.testing.cluster import Cluster
 from kvstore.testing.stores import Stores
 from tests.support.cluster import clean_environment
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.slow
 def test_example_project_passes_its_tests(tmp_path: Path) -> None:
     command = [
         sys.executable,
@@ -56,7 +57,6 @@ def test_each_store_starts_empty_on_a_new_address() -> None:
     assert len(addresses) == 5
 
 
-@pytest.mark.slow
 def test_cluster_fixture_can_kill_and_pause_members() -> None:
     with Cluster(3) as cluster, SyncClient(str(cluster)) as client:
         first = cluster.leader()
@@ -72,7 +72,6 @@ def test_cluster_fixture_can_kill_and_pause_members() -> None:
             assert direct.get("a").value == b"1"
 
 
-@pytest.mark.slow
 def test_member_restarts_while_other_members_are_still_killed() -> None:
     with Cluster(3) as cluster, SyncClient(str(cluster)) as client:
         client.put("a", "1")
@@ -85,7 +84,6 @@ def test_member_restarts_while_other_members_are_still_killed() -> None:
             assert direct.get("a").value == b"1"
 
 
-@pytest.mark.slow
 def test_partitioned_leader_is_replaced() -> None:
     with Cluster(3) as cluster:
         first = cluster.leader()

@@ -41,6 +41,7 @@ print("both work")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "order", [("etcdserverpb.rpc_pb2", "kvstore.pb.rpc_pb2"), ("kvstore.pb.rpc_pb2", "etcdserverpb.rpc_pb2")]
 )

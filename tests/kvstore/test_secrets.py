@@ -37,6 +37,7 @@ def test_a_syntax_error_does_not_quote_the_file(tmp_path: Path) -> None:
     assert "hush" not in str(error.value)
 
 
+@pytest.mark.slow
 def test_a_member_does_not_show_its_join_token(tmp_path: Path) -> None:
     cluster = Cluster(1, tmp_path, flags=["--join-token=hush-hush", "--log-level=debug"])
     [member] = cluster.members

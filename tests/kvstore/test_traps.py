@@ -181,6 +181,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
+@pytest.mark.slow
 def test_request_size_limits_match_etcds(cluster: Cluster) -> None:
     """Above 1.5 MiB the member rejects a request as too large. Above 2 MiB the gRPC layer rejects it."""
     kv, limit = cluster.kv(), 1536 * 1024
@@ -197,6 +198,7 @@ def test_request_size_limits_match_etcds(cluster: Cluster) -> None:
         assert text in error.details()
 
 
+@pytest.mark.slow
 def test_watch_responses_use_etcds_field_numbers_on_the_wire(cluster: Cluster) -> None:
     """The test parses the raw tags, because a mistake in the generated classes would affect both ends alike."""
     with grpc.insecure_channel(cluster.members[0].target) as channel:
@@ -246,6 +248,7 @@ def fields_of(message: bytes) -> set[int]:
     return found
 
 
+@pytest.mark.slow
 def test_acknowledged_writes_survive_a_kill_during_defragmentation(tmp_path: Path) -> None:
     with Cluster(1, tmp_path) as running:
         [member] = running.members

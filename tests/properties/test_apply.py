@@ -5,23 +5,30 @@ import sys
 
 import pytest
 
+from tests.properties.apply.run import STEPS
 from tests.sim.mutants.mutant import ROOT
 from tests.support.seed import tries_all
 
-SEEDS = [2]  # add any seed that finds a bug
-# These seeds fill the store with large values, many keys and many tasks. A single request to such a store can take
-# seconds, so only `make test-all` runs all of their steps.
-LARGE_STORE_SEEDS = [1, 3, 5]
-LARGE_STORE_STEPS = 40
+# A request to a store that a seed has filled can take seconds, so only `make test-all` runs all steps of every seed.
+SEEDS = [  # add any seed that finds a bug, with STEPS
+    pytest.param(2, 30, id="short"),
+    pytest.param(2, STEPS, id="empty", marks=pytest.mark.slow),
+    pytest.param(1, 40, id="large values", marks=pytest.mark.slow),
+    pytest.param(3, 40, id="many keys", marks=pytest.mark.slow),
+    pytest.param(5, 40, id="many tasks", marks=pytest.mark.slow),
+]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", sorted({*SEEDS, *LARGE_STORE_SEEDS}))
-def test_all_members_reach_the_same_state_from_random_requests(seed: int) -> None:
-    command = [sys.executable, "-m", "tests.properties.apply", str(seed)]
-    if seed not in SEEDS and not tries_all():
-        command.append(f"--steps={LARGE_STORE_STEPS}")
+@pytest.mark.parametrize(("seed", "steps"), SEEDS)
+def test_all_members_reach_the_same_state_from_random_requests(seed: int, steps: int) -> None:
+    command = [
+        sys.executable,
+        "-m",
+        "tests.properties.apply",
+        str(seed),
+        *([] if tries_all() else [f"--steps={steps}"]),
+    ]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert " 0 entries" not in done.stdout

@@ -17,5 +17,7 @@ def test_no_rpc_lets_a_user_read_or_write_beyond_their_permissions() -> None:
     assert uncalled(outcomes) == [], "make requests for these methods, or excuse them with a reason"
 
 
-def test_same_seed_produces_the_same_trace() -> None:
-    assert run(1, steps=80).trace == run(1, steps=80).trace
+def test_short_run_has_no_finding_and_the_same_trace_twice() -> None:
+    first, second = run(1, steps=80), run(1, steps=80)
+    assert not first.finding, str(first)
+    assert first.trace == second.trace

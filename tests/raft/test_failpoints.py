@@ -97,6 +97,7 @@ async def test_error_action_raises_in_a_coroutine() -> None:
         await fail_async(POINT)
 
 
+@pytest.mark.slow
 def test_panic_exits_the_process_without_running_any_handler() -> None:
     program = (
         "from raft.failpoints import arm_all, fail\n"

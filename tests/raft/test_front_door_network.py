@@ -71,6 +71,7 @@ async def test_member_that_starts_from_an_old_copy_stops_permanently(tmp_path):
         await Member(Account(), tmp_path / "copy", peers[2]).start()
 
 
+@pytest.mark.slow
 def test_blocking_member_keeps_its_state_and_guards_its_directory_and_port(tmp_path):
     """This runs in its own process, which must also exit, because SyncMember's event loop would outlive the test."""
     script = f"import sys, {__name__} as tests; tests.use_blocking_members(*sys.argv[1:])"

@@ -180,17 +180,19 @@ async def test_stop_fails_a_pending_change() -> None:
 # Fast failover
 
 
-@pytest.mark.load_sensitive  # if both followers campaign at once, the split vote takes the full timeout
 @pytest.mark.parametrize("kind", ["memory", "grpc"])
 async def test_a_leader_whose_process_is_gone_is_replaced_long_before_an_election_timeout(kind: str) -> None:
-    async with Cluster(3, kind=kind, election_ticks=3000, heartbeat_ticks=5) as cluster:
+    async with Cluster(3, kind=kind, clock=True, election_ticks=3000, heartbeat_ticks=5) as cluster:
         leader = await cluster.leader()
         leader.node.propose(b"before")
         await until(everywhere(cluster, b"before"))
         await cluster.crash(ident(leader))
-        # An election timeout of 3000 ticks would take at least a minute
-        await until(lambda: bool(cluster.leaders()), seconds=50)
-        (await cluster.leader()).node.propose(b"after")
+        await until(lambda: all(one.node._raw._raft.leader_lost for one in cluster.members.values()))
+        # Time passes for only one follower. If both campaigned at once, they would split the vote.
+        successor = min(cluster.members)
+        await cluster.tick(successor, count=2 * 5 + 1)
+        await until(lambda: cluster.leaders() == [successor])
+        cluster.members[successor].node.propose(b"after")
         await until(everywhere(cluster, b"before", b"after"))
 
 

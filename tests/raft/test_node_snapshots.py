@@ -185,7 +185,6 @@ async def test_failure_to_take_a_snapshot_is_retried_without_disrupting_the_clus
     assert leader.node.status().term == term
 
 
-@pytest.mark.load_sensitive
 async def test_slow_disk_of_the_receiver_delays_neither_heartbeats_nor_writes(cluster: Cluster) -> None:
     commands = numbers(50)
     leader, lost = await leave_behind(cluster, commands)

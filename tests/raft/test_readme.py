@@ -125,6 +125,7 @@ def test_example_of_the_fixture_passes(raft_cluster: Callable[..., object]) -> N
     names["test_counter_survives_a_partition"](raft_cluster)
 
 
+@pytest.mark.slow
 def test_member_needs_only_grpcio_and_protobuf() -> None:
     script = "import sys, grpc.aio; old = {*sys.modules}; from raft import SyncMember; print(*{*sys.modules} - old)"
     found = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True, cwd=ROOT).stdout
@@ -132,6 +133,7 @@ def test_member_needs_only_grpcio_and_protobuf() -> None:
     assert packages - sys.stdlib_module_names - {"google", "mypy_extensions"} == {"raft"}
 
 
+@pytest.mark.slow
 def test_three_processes_count_together_and_survive_a_kill(counters: Counters) -> None:
     assert counters.sum(1) == 0
     for number in range(100):

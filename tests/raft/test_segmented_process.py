@@ -1,6 +1,5 @@
 """Tests SegmentedStorage on a real file system and with real processes: kill -9, locking and permissions."""
 
-import gc
 import os
 import signal
 import stat
@@ -16,6 +15,7 @@ from raft.errors import InUse
 from raft.storage.file_system import BUFFERS_MAX, Buffer, OsFileSystem
 from raft.storage.segmented import SegmentedStorage
 from raft.types import Configuration, Entry, HardState
+from tests.support.descriptors import open_files
 
 WRITER = """
 import sys
@@ -41,6 +41,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_acknowledged_entries_survive_kill_9(tmp_path: Path) -> None:
     acknowledged, term = 0, 0
     for lines in (1, 2, 30, 100, 60):
@@ -68,6 +69,7 @@ def test_acknowledged_entries_survive_kill_9(tmp_path: Path) -> None:
         storage.close()
 
 
+@pytest.mark.slow
 def test_log_directory_can_be_opened_only_once_at_a_time(tmp_path: Path) -> None:
     first = SegmentedStorage(tmp_path / "log")
     first.load()
@@ -100,8 +102,6 @@ def test_log_files_are_readable_only_by_their_owner(tmp_path: Path) -> None:
 
 
 def test_close_releases_all_file_descriptors(tmp_path: Path) -> None:
-    gc.collect()  # close the files that earlier tests left open
-    before = len(os.listdir("/proc/self/fd"))
     storage = SegmentedStorage(tmp_path / "log", segment_bytes=300)
     storage.load()
     storage.reset(0, 0, Configuration((1,)))
@@ -109,8 +109,9 @@ def test_close_releases_all_file_descriptors(tmp_path: Path) -> None:
         storage.save(HardState(1, 1, index), [Entry(index, 1, b"x" * 100)], True)
     storage.compact(10, Configuration((1,)))
     storage.reset(50, 1, Configuration((1,)))
+    assert open_files(tmp_path)
     storage.close()
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert open_files(tmp_path) == []
 
 
 def test_pwritev_handles_more_buffers_than_one_system_call_accepts(tmp_path: Path) -> None:

@@ -8,11 +8,10 @@ import pytest
 from tests.sim.backups.world import run
 from tests.support.seed import seeds, tries_all
 
-pytestmark = pytest.mark.slow
-
 SLICE = 2 if tries_all() else 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [first + at for first in seeds("BACKUPS_SEED") for at in range(SLICE)])
 def test_seed_has_no_violation(seed: int) -> None:
     outcome = run(seed)
@@ -20,5 +19,7 @@ def test_seed_has_no_violation(seed: int) -> None:
     assert outcome.marks["latest"], "nothing was restored, so the run shows nothing"
 
 
-def test_simulation_is_deterministic() -> None:
-    assert run(4).hash == run(4).hash
+def test_short_seed_has_no_violation_and_the_same_trace_twice() -> None:
+    outcome = run(4)
+    assert outcome.ok, outcome.violation
+    assert run(4).hash == outcome.hash

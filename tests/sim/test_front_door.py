@@ -4,9 +4,10 @@ import pytest
 
 from tests.sim.front_door.world import run
 from tests.sim.mutants.mutant import hunt, load_all
+from tests.support.seed import tiered
 
 
-@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30)]])
+@pytest.mark.parametrize("seed", tiered(range(1, 30)))
 def test_seed_has_no_violation(seed):
     outcome = run(seed)
     assert (outcome.violation, outcome.commits > 100) == ("", True)

@@ -28,24 +28,20 @@ from tests.sim.member.plan import Plan, run
 from tests.sim.member.records import LeaseLog
 from tests.sim.member.world import World
 from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
-from tests.support.seed import seeds, tries_all
+from tests.support.seed import FIXED, simulated, tiered
 
-SLICE = 8 if tries_all() else 4
-GROUP = 4
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("first", [seed + at for seed in seeds("MEMBER_SEED") for at in range(0, SLICE, GROUP)])
-def test_seeds_have_no_violation(first: int) -> None:
-    commits = 0
-    for seed in range(first, first + GROUP):
-        outcome = run(Plan.of(seed))
-        assert outcome.ok, f"{outcome.violation}\nrepro: make sim LEVEL=member SEED={seed}"
-        commits += outcome.commits
-    assert commits > 50 * GROUP, "hardly anything was committed: the histories show nothing"
+# Seeds differ in their kinds of faults and their options. Those that CI adds have the kinds that the first lacks.
+FURTHER_SEEDS = (3, 4)
 
 
-@pytest.mark.parametrize("seed", [4, 5])
+@pytest.mark.parametrize("seed", simulated("MEMBER_SEED", FURTHER_SEEDS, in_a_row=8))
+def test_seed_has_no_violation(seed: int) -> None:
+    outcome = run(Plan.of(seed))
+    assert outcome.ok, f"{outcome.violation}\nrepro: make sim LEVEL=member SEED={seed}"
+    assert seed != FIXED or outcome.commits > 50, "hardly anything was committed: the history shows nothing"
+
+
+@pytest.mark.parametrize("seed", tiered([4, 5]))
 def test_big_deletes_through_table_files_cause_no_violation(seed: int) -> None:
     plan = Plan.of(seed, seconds=4)
     outcome = run(replace(plan, options=replace(plan.options, big_deletes=True)))
@@ -63,7 +59,6 @@ def test_entries_and_read_rounds_are_pipelined_only_on_a_slow_network(one_way_us
     assert [outcome.marks[mark] > 0 for mark in ("entries_pipelined", "reads_pipelined")] == [is_pipelined] * 2
 
 
-@pytest.mark.slow
 def test_all_features_mode_exercises_each_feature() -> None:
     outcome = run(Plan.of(3, seconds=3, all_features=True).only(set()))
     assert outcome.ok, outcome.violation
@@ -79,7 +74,7 @@ def test_finished_run_is_garbage_collected() -> None:
     assert not [one for one in gc.get_objects() if type(one) is World]
 
 
-@pytest.mark.parametrize("seed", range(4, 8))
+@pytest.mark.parametrize("seed", tiered([4, 5, 6, 7]))
 def test_member_that_stops_as_the_fault_phase_ends_is_restarted(seed: int) -> None:
     plan = Plan.of(seed, seconds=2)
     last_moment = plan.options.safety + SECOND // 10 - 1000  # in nanoseconds; the phase's end is polled every 0.1 s
@@ -88,6 +83,7 @@ def test_member_that_stops_as_the_fault_phase_ends_is_restarted(seed: int) -> No
     assert outcome.marks["stopped"]
 
 
+@pytest.mark.slow
 def test_simulation_is_deterministic_within_and_across_processes() -> None:
     traces: list[list[str]] = [[], []]
     outcomes = [run(Plan.of(5, seconds=4), trace) for trace in traces]

@@ -11,6 +11,7 @@ from raft.testing.sim.options import Options, draw
 from raft.testing.sim.workload import draw_requests
 from raft.testing.sim.world import World
 from raft.types import Role
+from tests.support.seed import tiered
 
 
 def quiet(seed: int, voters: int, **changed: object) -> Options:
@@ -19,7 +20,7 @@ def quiet(seed: int, voters: int, **changed: object) -> Options:
     return replace(draw(seed, 30), **{**plain, "pre_vote": True, "check_quorum": True, **changed})
 
 
-@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("seed", tiered([1, 2, 3, 4]))
 def test_partial_partition_causes_no_elections(seed: int) -> None:
     """Scenario S-04: two nodes cannot reach each other, but all others reach both. No new term may begin."""
     options = quiet(seed, 5)
@@ -39,7 +40,7 @@ def test_partial_partition_causes_no_elections(seed: int) -> None:
     assert world.checker.commit_index > commits
 
 
-@pytest.mark.parametrize("seed", range(1, 4))
+@pytest.mark.parametrize("seed", tiered([1, 2, 3], in_ci=2))
 def test_removals_during_partitions_and_kills_cause_no_violation(seed: int) -> None:
     """Scenario S-32: members and leaders are removed while others are partitioned and killed."""
     rates = {"member": 1.0, "partition": 0.3, "crash": 0.3, "power_cut": 0.1}
@@ -59,6 +60,7 @@ def test_exhaustive_search_reports_the_steps_that_lead_to_a_violation(monkeypatc
         Search(bounds, pre_vote=False).run()
 
 
+@pytest.mark.slow
 def test_exhaustive_search_finds_no_violation() -> None:
     """The search tries every order of a few message deliveries among three nodes, over two terms."""
     report = Search(Bounds(7, 2, 0, 0, 1), pre_vote=False).run()

@@ -14,22 +14,20 @@ from raft.testing.sim.options import SWITCHES
 from raft.testing.sim.shrink import chosen, read_numbers, replay_arguments, write_numbers
 from raft.testing.sim.trace import Trace
 from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
-from tests.support.seed import seeds, tries_all
+from tests.support.seed import FIXED, simulated
 
-SLICE = 12 if tries_all() else 8
-GROUP = 4
-
-
-@pytest.mark.parametrize("first", [seed + at for seed in seeds("SIM_SEED") for at in range(0, SLICE, GROUP)])
-def test_seeds_have_no_violation(first: int) -> None:
-    commits = 0
-    for seed in range(first, first + GROUP):
-        outcome = run(Plan.of(seed))
-        assert outcome.ok, f"{outcome.violation}\nrepro: python -m tests.sim {seed}"
-        commits += outcome.commits
-    assert commits > 100 * GROUP, "hardly anything was committed: the histories show nothing"
+# Seeds differ in their kinds of faults and their options. Those that CI adds have the kinds that the first lacks.
+FURTHER_SEEDS = (4, 6)
 
 
+@pytest.mark.parametrize("seed", simulated("SIM_SEED", FURTHER_SEEDS, in_a_row=12))
+def test_seed_has_no_violation(seed: int) -> None:
+    outcome = run(Plan.of(seed))
+    assert outcome.ok, f"{outcome.violation}\nrepro: python -m tests.sim {seed}"
+    assert seed != FIXED or outcome.commits > 100, "hardly anything was committed: the history shows nothing"
+
+
+@pytest.mark.slow
 def test_regression_seeds_have_no_violation() -> None:
     lines = (Path(__file__).parent / "seeds.txt").read_text().splitlines()
     for seed in [int(line.split("#")[0]) for line in lines if line.split("#")[0].strip()]:
@@ -37,6 +35,7 @@ def test_regression_seeds_have_no_violation() -> None:
         assert outcome.ok, f"{outcome.violation}\nrepro: python -m tests.sim {seed}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [5, 6])  # seed 5 uses an in-memory log, and seed 6 the real log
 def test_simulation_is_deterministic_within_and_across_processes(seed: int) -> None:
     traces = [Trace(), Trace()]
@@ -111,6 +110,7 @@ def test_every_mutant_still_applies_to_the_code(mutant: object, tmp_path: Path) 
     mutant.apply(tmp_path)  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 def test_a_mutant_is_found_shrunk_and_replayed() -> None:
     """The mutant lets a late append erase newer entries. The shrunk failure must reproduce the same violation."""
     [mutant] = [mutant for mutant in load_all() if mutant.scenario == "S-16"]

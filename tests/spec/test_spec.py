@@ -29,6 +29,7 @@ CHEAP_MODELS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", dict.fromkeys(CHEAP_MODELS.values()))
 def test_cheap_model_has_no_violation_without_a_planted_bug(model: Model, tmp_path: Path) -> None:
     found = search(tmp_path, model, compiler=spin.QUICK)
@@ -36,12 +37,14 @@ def test_cheap_model_has_no_violation_without_a_planted_bug(model: Model, tmp_pa
     assert found.actions["Commit"]
 
 
+@pytest.mark.slow
 def test_model_with_every_feature_compiles(tmp_path: Path) -> None:
     everything = Model(max_term=1, max_log=1, delayed=1, slow_disks=1, max_reads=1, changes=1)
     everything = replace(everything, commands=True, pre_vote=True, check_quorum=True, transfers=True, snapshots=True)
     assert spin.build(tmp_path, "explore.pml", everything.definitions()).exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CHEAP_MODELS)
 def test_planted_bug_yields_a_counterexample(name: str, tmp_path: Path) -> None:
     found = search(tmp_path, CHEAP_MODELS[name], BUGS[name], spin.QUICK)
@@ -78,6 +81,7 @@ def lines(program: Path) -> list[str]:
     return lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(2, 6), pytest.param(range(6, 101), marks=pytest.mark.long)], ids=str)
 def test_traces_of_the_simulator_are_accepted(program: Path, seeds: range) -> None:
     assert validate_seeds(program, seeds)
@@ -93,6 +97,7 @@ def raised(position: int) -> Callable[[list[str]], list[str]]:
     return change
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "change", "rejection"),
     [
@@ -121,12 +126,14 @@ def test_tampered_trace_is_rejected(
     assert verdict.line > at
 
 
+@pytest.mark.slow
 def test_invariants_are_checked_during_a_replay(lines: list[str], tmp_path: Path) -> None:
     broken = spin.SPECIFICATION.replace("elected[me.term] == NONE", "false")
     verdict = validate(spin.build(tmp_path, "replay.pml", specification=broken), lines)
     assert verdict.rejection == "it violates ElectionSafety"
 
 
+@pytest.mark.slow
 def test_trace_is_rejected_if_a_read_index_is_lowered_before_the_driver_gets_it(
     program: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -144,6 +151,7 @@ def test_trace_is_rejected_if_a_read_index_is_lowered_before_the_driver_gets_it(
     assert rejection == "the specification has not transmitted this message"
 
 
+@pytest.mark.slow
 def test_long_run_fails_if_an_action_is_never_taken(program: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(traces, "record", lambda seed: record(seed, seconds=0.5))
     assert validate_seeds(program, [1])
@@ -151,12 +159,14 @@ def test_long_run_fails_if_an_action_is_never_taken(program: Path, monkeypatch: 
     assert not validate_seeds(program, [1])
 
 
+@pytest.mark.slow
 def test_trace_that_overflows_the_verifier_gets_no_verdict(program: Path, lines: list[str]) -> None:
     at = next(number for number, line in enumerate(lines) if line.startswith("Propose "))
     with pytest.raises(RuntimeError, match="no verdict"):
         validate(program, [*lines[:at], *[lines[at]] * 10_000])
 
 
+@pytest.mark.slow
 def test_mutant_that_acknowledges_before_its_fsync_is_rejected(program: Path) -> None:
     [mutant] = [mutant for mutant in core_mutants() if mutant.name.startswith("S-18_acknowledged")]
     assert "(leaves): the specification has not transmitted" in first_rejection(program, mutant, last_seed=1)

@@ -1,6 +1,18 @@
-"""A clock for clusters that run inside the test process with short election timeouts."""
+"""Clocks that keep tests with real sockets independent of the machine's speed."""
 
+import asyncio
 import time
+
+
+def skip_ahead(seconds: float) -> None:
+    """Move the running event loop's clock forward, so that the timers that are due by then fire now.
+
+    A test of a timeout sets a long one, awaits the state in which it is to expire, and then skips ahead. This needs
+    asyncio's own loop, not uvloop.
+    """
+    loop = asyncio.get_running_loop()
+    before = loop.time
+    loop.time = lambda: before() + seconds
 
 
 class StallFreeClock:

@@ -1,12 +1,13 @@
 """A pytest plugin that shortens the collection of tests, which every worker of a parallel run repeats."""
 
 import gc
+import importlib
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from _pytest.assertion import rewrite
 
 
 @pytest.hookimpl(wrapper=True)
@@ -18,26 +19,23 @@ def pytest_collection(session: pytest.Session) -> Iterator[None]:
         if worker and config.args_source is config.ArgsSource.TESTPATHS and not sys.dont_write_bytecode:
             files = sorted((config.rootpath / "tests").rglob("test_*.py"))
             for file in files[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
-                _cache_bytecode(file, config)
+                _import(file, config.rootpath)
         return (yield)
     finally:
         # Freeze the collected tests. Otherwise each full garbage collection would scan them, and stall the members that
         # run in this process.
         gc.collect()
         gc.freeze()
+        gc.set_threshold(50_000, 20, 20)  # as in a member
         gc.enable()
 
 
-def _cache_bytecode(file: Path, config: pytest.Config) -> None:
-    """Rewrite the assertions of a test file and cache the result, as pytest does when it imports the file.
+def _import(file: Path, root: Path) -> None:
+    """Import a test file, which caches its bytecode and that of the packages that it needs.
 
-    Each worker does this for its share of the files. In a fresh clone, each would otherwise do it for all of them.
+    Each worker begins with its share of the files. In a fresh clone, each would otherwise compile all of them.
     """
-    cached = rewrite.get_cache_dir(file) / f"{file.stem}{rewrite.PYC_TAIL}"
-    if cached.exists() or not rewrite.try_makedirs(cached.parent):
-        return
-    try:
-        source_hash, code = rewrite._rewrite_test(file, config)
-    except SyntaxError:
-        return  # pytest reports it when it imports the file
-    rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, source_hash, cached)
+    with suppress(
+        Exception, pytest.skip.Exception, pytest.fail.Exception
+    ):  # pytest imports the file again, and reports it
+        importlib.import_module(".".join(file.relative_to(root).with_suffix("").parts))

@@ -1,10 +1,11 @@
-"""The seeds of random tests. `make test` and CI use fixed ones, and `make test-all` adds a new one in each run."""
+"""The seeds of random tests. CI uses fixed ones, and `make test-all` adds a new one in each run."""
 
 import os
 import random
 from collections.abc import Sequence
 from typing import TypeVar
 
+import pytest
 from hypothesis import settings
 
 T = TypeVar("T")
@@ -28,6 +29,22 @@ def seeds(variable: str) -> list[int]:
     if chosen := os.environ.get(variable):
         return [int(chosen)]
     return [FIXED, *PINNED.get(variable, []), *([NEW] if tries_all() else [])]
+
+
+def simulated(variable: str, further: Sequence[int], in_a_row: int) -> list[object]:
+    """Return a simulator's seeds as test parameters: those of `seeds`, and `further` ones for `make test-slow`.
+
+    `make test-all` runs `in_a_row` consecutive seeds from each of the former.
+    """
+    if tries_all():
+        return [first + at for first in seeds(variable) for at in range(in_a_row)]
+    return [*seeds(variable), *[pytest.param(seed, marks=pytest.mark.slow) for seed in further]]
+
+
+def tiered(numbers: Sequence[int], in_ci: int = 1) -> list[object]:
+    """Return seeds as test parameters: one for `make test`, `in_ci` with `make test-slow`, all for `make test-all`."""
+    marks = [(), *[pytest.mark.slow] * (in_ci - 1), *[pytest.mark.long] * len(numbers)]
+    return [pytest.param(seed, marks=mark) for seed, mark in zip(numbers, marks, strict=False)]
 
 
 def share(things: Sequence[T], count: int, variable: str) -> list[T]:

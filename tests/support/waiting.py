@@ -40,5 +40,18 @@ async def until(condition, what="the condition", timeout=WAIT_SECONDS):
         await asyncio.sleep(0.001 if waited < 0.1 else 0.01)
 
 
+def growing_timeouts(first=0.15):
+    """Yield timeouts that double, for a test of a timeout whose clock cannot be moved, as in grpcio or another process.
+
+    Such a test needs something to happen before the timeout expires, which a busy machine may prevent. It leaves the
+    loop once that has happened, and only then checks the outcome.
+    """
+    timeout = first
+    while timeout < WAIT_SECONDS:
+        yield timeout
+        timeout *= 2
+    raise _timed_out("a timeout that is long enough", WAIT_SECONDS)
+
+
 def _timed_out(what, timeout):
     return AssertionError(f"waited {timeout:.0f} s for: {what() if callable(what) else what}")

@@ -6,7 +6,7 @@ from tests.compat.clients.conftest import Data, run_check
 from tests.compat.clients.programs import TEST_SECONDS
 from tests.support.cluster import Cluster
 
-pytestmark = pytest.mark.timeout(TEST_SECONDS)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(TEST_SECONDS)]
 
 LONG = pytest.mark.long
 SHAPES = [

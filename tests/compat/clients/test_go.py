@@ -9,7 +9,7 @@ from tests.compat.clients.programs import TEST_SECONDS
 from tests.support.certificates import Certificates
 from tests.support.cluster import PROGRAM, Cluster, Member
 
-pytestmark = pytest.mark.timeout(TEST_SECONDS)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(TEST_SECONDS)]
 
 MANY_SMALL, MEDIUM, LARGE = (1500, 2000), (60, 60_000), (10, 1_000_000)
 

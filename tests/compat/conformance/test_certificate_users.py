@@ -118,6 +118,7 @@ async def told(target: str, own: Certificates, pairs: dict[str, Pair]) -> list[s
     return lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("front", ["native", pytest.param("grpcio", marks=pytest.mark.long)])
 async def test_locks_and_elections_run_as_the_certificate_user_like_etcd(tmp_path: Path, front: str) -> None:
     folder = tmp_path / "certificates"

@@ -20,10 +20,12 @@ def found() -> Found:
     return ask()
 
 
+@pytest.mark.slow
 def test_compatibility_page_matches_running_members(found: Found) -> None:
     assert FILE.read_text() == document(found[0]), f"run `{COMMAND}`, and look at what has changed"
 
 
+@pytest.mark.slow
 def test_every_explanation_is_used(found: Found) -> None:
     rows = [row for table in found[0].values() for row in table]
     differing = {row.name for row in rows if row.status == "differs"}
@@ -34,6 +36,7 @@ def test_every_explanation_is_used(found: Found) -> None:
     assert [one for one in patterns if not any(re.fullmatch(one, name) for name in missing)] == []
 
 
+@pytest.mark.slow
 def test_explanations_cite_only_existing_metrics_and_flags(found: Found) -> None:
     tables, metrics = found
     said = " ".join(row.words for rows in tables.values() for row in rows)

@@ -53,6 +53,7 @@ def is_let_in(own: Certificates, pair: Pair, port: int, source: str) -> bool:
             return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skipped", [False, pytest.param(True, marks=pytest.mark.long)], ids=["checked", "skipped"])
 def test_peer_certificate_must_match_the_source_address_unless_the_check_is_off(tmp_path: Path, skipped: bool) -> None:
     folder = tmp_path / "certificates"

@@ -22,7 +22,9 @@ from tests.compat.conformance.etcd import Members
 from tests.compat.conformance.record import ETCDCTLS, HERE, SCRIPTS
 from tests.compat.conformance.session import Session
 
-# `make test` runs only these first scripts with etcdctl 3.4. Each script needs the data of the scripts before it.
+pytestmark = pytest.mark.slow
+
+# CI runs only these first scripts with etcdctl 3.4. Each script needs the data of the scripts before it.
 ALWAYS_WITH_3_4 = ("01_kv", "02_delete", "03_txn", "04_watch")
 
 

@@ -16,6 +16,8 @@ from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, clean_environment
 from tests.support.ports import free_ports, ports_in_a_row
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = Path(__file__).with_name("program.py")
 # The script imports the standard library before it fakes the platform. Imported later, those modules would look for the
 # extension modules of Windows.

@@ -71,7 +71,6 @@ def test_repr_of_the_token_table_reveals_no_token() -> None:
     assert token not in repr(table.__dict__ if hasattr(table, "__dict__") else table)
 
 
-@pytest.mark.slow
 @given(st.text(max_size=40))
 def test_splitting_a_token_never_raises(text: str) -> None:
     parts = tokens.split(text)

@@ -130,6 +130,7 @@ def bucket(request: pytest.FixtureRequest, tmp_path: Path) -> Bucket:
     return Bucket("s3://backups/ours" if request.param == "s3" else tmp_path / "new" / "ours")
 
 
+@pytest.mark.slow
 def test_bucket_lists_backups_and_keeps_the_old_file_if_an_overwrite_fails(bucket: Bucket) -> None:
     def failing() -> Iterator[bytes]:
         yield b"half"

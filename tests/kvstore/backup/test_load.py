@@ -28,10 +28,9 @@ from kvstore.state.cluster.alarms import read_alarms
 from kvstore.state.cluster.members import ClusterTable
 from tests.kvstore.backup.bbolt.files import Buckets, decode, encode
 from tests.kvstore.backup.files import MEMBERS, save
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.support import State
 from tests.kvstore.state.workload import LEASES, a_write
-from tests.support.seed import tries_all
+from tests.support.seed import tiered, tries_all
 
 ALL = pb.RangeRequest(key=b"\0", range_end=b"\0")
 
@@ -58,7 +57,7 @@ async def shown(store: MvccStore, revision: int) -> bytes:
     return b"".join((await range_(store, pb.RangeRequest(key=b"\0", range_end=b"\0", revision=revision))).kvs)
 
 
-@pytest.mark.parametrize("seed", first_seeds(4, of=12))
+@pytest.mark.parametrize("seed", tiered(range(12), in_ci=4))
 async def test_loaded_state_equals_the_saved_state(tmp_path: Path, seed: int) -> None:
     state = State(tmp_path / "s")
     rng = random.Random(seed)
@@ -282,7 +281,6 @@ ROWS = st.dictionaries(
 )
 
 
-@pytest.mark.slow
 @settings(max_examples=2000 if tries_all() else 40, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     buckets=st.dictionaries(

@@ -31,9 +31,10 @@ from kvstore.pb.lease_pb2 import Lease
 from kvstore.state.cluster.members import ClusterTable
 from tests.kvstore.backup.bbolt.files import decode
 from tests.kvstore.backup.files import MEMBERS, save
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.support import State
 from tests.kvstore.state.workload import a_write
+from tests.support.descriptors import open_files
+from tests.support.seed import tiered
 
 BUCKETS = [
     *(b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"key", b"lease"),
@@ -63,7 +64,7 @@ def expected_keys(store: MvccStore) -> dict[bytes, bytes]:
     return found
 
 
-@pytest.mark.parametrize("seed", first_seeds(3, of=12))
+@pytest.mark.parametrize("seed", tiered(range(12), in_ci=3))
 @pytest.mark.parametrize("physical", [False, True], ids=["hidden", "removed"])
 async def test_file_contents_match_what_etcd_would_write(tmp_path: Path, seed: int, physical: bool) -> None:
     state = State(tmp_path / "s", options=StoreOptions(slice_ns=0))
@@ -115,7 +116,6 @@ async def test_file_records_its_storage_version(tmp_path: Path, cluster: str, st
     state.close()
 
 
-@pytest.mark.slow
 @given(st.sets(st.one_of(st.integers(1, 300), st.integers(1, 2**62))))
 def test_revision_set_behaves_like_a_sorted_set(members: set[int]) -> None:
     found = RevisionSet()
@@ -153,7 +153,6 @@ async def test_snapshot_is_streamed_in_etcds_format(tmp_path: Path) -> None:
     state.close()
 
 
-@pytest.mark.slow
 async def test_writes_during_a_save_are_not_in_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keys are put, deleted and compacted whenever the save pauses."""
     state = State(tmp_path / "s", options=StoreOptions(slice_ns=0))
@@ -215,7 +214,6 @@ async def test_concurrent_snapshots_are_limited(tmp_path: Path) -> None:
     state.close()
 
 
-@pytest.mark.slow
 async def test_failed_or_cancelled_save_leaks_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     state = State(tmp_path / "s")
     for number in range(100):
@@ -223,11 +221,10 @@ async def test_failed_or_cancelled_save_leaks_no_files(tmp_path: Path, monkeypat
     folder = tmp_path / "files"
     folder.mkdir()
     files = SnapshotFiles(state.store, ClusterTable(state.store), folder)
-    gc.collect()  # closes the files that earlier tests have left open
-    open_before = len(os.listdir("/proc/self/fd"))
 
     async with files.file():
         assert list(folder.iterdir()) == []
+        assert open_files(folder)
     # The disk is full: first before the save begins, and then in the middle of the save.
     monkeypatch.setattr(save_module, "ROOM_BYTES", 1 << 62)
     with pytest.raises(KvError) as full:
@@ -257,7 +254,7 @@ async def test_failed_or_cancelled_save_leaks_no_files(tmp_path: Path, monkeypat
         await making
     gc.collect()
     assert list(folder.iterdir()) == []
-    assert len(os.listdir("/proc/self/fd")) == open_before
+    assert open_files(folder) == []
     async with files.file():
         pass
     state.close()
@@ -290,7 +287,6 @@ async def test_unfinished_big_delete_is_not_in_the_file(tmp_path: Path) -> None:
     state.close()
 
 
-@pytest.mark.slow
 async def test_save_offers_to_pause_at_short_intervals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """At most about a thousand rows are handled between two chances to pause, whatever the store contains."""
     state = State(tmp_path / "s")

@@ -71,6 +71,7 @@ async def test_tasks_resume_after_a_restore(tmp_path: Path) -> None:
     again.close()
 
 
+@pytest.mark.slow
 async def test_etcds_tools_can_restore_a_file_with_tasks(tmp_path: Path) -> None:
     state = await state_with_tasks(tmp_path / "s")
     await save(state.store, tmp_path / "file")

@@ -28,6 +28,7 @@ if os.fork():
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_exits_cleanly_after_its_parent_resolved_a_name() -> None:
     subprocess.run([sys.executable, "-c", FORK_AFTER_A_LOOKUP], timeout=60, check=True)
 
@@ -79,6 +80,7 @@ def test_call_sees_the_context_variables_of_its_caller() -> None:
     assert loop_thread().call(variable.get) == "mine"
 
 
+@pytest.mark.slow
 def test_idempotency_keys_are_unique_within_a_millisecond_even_after_a_fork(monkeypatch: pytest.MonkeyPatch) -> None:
     source, (reading, writing) = KeySource(), os.pipe()
     with monkeypatch.context() as patch:

@@ -8,6 +8,7 @@ from kvstore.client.types import GetResult, PutResult, TxnResult, prefix_end
 from tests.kvstore.client.clusters import Cluster
 
 
+@pytest.mark.slow
 async def test_put_get_and_delete_support_all_range_options(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client:
         for key in ("r/a", "r/b", "r/c"):
@@ -28,6 +29,7 @@ async def test_put_get_and_delete_support_all_range_options(cluster: Cluster) ->
         assert (deleted.deleted, [kv.key for kv in deleted.prev_kvs]) == (3, [b"r/a", b"r/b", b"r/c"])
 
 
+@pytest.mark.slow
 async def test_txn_evaluates_compares_and_runs_one_possibly_nested_branch(cluster: Cluster) -> None:
     """Comparisons, also nested ones, see the state from before the txn. An operation sees the changes before it."""
     async with Client(cluster.endpoints) as client:
@@ -57,6 +59,7 @@ async def test_txn_evaluates_compares_and_runs_one_possibly_nested_branch(cluste
             await client.txn(then=[txn.put("t/x", "1"), txn.put("t/x", "2")])
 
 
+@pytest.mark.slow
 async def test_invalid_revisions_and_puts_raise_specific_errors(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client:
         revision = 0
@@ -77,6 +80,7 @@ async def test_invalid_revisions_and_puts_raise_specific_errors(cluster: Cluster
             await client.put("c/big", b"x" * (1536 * 1024 + 1))
 
 
+@pytest.mark.slow
 async def test_watches_deliver_in_order_with_previous_values(cluster: Cluster) -> None:
     async with (
         Client(cluster.endpoints) as client,
@@ -95,6 +99,7 @@ async def test_watches_deliver_in_order_with_previous_values(cluster: Cluster) -
         assert [event.type for event in (await anext(deletes)).events] == ["DELETE"]
 
 
+@pytest.mark.slow
 async def test_member_list_status_and_hashes_agree_across_members(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client:
         await client.put("s/k", "v")
@@ -113,6 +118,7 @@ async def test_member_list_status_and_hashes_agree_across_members(cluster: Clust
         assert (await client.alarms()).alarms == ()
 
 
+@pytest.mark.slow
 async def test_client_discovers_all_members_from_one_endpoint(cluster: Cluster) -> None:
     async with Client([cluster.endpoints[0]]) as client:
         await client.refresh_endpoints()
@@ -132,6 +138,7 @@ def test_endpoint_pool_excludes_removed_members_and_plaintext_urls() -> None:
     assert [one.url for one in pool.endpoints] == ["https://a:1", "https://d:1"]
 
 
+@pytest.mark.slow
 async def test_history_includes_compacted_revisions(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
         pytest.skip("not applicable: etcd has no history")
@@ -163,6 +170,7 @@ def test_prefix_end_increments_the_last_byte_below_0xff() -> None:
     assert prefix_end(b"") == b"\0"
 
 
+@pytest.mark.slow
 async def test_get_stream_reads_the_whole_range_at_one_revision(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client:
         for number in range(40):

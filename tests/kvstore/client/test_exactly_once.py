@@ -84,6 +84,7 @@ async def test_explicit_idempotency_key_deduplicates_across_clients(tmp_path: Pa
                     await first.put("k", "v", idempotency_key=bad)
 
 
+@pytest.mark.slow
 async def test_upgraded_cluster_keeps_its_feature_level_until_the_operator_raises_it(tmp_path: Path) -> None:
     live = Live(tmp_path, 1)
     [member] = live.create()

@@ -22,6 +22,7 @@ from kvstore.pb.rpc_pb2_grpc import (
 )
 from kvstore.rpc.client.status import STATUS
 from tests.kvstore.client.fake import FakeMember, Script, answer, die, hang, refuse
+from tests.support.clock import skip_ahead
 from tests.support.waiting import until
 
 LOG_TIME_MS = 0x10_0000_0000
@@ -176,14 +177,16 @@ async def test_a_cancelled_write_is_not_retried_in_the_background() -> None:
 
 
 @pytest.mark.parametrize("script", [LEADER_CHANGED, hang, die], ids=["no leader", "paused", "killed"])
-@pytest.mark.load_sensitive
 async def test_without_a_majority_the_outcome_is_unknown_at_the_deadline(script: Script) -> None:
-    async with Member(answer, script) as first, Member(script) as second:
-        async with connect(first, second) as client:
-            await client.put("k", "v")
-            started = time.monotonic()
-            error = await error_of(client.put("k", "v", timeout=0.3))
-        assert time.monotonic() - started >= 0.3
+    async with Member(answer, script) as first, Member(script) as second, connect(first, second) as client:
+        await client.put("k", "v")
+        putting = asyncio.create_task(client.put("k", "v", timeout=1000))
+        await until(lambda: len(first.arrived) > 1)
+        skip_ahead(900)
+        await until(lambda: second.arrived)
+        assert not putting.done()
+        skip_ahead(100)
+        error = await error_of(putting)
         assert error.outcome_unknown
         assert isinstance(error, errors.Unavailable)
         assert not isinstance(error, errors.NotConnected)
@@ -254,10 +257,15 @@ async def test_call_without_idempotency_support_is_sent_once() -> None:
 
 
 @pytest.mark.parametrize("other", [{"level": 2}, {"cluster_id": 2}], ids=["older", "restored"])
-@pytest.mark.load_sensitive
-async def test_write_is_not_retried_at_an_older_or_restored_cluster(other: dict[str, int]) -> None:
+async def test_write_is_not_retried_at_an_older_or_restored_cluster(
+    other: dict[str, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 30)  # so that the first member gets the write, however slow it is
     async with Member(die) as first, Member(**other) as second, connect(first, second) as client:
-        assert (await error_of(client.put("k", "v", timeout=0.5))).outcome_unknown
+        putting = asyncio.create_task(client.put("k", "v", timeout=1000))
+        await until(lambda: putting.done() or second.queries > 1)  # the client has rejected the first response
+        skip_ahead(1000)
+        assert (await error_of(putting)).outcome_unknown
         assert second.queries
         assert not second.arrived
 

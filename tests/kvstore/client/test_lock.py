@@ -17,6 +17,8 @@ from kvstore.pb.v3lock_pb2_grpc import LockStub
 from tests.kvstore.client.clusters import Cluster
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_SECONDS = 20.0
 
 
@@ -59,13 +61,19 @@ async def test_lock_is_exclusive_and_granted_in_arrival_order(cluster: Cluster) 
         assert await queued(client, "l/one/", 0) == []
 
 
-@pytest.mark.load_sensitive
 async def test_a_waiter_that_gives_up_leaves_the_queue(cluster: Cluster) -> None:
     async with Client(cluster.endpoints) as client, client.session() as session:
         async with client.lock("l/two"):
-            with pytest.raises(TimeoutError):
-                async with asyncio.timeout(0.5), client.lock("l/two", session=session):
+
+            async def wait() -> None:
+                async with client.lock("l/two", session=session):
                     raise AssertionError("two holders")
+
+            waiting = asyncio.create_task(wait())
+            await queued(client, "l/two/", 2)
+            waiting.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await waiting
             assert len(await queued(client, "l/two/", 1)) == 1
         async with client.lock("l/two", session=session) as again:
             assert again.key == b"l/two/%x" % session.lease

@@ -22,6 +22,7 @@ def address(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         yield cluster.members[0].target
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [1e10, 1e300, math.inf])
 @pytest.mark.parametrize("transport", TRANSPORTS)
 async def test_each_kind_of_call_accepts_a_huge_timeout(address, monkeypatch, transport, seconds):

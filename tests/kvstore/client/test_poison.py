@@ -80,6 +80,7 @@ def test_interruption_of_a_consumer_does_not_fail_its_message(
     assert not list(client.dead_letters(name))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("retries", "crashes"), [(0, 1), (1, 3)])
 def test_message_that_kills_its_consumer_is_dead_lettered_alone(
     address: str, client: SyncClient, retries: int, crashes: int

@@ -1,6 +1,7 @@
 """Tests which requests the client retries after a failure, by counting the requests that fake members receive."""
 
 import asyncio
+import select
 import socket
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -9,6 +10,7 @@ import grpc
 import pytest
 
 from kvstore.client import Client, errors, txn
+from kvstore.client.calls import hedge
 from kvstore.client.errors import ClientError
 from kvstore.errors import Code
 from kvstore.pb.peer_pb2 import ListPeersResponse
@@ -21,7 +23,9 @@ from kvstore.pb.tasks_pb2 import (
     TaskCompletion,
 )
 from tests.kvstore.client.fake import FakeMember, die, hang, refuse
+from tests.support.clock import skip_ahead
 from tests.support.ports import free_ports
+from tests.support.waiting import until
 
 UNAVAILABLE = refuse(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out")
 
@@ -82,11 +86,14 @@ async def test_task_submission_is_retried_at_another_member() -> None:
 
 
 @pytest.mark.parametrize("script", [hang, refuse(grpc.StatusCode.FAILED_PRECONDITION, "no")], ids=["silent", "no"])
-@pytest.mark.load_sensitive
 async def test_submit_outcome_is_unknown_after_a_lost_response(script: Any) -> None:
     async with FakeMember(die) as first, FakeMember(script) as second, Client([first.url, second.url]) as client:
+        submitting = asyncio.create_task(client.tasks.submit([Task()], timeout=1000))
+        await until(lambda: first.arrived and second.arrived)
+        if script is hang:
+            skip_ahead(1000)
         with pytest.raises(ClientError) as caught:
-            await client.tasks.submit([Task()], timeout=1.0)
+            await submitting
         assert caught.value.outcome_unknown
     async with FakeMember(refuse(grpc.StatusCode.FAILED_PRECONDITION, "no")) as only, Client([only.url]) as client:
         with pytest.raises(ClientError) as caught:
@@ -116,19 +123,23 @@ async def test_concurrent_completions_are_batched_into_one_request(is_old: bool)
         assert sorted(one.token for one in alone) == ([1, 2, 3] if is_old else [2])
 
 
-@pytest.mark.load_sensitive
 async def test_read_fails_over_from_an_unresponsive_member() -> None:
     async with FakeMember(hang) as first, FakeMember() as second:
-        async with Client([first.url, second.url], timeout=1.0) as client:
-            await client.get("k")
+        async with Client([first.url, second.url], timeout=30, dial_timeout=30) as client:
+            reading = asyncio.create_task(client.get("k"))
+            await until(lambda: first.arrived)
+            skip_ahead(hedge.ATTEMPT_SECONDS)
+            await reading
         assert (len(first.arrived), len(second.arrived)) == (1, 1)
 
 
-@pytest.mark.load_sensitive
 async def test_mutation_without_a_response_fails_at_its_deadline() -> None:
     async with FakeMember(hang) as first, FakeMember() as second, Client([first.url, second.url]) as client:
+        putting = asyncio.create_task(client.put("k", "v", timeout=1000))
+        await until(lambda: first.arrived)
+        skip_ahead(1000)
         with pytest.raises(errors.DeadlineExceeded) as caught:
-            await client.put("k", "v", timeout=0.3)
+            await putting
         assert caught.value.outcome_unknown
         assert (len(first.arrived), len(second.arrived)) == (1, 0)
 
@@ -154,14 +165,16 @@ async def test_mutation_fails_over_if_the_connection_closes_before_the_handshake
         assert len(second.arrived) == 1
 
 
-@pytest.mark.load_sensitive
 async def test_mutation_fails_over_if_the_connection_is_never_accepted() -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen(0)
         url = f"127.0.0.1:{silent.getsockname()[1]}"
-        async with FakeMember() as second, Client([url, second.url], dial_timeout=0.4) as client:
-            await client.put("k", "v")
+        async with FakeMember() as second, Client([url, second.url], dial_timeout=1000) as client:
+            putting = asyncio.create_task(client.put("k", "v", timeout=2000))
+            await until(lambda: select.select([silent], [], [], 0)[0], "the client's connection")
+            skip_ahead(500)  # a member gets half of the time
+            await putting
             assert len(second.arrived) == 1
 
 

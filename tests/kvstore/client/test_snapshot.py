@@ -17,6 +17,7 @@ BLOBS = [b"a" * 512, b"b" * 512]
 HASH = hashlib.sha256(b"".join(BLOBS)).digest()
 
 
+@pytest.mark.slow
 async def test_snapshot_downloads_a_complete_file(cluster: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "file"
     async with Client(cluster.endpoints) as client:

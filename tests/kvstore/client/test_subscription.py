@@ -11,6 +11,7 @@ from kvstore.client.errors import SessionExpired, Unavailable
 from kvstore.client.subscription import Subscription
 from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.services.member import RunningMember
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -99,7 +100,6 @@ async def test_delayed_commit_has_no_effect_after_its_retry_succeeded(
     assert (found.value, found.version) == (b"12", 2)
 
 
-@pytest.mark.load_sensitive
 async def test_many_acks_are_batched_into_one_offset_write(client: Client) -> None:
     await client.txn(then=[txn.put(f"orders/{number}", str(number)) for number in range(9)])
     async with client.subscribe("totals", "orders/", prefix=True) as orders:
@@ -109,8 +109,15 @@ async def test_many_acks_are_batched_into_one_offset_write(client: Client) -> No
                 break
     assert (await client.get("kvstore/subscriptions/totals")).kvs[0].version == 1
     async with client.subscribe("totals", "orders/", prefix=True) as orders:
-        with pytest.raises(TimeoutError):  # a waiting subscriber can be cancelled
-            await asyncio.wait_for(add_up(client, orders, 3), 1)
+        adding = asyncio.create_task(add_up(client, orders, 3))
+
+        async def has_added_the_last_two() -> bool:
+            return (await client.get("total")).value == b"15"
+
+        await until(has_added_the_last_two)
+        adding.cancel()
+        with pytest.raises(asyncio.CancelledError):  # a waiting subscriber can be cancelled
+            await adding
     assert (await client.get("total")).value == b"15"
 
 

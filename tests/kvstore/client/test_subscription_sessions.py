@@ -34,7 +34,7 @@ async def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 async def test_subscriber_survives_an_outage_longer_than_its_ttl(tmp_path: Path) -> None:
     with Member(tmp_path, **QUICK) as member:
-        async with Client(member.address, timeout=2, dial_timeout=0.1) as client:
+        async with Client(member.address, timeout=5, dial_timeout=1) as client:
             for value in "ab":
                 await client.publish("orders", value)
             async with client.subscribe("view", topic="orders", ttl=1) as orders:

@@ -21,6 +21,8 @@ from kvstore.tasks import App, SyncApp, Worker
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 ASYNC_ONLY = {"work"}  # there is no blocking version of a worker's stream
 
 

@@ -145,11 +145,13 @@ def test_unreferenced_client_is_closed_once_its_watch_is_gone(address: str) -> N
     wait_for(is_closed)
 
 
+@pytest.mark.slow
 def test_a_program_exits_with_an_open_consumer(address: str) -> None:
     ended = subprocess.run([sys.executable, "-c", LEFT_OPEN, address], capture_output=True, timeout=60, check=True)
     assert not ended.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXITS)
 def test_the_background_loop_does_not_crash_an_exiting_program(address: str, name: str) -> None:
     program, output = EXITS[name]
@@ -158,6 +160,7 @@ def test_the_background_loop_does_not_crash_an_exiting_program(address: str, nam
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, output, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missing", [[], ["uvloop"]])
 def test_hostname_is_resolved_after_the_main_thread_has_exited(address: str, missing: list[str]) -> None:
     command = [sys.executable, "-c", OUTLIVES_THE_MAIN_THREAD, address.replace("127.0.0.1", "localhost"), *missing]

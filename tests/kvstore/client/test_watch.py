@@ -181,6 +181,7 @@ async def test_watches_share_one_stream_and_receive_only_their_own_events() -> N
     assert member.watch_streams == 1
 
 
+@pytest.mark.slow
 async def test_no_event_is_lost_or_duplicated_while_members_are_killed(cluster: Cluster) -> None:
     """Each member in turn is killed with SIGKILL and restarted during writes."""
     async with Client(cluster.endpoints) as client, Client(cluster.endpoints) as writer:

@@ -22,11 +22,13 @@ def limiter(strategy, address, query=""):
     return limits.aio.strategies.STRATEGIES[strategy](storage_from_string(f"async+kvstore://{address}{query}"))
 
 
+@pytest.mark.slow
 def test_example_project_passes_its_test(kvstore, monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLE)
     importlib.import_module("test_search").test_two_servers_share_the_limit_of_each_visitor(kvstore)
 
 
+@pytest.mark.slow
 @STRATEGIES
 async def test_concurrent_hits_are_counted_exactly(kvstore, strategy):
     limiters, item = [limiter(strategy, kvstore) for _ in range(3)], limits.parse("25/hour")
@@ -39,6 +41,7 @@ async def test_concurrent_hits_are_counted_exactly(kvstore, strategy):
     assert (await limiters[2].get_window_stats(item, "a")).remaining == 25
 
 
+@pytest.mark.slow
 async def test_moving_window_expires_each_hit_separately(kvstore):
     moving, item = limiter("moving-window", kvstore), limits.parse("5/hour")
     assert [await moving.hit(item, cost=cost) for cost in (3, 3, 2, 0, 1)] == [True, False, True, True, False]
@@ -49,6 +52,7 @@ async def test_moving_window_expires_each_hit_separately(kvstore):
     assert [await moving.hit(item, cost=cost) for cost in (4, 3, 1)] == [False, True, False]
 
 
+@pytest.mark.slow
 async def test_a_sliding_window_weighs_the_previous_period(kvstore):
     sliding, item = limiter("sliding-window-counter", kvstore), limits.parse("10/hour")
     assert await sliding.hit(item, cost=10)
@@ -62,6 +66,7 @@ async def test_a_sliding_window_weighs_the_previous_period(kvstore):
     assert (await sliding.get_window_stats(item)).remaining == 4
 
 
+@pytest.mark.slow
 @STRATEGIES
 async def test_limits_and_prefixes_are_separate_and_every_key_expires(kvstore, strategy):
     ours, theirs = limiter(strategy, kvstore), limiter(strategy, kvstore, "?key_prefix=other/")
@@ -74,6 +79,7 @@ async def test_limits_and_prefixes_are_separate_and_every_key_expires(kvstore, s
         assert all([await client.ttl(kv.key) for kv in (await client.get("", prefix=True)).kvs])
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_process_shares_the_storage(kvstore):
     storage = storage_from_string(f"kvstore://{kvstore}")
@@ -87,6 +93,7 @@ def test_a_forked_process_shares_the_storage(kvstore):
     assert storage.get("key") == 11
 
 
+@pytest.mark.slow
 def test_uri_credentials_are_used_and_errors_can_be_wrapped(kvstore):
     with SyncClient(kvstore) as client:
         client.auth.user_add("root", "p@ss?/")

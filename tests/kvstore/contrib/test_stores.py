@@ -41,6 +41,8 @@ from kvstore.contrib.langgraph import KvstoreSaver, KvstoreStore, records
 from tests.support.cluster import Cluster, clean_environment
 from tests.support.waiting import until, wait_for
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 REQUEST_BYTES, TXN_OPS = 16_384, 24
 LARGE = 5 * REQUEST_BYTES
@@ -500,7 +502,6 @@ async def test_errors_are_instances_of_both_the_librarys_and_the_clients_classes
             assert str(copy) == str(raised.value) != ""
 
 
-@pytest.mark.slow
 def test_example_projects_pass_their_tests() -> None:
     plugins = ["-p", "kvstore.testing.plugin", "-p", "no:cacheprovider"]
     done = subprocess.run(

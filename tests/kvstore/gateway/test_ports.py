@@ -3,11 +3,14 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from tests.support.cluster import Cluster
 
 CLIENTS = 500
 
 
+@pytest.mark.slow
 async def test_many_simultaneous_first_requests_all_succeed(tmp_path: Path) -> None:
     """The first request loads the HTTP/1.1 server, and clients that lost a member all reconnect at the same time."""
     with Cluster(1, tmp_path) as cluster:

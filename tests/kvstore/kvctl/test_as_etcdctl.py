@@ -12,6 +12,8 @@ from kvstore.client import Client
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import environment, etcdctl, kvctl, program
 
+pytestmark = pytest.mark.slow
+
 FORMATS = ["simple", "json", "fields"]
 ODD = b'a "b"\\\t\x00\xff\x7f \xe2\x82\xac\xc2\xa0\xf0\x9f\x98\x80 <&>\n'
 

@@ -15,6 +15,8 @@ from tests.kvstore.kvctl.processes import Outcome, environment, etcdctl, kvctl, 
 from tests.kvstore.kvctl.test_as_etcdctl import steady
 from tests.support import cluster
 
+pytestmark = pytest.mark.slow
+
 BOTH: list[tuple[list[str], bytes]] = [
     (["role", "add", "web"], b""),
     (["role", "grant-permission", "web", "readwrite", "a/", "--prefix"], b""),

@@ -15,6 +15,8 @@ from kvstore.kvctl.mirroring import Mirror
 from tests.compat.conformance.etcd import ETCD, Members
 from tests.kvstore.kvctl.processes import Outcome, run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:

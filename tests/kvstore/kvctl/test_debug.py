@@ -18,6 +18,8 @@ from raft.types import Configuration, Entry, EntryKind, HardState
 from tests.kvstore.kvctl.processes import Outcome, run
 from tests.kvstore.state.support import Sinks, entry
 
+pytestmark = pytest.mark.slow
+
 VOTERS = Configuration((0xA1, 0xB2, 0xC3))
 
 

@@ -44,6 +44,7 @@ def greeting(pair: certificates.Pair) -> Iterator[str]:
         listening.shutdown(2)
 
 
+@pytest.mark.slow
 def test_error_names_an_expired_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(certificates, "VALID", datetime.timedelta(minutes=-1))
     expired = certificates.Authority(tmp_path, "old").sign("server")
@@ -53,6 +54,7 @@ def test_error_names_an_expired_certificate(tmp_path: Path, monkeypatch: pytest.
             assert "certificate has expired" in outcome.error, subcommand
 
 
+@pytest.mark.slow
 def test_error_names_a_refused_connection() -> None:
     [port] = free_ports(1)
     outcome = run("kvctl", f"--endpoints=127.0.0.1:{port}", "--dial-timeout=1s", "get", "k")
@@ -66,6 +68,7 @@ def test_definite_rejection_is_not_reported_as_an_unknown_outcome(error: KvError
     assert failure.code is ExitCode.ERROR
 
 
+@pytest.mark.slow
 def test_error_names_the_missing_leader_when_there_is_no_quorum(tmp_path: Path) -> None:
     with Cluster("kvstore", tmp_path) as cluster:
         cluster.kill(0)
@@ -74,6 +77,7 @@ def test_error_names_the_missing_leader_when_there_is_no_quorum(tmp_path: Path) 
         outcome.failed(3, f"{cluster.endpoints[2]} has no leader", f"{cluster.endpoints[0]}: ", "refused")
 
 
+@pytest.mark.slow
 def test_snapshot_status_detects_a_corrupt_file(tmp_path: Path) -> None:
     file = tmp_path / "backup.db"
     database = bytearray(encode({b"key": {b"\0" * 7 + b"\2_" + b"\0" * 8: b"value"}}))

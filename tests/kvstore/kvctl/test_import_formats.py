@@ -197,6 +197,7 @@ def test_etcd_or_consul_dump_is_never_imported_without_base64_decoding(
         imported(tmp_path / "a.json", f'[{{{fields}, "value": "ZGIx"}}]', base64=False)
 
 
+@pytest.mark.slow
 def test_dry_run_and_rejected_import_write_nothing(cluster: Cluster, tmp_path: Path) -> None:
     command, state = ("import", "-", "--prefix=stdin/"), str(tmp_path)
     preview = kvctl(cluster, *command, "--dry-run", "-wjson", stdin=b"A=1\n", XDG_STATE_HOME=state)

@@ -15,6 +15,8 @@ from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import environment, kvctl, program
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 PATIENCE = 30.0
 
 # A script that logs when it enters and leaves the critical section, and the lock key that it holds.

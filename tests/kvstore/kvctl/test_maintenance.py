@@ -11,6 +11,8 @@ from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import etcdctl, kvctl
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def alarm(cluster: Cluster) -> int:

@@ -51,6 +51,7 @@ def steady(output: bytes, new: int) -> object:
     return by_id.sub(lambda match: b",".join(sorted(match[0].split(b","))), text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write_out", ["simple", "json"])
 def test_member_commands_print_the_same_as_etcdctl(cluster: Cluster, write_out: str) -> None:
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
@@ -74,6 +75,7 @@ def test_member_commands_print_the_same_as_etcdctl(cluster: Cluster, write_out: 
     assert ours == play("etcdctl")
 
 
+@pytest.mark.slow
 def test_membership_errors_tell_the_user_what_to_do(cluster: Cluster) -> None:
     known = members(cluster)
     voter = f"{known['m1']:x}"
@@ -113,6 +115,7 @@ def test_member_removal_is_retried_after_a_leader_change() -> None:
             asyncio.run(removed(Changing(refused), 1))
 
 
+@pytest.mark.slow
 def test_peers_lists_each_member_with_its_role_and_links(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
         pytest.skip("not applicable: etcd has no such call")
@@ -125,6 +128,7 @@ def test_peers_lists_each_member_with_its_role_and_links(cluster: Cluster) -> No
     assert len(kvctl(cluster, "peers").ok().splitlines()) == 3
 
 
+@pytest.mark.slow
 def test_member_voters_shows_and_sets_the_target_number_of_voters(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
         pytest.skip("not applicable: etcd has no such call")
@@ -136,6 +140,7 @@ def test_member_voters_shows_and_sets_the_target_number_of_voters(cluster: Clust
     kvctl(cluster, "member", "voters", "4000").failed(1, "at most 100 voters")
 
 
+@pytest.mark.slow
 def test_peers_watch_reports_a_member_that_becomes_unreachable(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
         pytest.skip("not applicable: etcd has no such call")
@@ -156,6 +161,7 @@ def test_peers_watch_reports_a_member_that_becomes_unreachable(cluster: Cluster)
     cluster.wait_ready()
 
 
+@pytest.mark.slow
 def test_time_lists_all_clocks_and_does_not_correct_an_accurate_time(cluster: Cluster) -> None:
     if cluster.kind == "etcd":
         pytest.skip("not applicable: etcd has no such call")

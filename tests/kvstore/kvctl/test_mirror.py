@@ -47,6 +47,7 @@ class Store:
         return {key: value for key, (value, _) in self.all(prefix).items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["to etcd", "from etcd"])
 def test_mirror_copies_existing_keys_and_later_changes(cluster: Cluster, etcd: str, way: str) -> None:
     own = f"{cluster.kind} {way}/".encode()  # a unique prefix, because all cases share the real etcd
@@ -77,6 +78,7 @@ def test_mirror_copies_existing_keys_and_later_changes(cluster: Cluster, etcd: s
         mirror.wait()
 
 
+@pytest.mark.slow
 def test_mirror_starts_at_the_given_revision(cluster: Cluster, etcd: str) -> None:
     here, there = Store(cluster.endpoints[0]), Store(etcd)
     there.kv.DeleteRange(pb.DeleteRangeRequest(key=b"a", range_end=b"c"))
@@ -99,6 +101,7 @@ def test_mirror_starts_at_the_given_revision(cluster: Cluster, etcd: str) -> Non
     kvctl(cluster, "make-mirror", etcd, "--dest-prefix=x", "--no-dest-prefix").failed(2, "give either")
 
 
+@pytest.mark.slow
 def test_check_perf_reports_throughput_and_deletes_its_keys(cluster: Cluster) -> None:
     outcome = kvctl(cluster, "check", "perf", "--duration=1")
     lines = outcome.out.decode().splitlines()
@@ -128,6 +131,7 @@ def test_check_perf_fails_on_low_throughput_high_latency_or_errors() -> None:
         assert not passed
 
 
+@pytest.mark.slow
 def test_check_datascale_reports_memory_usage(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

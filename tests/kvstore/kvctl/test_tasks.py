@@ -15,6 +15,8 @@ from kvstore.tasks import App, Worker, current
 from tests.kvstore.kvctl.processes import Outcome, environment, program, run
 from tests.kvstore.services.member import RunningMember
 
+pytestmark = pytest.mark.slow
+
 STEERING = "[red]3/4\x1b[2J"  # markup and an escape sequence, which must be printed literally
 app = App()
 may_end: list[asyncio.Event] = []  # one event per test, because an event is bound to its loop

@@ -11,6 +11,8 @@ from kvstore.client import Client
 from tests.kvstore.kvctl.processes import Outcome, run
 from tests.kvstore.services.member import RunningMember
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:

@@ -37,6 +37,7 @@ def source(tmp_path: Path) -> Path:
     return root
 
 
+@pytest.mark.slow
 def test_folder_survives_import_and_export_byte_for_byte(cluster: Cluster, source: Path, tmp_path: Path) -> None:
     acked, state = tmp_path / "acked", {"XDG_STATE_HOME": str(tmp_path / "state")}
     outcome = kvctl(cluster, "import", str(source), "--prefix=f/", f"--acked={acked}", **state)
@@ -55,6 +56,7 @@ def test_folder_survives_import_and_export_byte_for_byte(cluster: Cluster, sourc
     assert tree(tmp_path / "out2") == tree(source)
 
 
+@pytest.mark.slow
 def test_files_that_cannot_be_imported_are_listed(cluster: Cluster, tmp_path: Path) -> None:
     root = tmp_path / "src"
     (root / "folder").mkdir(parents=True)
@@ -78,6 +80,7 @@ def test_files_that_cannot_be_imported_are_listed(cluster: Cluster, tmp_path: Pa
     assert "larger: 1572864 bytes are over the server's request limit" in outcome.error
 
 
+@pytest.mark.slow
 def test_import_stores_valid_json_lines_and_reports_invalid_ones(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "in.jsonl"
     file.write_text(
@@ -90,6 +93,7 @@ def test_import_stores_valid_json_lines_and_reports_invalid_ones(cluster: Cluste
     assert kvctl(cluster, "get", "l/", "--prefix").ok() == "l/a\n€\nl/b\n".encode() + b"\xff\n"
 
 
+@pytest.mark.slow
 def test_export_skips_keys_that_would_escape_the_folder(cluster: Cluster, tmp_path: Path) -> None:
     out = tmp_path / "out"
     (out / "sub").mkdir(parents=True)
@@ -153,6 +157,7 @@ def many(tmp_path: Path) -> Path:
     return root
 
 
+@pytest.mark.slow
 def test_import_resumes_after_being_killed(cluster: Cluster, many: Path, tmp_path: Path) -> None:
     process = import_process(cluster, many, "k/", tmp_path)
     wait_for_lines(tmp_path / "acked", 50, process)
@@ -181,6 +186,7 @@ def test_import_resumes_after_being_killed(cluster: Cluster, many: Path, tmp_pat
     assert len(kept) >= len(before) - 2
 
 
+@pytest.mark.slow
 def test_import_continues_when_a_member_dies(cluster: Cluster, many: Path, tmp_path: Path) -> None:
     process = import_process(cluster, many, "m/", tmp_path, "--no-resume")
     wait_for_lines(tmp_path / "acked", 50, process)
@@ -194,6 +200,7 @@ def test_import_continues_when_a_member_dies(cluster: Cluster, many: Path, tmp_p
     assert tree(tmp_path / "out") == tree(many)
 
 
+@pytest.mark.slow
 def test_two_imports_of_one_source_do_not_share_a_journal(cluster: Cluster, many: Path, tmp_path: Path) -> None:
     first = import_process(cluster, many, "two/", tmp_path)
     wait_for_lines(tmp_path / "acked", 1, first)

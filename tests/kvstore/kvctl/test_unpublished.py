@@ -6,12 +6,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.server.live import Live
 from tests.support.cluster import clean_environment
 from tests.support.ports import free_ports
 
 
+@pytest.mark.slow
 async def test_member_that_never_started_is_reported_as_unhealthy(tmp_path: Path) -> None:
     async with Live(tmp_path, 1) as live:
         leader, url = await live.leader(), f"http://127.0.0.1:{free_ports(1)[0]}"

@@ -11,6 +11,9 @@ from kvstore.kvctl.main import ALIASES, GROUPS, SUBCOMMANDS, build
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import environment, kvctl, program, run
 from tests.support.ports import free_ports
+from tests.support.waiting import growing_timeouts
+
+pytestmark = pytest.mark.slow
 
 
 def test_get_returns_the_exact_bytes_that_were_put(cluster: Cluster) -> None:
@@ -91,16 +94,18 @@ def test_server_error_exits_with_1(cluster: Cluster) -> None:
     kvctl(cluster, "get", "k", "--endpoints=ftp://127.0.0.1:1").failed(1, "only http://")
 
 
-@pytest.mark.load_sensitive
 def test_unhealthy_endpoint_is_reported_along_with_healthy_ones(cluster: Cluster) -> None:
     [port] = free_ports(1)
     both = f"--endpoints={cluster.endpoints[0]},127.0.0.1:{port}"
-    outcome = run("kvctl", both, "--dial-timeout=200ms", "endpoint", "health", "-w", "json")
-    outcome.failed(1, "unhealthy cluster")
-    assert [entry["health"] for entry in json.loads(outcome.out)] == [True, False]
-    outcome = run("kvctl", both, "--dial-timeout=200ms", "endpoint", "status")
-    outcome.failed(3, "1 of 2 endpoints did not respond")
-    assert outcome.out.startswith(cluster.endpoints[0].encode())
+    for timeout in growing_timeouts():
+        health = run("kvctl", both, f"--dial-timeout={timeout}s", "endpoint", "health", "-w", "json")
+        status = run("kvctl", both, f"--dial-timeout={timeout}s", "endpoint", "status")
+        if json.loads(health.out)[0]["health"] and status.out:  # the healthy member responded in time
+            break
+    health.failed(1, "unhealthy cluster")
+    assert [entry["health"] for entry in json.loads(health.out)] == [True, False]
+    status.failed(3, "1 of 2 endpoints did not respond")
+    assert status.out.startswith(cluster.endpoints[0].encode())
 
 
 def test_cluster_flag_queries_all_members(cluster: Cluster) -> None:

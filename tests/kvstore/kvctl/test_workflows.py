@@ -13,6 +13,8 @@ from tests.kvstore.kvctl.processes import run
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 30
 ESCAPE = "\x1b[2J\x9b\t\u202e"
 

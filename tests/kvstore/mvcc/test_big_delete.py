@@ -14,7 +14,6 @@ from tests.kvstore.state.support import Entry, Sinks, entry
 KEYS = 100_000
 
 
-@pytest.mark.slow
 async def test_big_delete_yields_to_the_event_loop(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     store = MvccStore.open(tmp_path / "s", StoreOptions(slice_ns=500_000))  # many slices, even on a fast machine
     applier = Applier(store, 1, 1, Sinks())

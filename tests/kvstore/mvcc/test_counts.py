@@ -13,8 +13,8 @@ from kvstore.mvcc.reads.range import range_, range_small
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.support import State
+from tests.support.seed import tiered
 
 ALL = pb.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
 
@@ -53,9 +53,8 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deletes, "BIG_DELETE", 25)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
-@pytest.mark.parametrize("seed", first_seeds(2, of=8))
+@pytest.mark.parametrize("seed", tiered(range(8), in_ci=2))
 async def test_cached_counts_equal_a_fresh_scan_under_random_writes(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     state = State(tmp_path / "s", options=StoreOptions(count_walked_min=10))
@@ -226,9 +225,8 @@ async def test_unswept_lease_does_not_disable_cached_counts_of_other_keys(tmp_pa
     state.close()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
-@pytest.mark.parametrize("seed", first_seeds(3, of=8))
+@pytest.mark.parametrize("seed", tiered(range(8), in_ci=3))
 async def test_counts_agree_with_a_model_while_leases_are_swept(tmp_path: Path, seed: int) -> None:
     rng, ticks = random.Random(seed), iter(range(10**9))
     options = StoreOptions(count_walked_min=10, clock=lambda: next(ticks), slice_ns=1)

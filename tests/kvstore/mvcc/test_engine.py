@@ -1,6 +1,5 @@
 """The engine can pause RocksDB's compactions, and gives RocksDB the same options at every start."""
 
-import asyncio
 from pathlib import Path
 
 import pytest
@@ -8,11 +7,13 @@ from rocksdict import Options, Rdict
 
 from kvstore.mvcc import engine as engines
 from kvstore.mvcc.engine import Engine
+from tests.support.clock import skip_ahead
+from tests.support.waiting import until
 
 
 @pytest.fixture
 def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Engine, list[bool]]:
-    monkeypatch.setattr(engines, "_HOLD_SECONDS", 0.02)
+    monkeypatch.setattr(engines, "_HOLD_SECONDS", 1000.0)
     engine = Engine(tmp_path / "db")
     told: list[bool] = []
     real = engine._set_holding
@@ -27,26 +28,21 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Engine, l
     return engine, told
 
 
-async def until_told(told: list[bool], wanted: list[bool]) -> None:
-    async with asyncio.timeout(20):
-        while told != wanted:
-            await asyncio.sleep(0.005)
-
-
-@pytest.mark.load_sensitive
 async def test_compaction_pause_expires_and_a_failed_resume_is_retried(settings: tuple[Engine, list[bool]]) -> None:
     engine, told = settings
     await engine.hold_compactions()
     await engine.hold_compactions()
     assert told == [True], "a second call only prolongs it"
-    await until_told(told, [True, False, False])
-    await asyncio.sleep(0)  # lets the callback of the release run
-    async with asyncio.timeout(20):
-        while len(told) == 3:
-            await engine.hold_compactions()
-            await asyncio.sleep(0.005)
-    assert told[3] is True, "it can be held again"
-    await until_told(told, [True, False, False, True, False])
+    skip_ahead(2000)  # the pause, and the delay before the retry
+    await until(lambda: told == [True, False, False])
+
+    async def is_held_again() -> bool:
+        await engine.hold_compactions()
+        return told == [True, False, False, True]
+
+    await until(is_held_again)
+    skip_ahead(1000)
+    await until(lambda: told == [True, False, False, True, False])
     engine.close()
 
 
@@ -54,7 +50,8 @@ async def test_compaction_pause_may_expire_after_the_engine_is_closed(settings: 
     engine, told = settings
     await engine.hold_compactions()
     engine.close()
-    await until_told(told, [True, False, False])
+    skip_ahead(2000)
+    await until(lambda: told == [True, False, False])
 
 
 async def test_compactions_are_not_paused_while_level_0_has_too_many_files(

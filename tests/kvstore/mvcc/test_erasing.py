@@ -141,7 +141,6 @@ async def test_the_preview_of_a_large_range_is_a_lower_bound(state: State, monke
     assert (found.values, found.more) == (20, True)
 
 
-@pytest.mark.slow
 async def test_scrub_removes_erased_values_from_all_levels_during_writes(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,8 +22,8 @@ from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget, PrefixAge
 from tests.kvstore.mvcc.test_history_size import filled
 from tests.kvstore.mvcc.test_history_state import joined, written
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.support import State
+from tests.support.seed import tiered
 
 HOUR = 3600
 EVENTS = (schema.event_from(0), schema.event_from(1000))
@@ -54,7 +54,7 @@ async def test_prefix_age_may_be_shorter_or_longer_than_the_default(tmp_path: Pa
     state.close()
 
 
-@pytest.mark.parametrize("seed", first_seeds(2, of=6))
+@pytest.mark.parametrize("seed", tiered(range(6), in_ci=2))
 async def test_history_retained_by_prefix_matches_a_model(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,7 +10,6 @@ from kvstore.mvcc.history.pruning import Compactor
 from tests.kvstore.state.support import State, state_hash
 
 
-@pytest.mark.slow
 async def test_merged_files_hold_no_deleted_rows(tmp_path: Path) -> None:
     state = State(tmp_path / "s")
     engine = state.store.engine
@@ -48,7 +47,6 @@ async def test_large_values_are_on_the_disk_once(tmp_path: Path) -> None:
     state.close()
 
 
-@pytest.mark.slow
 async def test_defragmenting_frees_the_disk_space_of_pruned_values(tmp_path: Path) -> None:
     """Writes 80 MB to one key, then follows etcd's recipe for a full store: compact and defragment."""
     state = State(tmp_path / "s")

@@ -19,7 +19,6 @@ async def chunks_of(state: State, request: pb.RangeRequest) -> list[RangeChunk]:
     return [chunk async for chunk in range_stream(state.store, request, CHUNK)]
 
 
-@pytest.mark.slow
 async def test_chunks_add_up_to_the_result_of_range(tmp_path: Path) -> None:
     state, random = State(tmp_path / "s"), Random(5)
     keys = [b"k%03d" % n for n in range(300)]

@@ -1,6 +1,5 @@
 """The encoded row keys sort in the order that the store relies on."""
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,7 +11,6 @@ revisions = st.integers(1, 2**62)
 subs = st.integers(0, 2**31)
 
 
-@pytest.mark.slow
 @given(st.lists(st.tuples(keys, revisions, subs), min_size=2, max_size=20))
 def test_versions_sort_by_key_then_newest_first(rows: list[tuple[bytes, int, int]]) -> None:
     wanted = sorted(set(rows), key=lambda row: (row[0], -row[1], -row[2]))

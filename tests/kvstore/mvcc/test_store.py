@@ -49,6 +49,7 @@ async def test_nothing_is_written_to_the_rocksdb_wal(tmp_path: Path) -> None:
     state.close()
 
 
+@pytest.mark.slow
 def test_a_store_in_use_is_refused(tmp_path: Path) -> None:
     store = MvccStore.open(tmp_path / "s")
     with pytest.raises(StoreInUse, match="in use by another process"):

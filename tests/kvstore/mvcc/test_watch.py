@@ -245,7 +245,6 @@ async def test_catch_up_finishes_although_writes_continue(small: Watched) -> Non
     assert got == list(range(2, small.hub.revision + 1))
 
 
-@pytest.mark.slow
 async def test_events_of_a_big_delete_are_read_from_the_store(watched: Watched) -> None:
     """Apply does not pass these events to the hub, but watchers still get all of them in one response."""
     await watched.put((b"other", b""))
@@ -490,7 +489,6 @@ async def test_cancel_during_catch_up_stops_the_catch_up(small: Watched) -> None
     assert small.hub.unsynced_count == 0
 
 
-@pytest.mark.slow
 async def test_closed_streams_leave_no_state_in_the_hub(watched: Watched) -> None:
     """Ten thousand streams are opened and closed, with synced and unsynced watches (etcd#20067)."""
     await watched.put((b"k", b"1"))

@@ -14,7 +14,7 @@ from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.mvcc.watching import Client, Watched
-from tests.kvstore.seeds import first_seeds
+from tests.support.seed import tiered
 
 KEYS = [b"a", b"ab", b"abc", b"b", b"b\xff", b"c"]
 RANGES = [(b"a", b""), (b"a", b"b"), (b"", b"\0"), (b"b", b"\0"), (b"ab", b"ba"), (b"b\xff", b"c"), (b"c", b"")]
@@ -286,8 +286,7 @@ class Run:
         self.watched.close()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", first_seeds(3, of=8))
+@pytest.mark.parametrize("seed", tiered(range(8), in_ci=3))
 async def test_watchers_get_exactly_their_events_under_random_operations(tmp_path: Path, seed: int) -> None:
     print(f"repro: pytest {__file__} -k '[{seed}]'")
     run = Run(tmp_path / "state", seed)

@@ -15,7 +15,7 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.mvcc.watching import Client, Watched
-from tests.kvstore.seeds import first_seeds
+from tests.support.seed import tiered
 
 EVERYTHING = b"\0", b"\0"
 
@@ -172,7 +172,7 @@ async def test_snapshot_during_a_catch_up_loses_no_event(tmp_path: Path) -> None
     pair.close()
 
 
-@pytest.mark.parametrize("seed", first_seeds(6, of=12))
+@pytest.mark.parametrize("seed", tiered(range(12), in_ci=6))
 async def test_watches_get_every_event_once_across_random_snapshots(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     limits = WatchLimits(recent_events_max=4, catch_up_bytes=200, catch_up_revisions=5, deliveries_max=3)

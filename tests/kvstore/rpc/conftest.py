@@ -13,10 +13,6 @@ from tests.kvstore.rpc.services import Front
 from tests.support.certificates import Certificates
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "also_tls: of the conformance suite's default pairs, run over TLS too")
-
-
 def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
     fixtures = getattr(item, "fixturenames", ())
     return LOOPS if "pair" in fixtures else {"uvloop": LOOPS["uvloop"]}

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any
 
 import grpc
@@ -11,6 +12,7 @@ from kvstore.errors import COMPACTED, Code, KvError
 from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from kvstore.rpc.server.base import Call, Stream
 from tests.kvstore.rpc.ends import Ends
+from tests.support.waiting import until
 
 LIMIT = 100_000 + 512 * 1024  # the maximum message size with the server options below
 
@@ -124,6 +126,16 @@ class Front:
 
     def ask(self, message: bytes, **arguments: Any) -> Any:
         return self.channel.unary_unary("/t.T/Echo")(message, **arguments)
+
+    async def connect(self) -> None:
+        """Connect the channel to a server whose handshake timeout is so short that an attempt may miss it."""
+
+        async def is_connected() -> bool:
+            with suppress(grpc.aio.AioRpcError):
+                return await self.ask(b"hello", wait_for_ready=True) == b"hello"
+            return False
+
+        await until(is_connected)
 
     def chat(self) -> Any:
         return self.channel.stream_stream("/t.T/Chat")()

@@ -126,6 +126,7 @@ async def ask_http(port: int, own: Certificates, pair: Pair) -> bool:
     return line.startswith(b"HTTP/1.1 200")
 
 
+@pytest.mark.slow
 async def test_only_certificates_with_an_allowed_name_are_admitted(listener: Opened, own: Certificates) -> None:
     """This keeps a client certificate from the same CA from being used to speak Raft."""
     port, ask = await listener(tls_of(own, allowed=Allowed(names=("member-1", "member-2"))))
@@ -134,6 +135,7 @@ async def test_only_certificates_with_an_allowed_name_are_admitted(listener: Ope
     assert not await ask(port, own, own.other)
 
 
+@pytest.mark.slow
 async def test_only_certificates_for_an_allowed_host_are_admitted(listener: Opened, own: Certificates) -> None:
     port, ask = await listener(tls_of(own, allowed=Allowed(hosts=("peer.example",))))
     assert not await ask(port, own, own.client)
@@ -141,6 +143,7 @@ async def test_only_certificates_for_an_allowed_host_are_admitted(listener: Open
     assert await ask(port, own, own.client)
 
 
+@pytest.mark.slow
 async def test_revoked_certificate_is_rejected_without_a_restart(
     listener: Opened, own: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -254,6 +257,7 @@ def test_missing_certificate_is_rejected_only_if_names_are_restricted() -> None:
     assert Allowed(names=("a",)).refusal({}) == "no certificate was presented"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("versions", "offered", "admitted"),
     [

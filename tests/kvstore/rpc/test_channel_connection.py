@@ -19,6 +19,8 @@ from kvstore.rpc.wire.session import Session
 from tests.kvstore.rpc.scripted import HEAD, Peer, echo, scripted, silent
 from tests.kvstore.rpc.test_channel_endings import FAST, failure
 from tests.support.certificates import Certificates
+from tests.support.clock import skip_ahead
+from tests.support.waiting import until
 
 State = grpc.ChannelConnectivity
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
@@ -153,32 +155,35 @@ async def test_close_waits_for_open_calls_during_the_grace_period() -> None:
         assert await call == b"done"
 
 
-@pytest.mark.load_sensitive
 async def test_keepalive_detects_a_silent_server_during_a_call() -> None:
     options = ChannelOptions(keepalive_time_ms=20, keepalive_timeout_ms=20)
-    async with scripted(silent) as server, Channel(server.target, options) as channel:
-        call = channel.unary_unary("/x")(b"")
-        await server.until(lambda: bool(server.peers and server.peers[0].saw(RequestReceived)))
-        server.peers[0].transport.pause_reading()
-        error = await failure(call)
+    async with (
+        scripted(lambda peer, *_: peer.transport.pause_reading()) as server,
+        Channel(server.target, options) as channel,
+    ):
+        error = await failure(channel.unary_unary("/x")(b""))
         assert error.code() is UNAVAILABLE
         assert "keepalive" in error.details()
 
 
-@pytest.mark.load_sensitive
-async def test_keepalive_pings_only_during_calls_and_keeps_a_responsive_connection() -> None:
-    options = ChannelOptions(keepalive_time_ms=20, keepalive_timeout_ms=20)
-    async with scripted(echo) as server, Channel(server.target, options) as channel:
-        await channel.unary_unary("/x")(b"")
-        session = session_of(channel)
-        session._check_alive()
-        session._heard -= 1
-        session._check_alive()
-        assert not session._waits_for_pong, "nothing is asked: silence is what one expects"
-        server.script = silent
-        call = channel.unary_unary("/x")(b"")
-        await server.until(lambda: len(server.peers[0].saw(PingReceived)) >= 3)
-        assert not call.done()
+def test_keepalive_pings_only_during_calls_and_keeps_a_responsive_connection() -> None:
+    async def check() -> None:
+        options = ChannelOptions(keepalive_time_ms=1_000_000, keepalive_timeout_ms=1_000_000)
+        async with scripted(echo) as server, Channel(server.target, options) as channel:
+            await channel.unary_unary("/x")(b"")
+            [peer], session = server.peers, session_of(channel)
+            skip_ahead(1000)
+            await asyncio.sleep(0.001)  # this timer fires after those that are overdue
+            server.script = silent
+            call = channel.unary_unary("/x")(b"")
+            await until(lambda: len(peer.saw(RequestReceived)) == 2)
+            for pings in range(3):
+                assert len(peer.saw(PingReceived)) == pings
+                skip_ahead(1000)
+                await until(lambda pings=pings: len(peer.saw(PingReceived)) > pings and not session._waits_for_pong)
+            assert not call.done()
+
+    asyncio.run(check())  # on asyncio's own loop, whose clock can be moved
 
 
 # Flow control

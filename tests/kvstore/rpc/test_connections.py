@@ -111,6 +111,8 @@ async def test_channel_reconnects_to_a_restarted_server(ends: Ends) -> None:
     channel = ends.channel()
     assert await method(channel, "unary_unary")(b"before") == b"before"
     await server.stop(0)
+    if ends.pair.client == GRPCIO:  # otherwise it may call on the closing TLS connection, and wait until that times out
+        await soon(channel.wait_for_state_change(grpc.ChannelConnectivity.READY))
     assert (await error_of(method(channel, "unary_unary")(b""))).code is Code.UNAVAILABLE
     await ends.start(ends.server(unary_unary=echo), port)
     again = method(channel, "unary_unary")

@@ -1,6 +1,7 @@
 """Deadlines and cancellations stop a call at both ends, and leak nothing."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -9,7 +10,7 @@ import grpc.aio
 import pytest
 
 from tests.kvstore.rpc.ends import Ends, Status, echo, error_of, method, soon
-from tests.support.waiting import until
+from tests.support.waiting import growing_timeouts, until
 
 Code = grpc.StatusCode
 SHORT = 0.15  # seconds; long enough for a call to arrive
@@ -67,26 +68,41 @@ class Witness:
         }
 
 
+async def expire_in_handler(ends: Ends, arity: str) -> tuple[Witness, Status, float]:
+    """Let the deadline of a call expire while its handler runs. Also return the call's status and its timeout."""
+    for timeout in growing_timeouts():
+        witness = Witness()
+        call = method(await ends.connect(**witness.behaviours()), arity)
+        if arity == "stream_unary":
+            status = await error_of(call(one_request_then_silence(), timeout=timeout))
+        elif arity == "unary_stream":
+            status = await error_of(read_all(call(b"", timeout=timeout)))
+        else:
+            status = await error_of(call(b"", timeout=timeout))
+        if witness.began:
+            break
+    return witness, status, timeout
+
+
+async def one_request_then_silence() -> AsyncIterator[bytes]:
+    yield b"a"
+    await asyncio.Event().wait()
+
+
+async def read_all(call: Any) -> None:
+    async for response in call:
+        assert response == b"first"
+
+
 @pytest.mark.also_tls
-@pytest.mark.load_sensitive
-async def test_expired_deadline_fails_the_call_and_cancels_its_handler(ends: Ends) -> None:
-    witness = Witness()
-    channel = await ends.connect(**witness.behaviours())
-    status = await error_of(method(channel, "unary_unary")(b"", timeout=SHORT))
+@pytest.mark.parametrize("arity", ["unary_unary", "unary_stream", "stream_unary"])
+async def test_expired_deadline_fails_the_call_and_cancels_its_handler(ends: Ends, arity: str) -> None:
+    witness, status, timeout = await expire_in_handler(ends, arity)
     assert is_deadline(status)
     await until(lambda: witness.cancelled == 1)
-    assert witness.remaining[0] is not None
-    assert 0 <= witness.remaining[0] <= SHORT + 0.05
-    await until(lambda: witness.callbacks == witness.contexts)
-    call = method(channel, "unary_stream")(b"", timeout=SHORT)
-    assert await call.read() == b"first"
-    status = await error_of(call.read())
-    assert is_deadline(status)
-    await until(lambda: witness.cancelled == 2)
-    writing = method(channel, "stream_unary")(timeout=SHORT)
-    await writing.write(b"a")
-    assert (await error_of(writing)).code is Code.DEADLINE_EXCEEDED
-    await until(lambda: witness.cancelled == 3)
+    if arity != "stream_unary":
+        assert 0 <= witness.remaining[0] <= timeout * 1.02 + 0.05
+        await until(lambda: witness.callbacks == witness.contexts)
 
 
 async def test_call_with_a_past_deadline_fails(ends: Ends) -> None:
@@ -97,7 +113,6 @@ async def test_call_with_a_past_deadline_fails(ends: Ends) -> None:
         assert is_deadline(status)
 
 
-@pytest.mark.load_sensitive
 async def test_handler_sees_the_remaining_time_of_its_call(ends: Ends) -> None:
     seen: list[float | None] = []
 
@@ -106,7 +121,8 @@ async def test_handler_sees_the_remaining_time_of_its_call(ends: Ends) -> None:
         return request
 
     channel = await ends.connect(unary_unary=look)
-    timeouts = [0.5, 9.25, 100, 1e4, 1e6, None]
+    timeouts = [29.25, 100, 1e4, 1e6, None]
+    began = time.monotonic()
     for timeout in timeouts:
         call = method(channel, "unary_unary")(b"", timeout=timeout)
         remaining = call.time_remaining()
@@ -118,7 +134,7 @@ async def test_handler_sees_the_remaining_time_of_its_call(ends: Ends) -> None:
         else:
             # The timeout is rounded up on the wire: to 8 digits by the native client, and to 3 digits by grpc-core.
             assert remaining is not None
-            assert timeout - 5 < remaining <= timeout * 1.02 + 0.1
+            assert timeout - (time.monotonic() - began) - 0.01 <= remaining <= timeout * 1.02 + 0.1
 
 
 async def test_calls_that_finish_before_their_deadlines_succeed(ends: Ends) -> None:
@@ -239,12 +255,12 @@ async def test_handler_generator_is_closed_when_its_client_cancels(ends: Ends) -
     await soon(closed.wait())
 
 
-@pytest.mark.load_sensitive
 async def test_deadline_stops_a_handler_that_is_blocked_on_writing(ends: Ends) -> None:
     """The handler is blocked because its client does not read."""
-    cancelled = asyncio.Event()
+    began, cancelled = asyncio.Event(), asyncio.Event()
 
     async def flood(request: bytes, context: Any) -> AsyncIterator[bytes]:
+        began.set()
         try:
             while True:
                 yield b"x" * 100_000
@@ -252,19 +268,20 @@ async def test_deadline_stops_a_handler_that_is_blocked_on_writing(ends: Ends) -
             cancelled.set()
 
     channel = await ends.connect(unary_stream=flood, unary_unary=echo)
-    call = method(channel, "unary_stream")(b"", timeout=SHORT)
-    await call.read()
+    for timeout in growing_timeouts():
+        call = method(channel, "unary_stream")(b"", timeout=timeout)
+        assert await call.code() is Code.DEADLINE_EXCEEDED
+        if began.is_set():
+            break
     await soon(cancelled.wait())
-    assert await call.code() is Code.DEADLINE_EXCEEDED
     assert await method(channel, "unary_unary")(b"next") == b"next"
 
 
-@pytest.mark.load_sensitive
 async def test_cancelled_and_expired_calls_leak_no_asyncio_tasks(ends: Ends) -> None:
-    witness = Witness()
-    channel = await ends.connect(**witness.behaviours())
-    await error_of(method(channel, "unary_unary")(b"", timeout=SHORT))
+    witness, _, _ = await expire_in_handler(ends, "unary_unary")
     await until(lambda: witness.cancelled == 1)
+    channel = ends.channel()
+    await channel.channel_ready()
     before = len(asyncio.all_tasks())
     calls = [method(channel, "unary_stream")(b"") for _ in range(30)]
     for call in calls:

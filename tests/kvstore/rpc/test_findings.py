@@ -50,9 +50,8 @@ async def own_ends(certificates: Certificates) -> Any:
     await ends.close()
 
 
-@pytest.mark.xfail(strict=True, reason="ngh2 0.3.0 forgets a half received frame when its stream is reset")
-def test_ngh2_returns_a_reset_streams_bytes_to_the_connection_window() -> None:
-    """With manual flow control, bytes of a reset stream's frame must come back to the connection's window."""
+def test_ngh2_loses_the_window_of_a_half_received_frame_whose_stream_is_reset() -> None:
+    """Our client works around this bug of ngh2's manual flow control. If this test fails, ngh2 may have fixed it."""
     client = ngh2.Connection(ngh2.Role.CLIENT, ngh2.Configuration(auto_window_update=False))
     client.initiate_connection({})
     server = ngh2.Connection(ngh2.Role.SERVER, ngh2.Configuration())
@@ -80,7 +79,7 @@ def test_ngh2_returns_a_reset_streams_bytes_to_the_connection_window() -> None:
             if isinstance(event, ngh2.DataReceived):
                 client.acknowledge_received_data(len(event.data), event.stream_id)
         pump()
-    assert client.local_window_size == 65535
+    assert client.local_window_size < 65535 - 3 * 7000
 
 
 async def test_cancelled_streams_do_not_exhaust_the_connection_window(own_ends: Ends) -> None:

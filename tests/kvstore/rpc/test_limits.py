@@ -80,15 +80,16 @@ async def test_connection_beyond_the_limit_is_closed(raw: Raw) -> None:
 
 
 @pytest.mark.parametrize("hello", [b"", PREFACE[:10], PREFACE[:-1]], ids=["nothing", "a part", "all but one byte"])
-@pytest.mark.load_sensitive
 async def test_connection_with_an_incomplete_preface_times_out(raw: Raw, hello: bytes) -> None:
     front = await raw(handshake_timeout_ms=150)
+    await front.connect()
     async with await Socket.open(front.port, hello) as peer:
         assert await peer.read() is None
 
 
 async def test_idle_sockets_time_out_without_disturbing_other_clients(raw: Raw) -> None:
     front = await raw(handshake_timeout_ms=1000)
+    await front.connect()
     sockets = [await asyncio.open_connection("127.0.0.1", front.port) for _ in range(300)]
     for number in range(20):
         assert await front.ask(b"%d" % number, timeout=SECONDS) == b"%d" % number
@@ -97,7 +98,6 @@ async def test_idle_sockets_time_out_without_disturbing_other_clients(raw: Raw) 
         writer.close()
 
 
-@pytest.mark.load_sensitive
 async def test_incomplete_tls_handshake_times_out(certificates: Certificates) -> None:
     """The client sends nothing, or only the beginning of a ClientHello."""
     from tests.kvstore.rpc.pairs import GRPCIO, NATIVE, Pair
@@ -107,6 +107,7 @@ async def test_incomplete_tls_handshake_times_out(certificates: Certificates) ->
     front = Front(ends, handshake_timeout_ms=300)
     await ends.start_rpc(front.server)
     front.channel = ends.rpc_channel()
+    await front.connect()
     for hello in (b"", b"\x16\x03\x01\x02\x00\x01"):
         reader, writer = await asyncio.open_connection("127.0.0.1", ends.port)
         writer.write(hello)

@@ -90,10 +90,11 @@ async def test_client_receives_initial_and_trailing_metadata(ends: Ends) -> None
 
 
 @pytest.mark.parametrize("value", [" a", "a ", "  ", " a b "], ids=repr)
-async def test_spaces_around_a_metadata_value_may_be_stripped(ends: Ends, value: str) -> None:
-    """HTTP/2 forbids leading and trailing spaces, and gRPC permits stripping them. The call must still succeed."""
-    if ends.pair.server != ends.pair.client:
-        pytest.xfail("grpcio sends spaces at the ends of a header's value, and libnghttp2 refuses them as HTTP/2 says")
+async def test_spaces_around_a_metadata_value_are_stripped_or_refused(ends: Ends, value: str) -> None:
+    """HTTP/2 forbids leading and trailing spaces, and gRPC permits stripping them.
+
+    We strip them. grpcio sends them, and so our end resets the stream.
+    """
     seen: list[Any] = []
 
     async def look(request: bytes, context: Any) -> bytes:
@@ -103,6 +104,9 @@ async def test_spaces_around_a_metadata_value_may_be_stripped(ends: Ends, value:
 
     channel = await ends.connect(unary_unary=look)
     call = method(channel, "unary_unary")(b"a", metadata=[("x-spaced", value)])
+    if ends.pair.server != ends.pair.client:
+        assert (await error_of(call)).code is grpc.StatusCode.INTERNAL
+        return
     assert await call == b"a"
     for pairs in (seen, own(await call.trailing_metadata())):
         assert pairs in ([("x-spaced", value)], [("x-spaced", value.strip())], [])

@@ -2,10 +2,13 @@
 
 import struct
 
+import pytest
+
 from tests.kvstore.rpc.raw import DATA, SETTINGS, WINDOW, Socket, call, frame
 from tests.support.waiting import until
 
 
+@pytest.mark.slow
 async def test_unread_response_stays_queued_in_the_member_rather_than_the_relay(raw):
     front = await raw(relays=1)
     front.answers[b"large"] = bytes(64 << 20)

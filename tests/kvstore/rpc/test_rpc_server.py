@@ -13,7 +13,7 @@ from kvstore.pb import rpc_pb2, rpc_pb2_grpc
 from tests.kvstore.rpc.ends import EOF, SECONDS, Ends, error_of, soon
 from tests.kvstore.rpc.pairs import NATIVE
 from tests.kvstore.rpc.services import LIMIT, Front
-from tests.support.waiting import until
+from tests.support.waiting import growing_timeouts, until
 
 
 @pytest.fixture
@@ -75,12 +75,12 @@ async def test_cancelled_call_is_marked_and_its_late_reply_is_dropped(front: Fro
     assert await front.ask(b"next") == b"next"
 
 
-@pytest.mark.load_sensitive
 async def test_a_call_whose_deadline_passes_is_cancelled(front: Front) -> None:
-    # Connect first, so that the next call does not spend its deadline on connecting.
-    assert await front.ask(b"first") == b"first"
-    assert (await error_of(front.ask(b"hold", timeout=0.3))).code is grpc.StatusCode.DEADLINE_EXCEEDED
-    await until(lambda: front.held and front.held[0].cancelled)
+    for timeout in growing_timeouts():
+        assert (await error_of(front.ask(b"hold", timeout=timeout))).code is grpc.StatusCode.DEADLINE_EXCEEDED
+        if front.held:
+            break
+    await until(lambda: front.held[0].cancelled)
     front.held[0].fail(COMPACTED)
     assert await front.ask(b"next") == b"next"
 

@@ -35,8 +35,9 @@ async def consumed(requests: Any) -> None:
 
 @pytest.mark.parametrize("text", TEXTS, ids=lambda text: repr(text)[:14])
 async def test_status_message_arrives_unchanged(ends: Ends, text: str) -> None:
-    if text != text.strip(" ") and (ends.pair.server, ends.pair.client) == (GRPCIO, NATIVE):
-        pytest.xfail("grpcio sends spaces at the ends of a header's value, and libnghttp2 refuses them as HTTP/2 says")
+    # grpcio sends spaces at the ends of a header's value, and libnghttp2 refuses them as HTTP/2 requires.
+    is_refused = text != text.strip(" ") and (ends.pair.server, ends.pair.client) == (GRPCIO, NATIVE)
+    reset = (Code.INTERNAL, "Received RST_STREAM with error code 1 (PROTOCOL_ERROR)")
 
     async def fail(request: bytes, context: Any) -> bytes:
         if request:
@@ -47,7 +48,7 @@ async def test_status_message_arrives_unchanged(ends: Ends, text: str) -> None:
     channel = await ends.connect(unary_unary=fail)
     for request in (b"", b"headers first"):
         status = await error_of(method(channel, "unary_unary")(request))
-        assert (status.code, status.details) == (Code.ABORTED, text)
+        assert (status.code, status.details) == (reset if is_refused else (Code.ABORTED, text))
 
 
 @pytest.mark.also_tls

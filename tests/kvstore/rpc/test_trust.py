@@ -86,6 +86,7 @@ async def closed(secure: ssl.SSLSocket | None) -> None:
     await asyncio.to_thread(drain, secure)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
 async def test_a_removed_ca_is_refused_on_new_resumed_and_open_connections(
     listener: Opened, own: Certificates, stack: ExitStack, version: ssl.TLSVersion
@@ -103,6 +104,7 @@ async def test_a_removed_ca_is_refused_on_new_resumed_and_open_connections(
     await closed(resumed)
 
 
+@pytest.mark.slow
 async def test_a_revoked_certificate_loses_its_connection(
     listener: Opened, own: Certificates, stack: ExitStack
 ) -> None:

@@ -100,6 +100,7 @@ async def test_member_without_the_key_adds_no_backup_beside_the_encrypted_log_of
         await back_up(member)
 
 
+@pytest.mark.slow
 async def test_trial_restore_of_an_encrypted_backup_stays_in_the_data_directory(
     member: LiveMember, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

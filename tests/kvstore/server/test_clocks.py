@@ -181,6 +181,7 @@ def test_timestamps_never_decrease_with_revisions_across_time_corrections() -> N
     assert [date_of(corrections, revision, at) for revision, at in log_times.items()] == [10, 30, 30, 30, 40]
 
 
+@pytest.mark.slow
 async def test_time_correction_survives_backup_and_restore(tmp_path: Path) -> None:
     async with Live(tmp_path, 1, backup_dir=tmp_path) as live:
         member = live.members["m1"]

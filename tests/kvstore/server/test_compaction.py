@@ -90,6 +90,7 @@ async def test_already_compacted_revision_counts_as_success() -> None:
     assert chosen.tick(0.0, 10) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retention", ["1s"])
 def test_only_the_leader_runs_automatic_compaction(tmp_path: Path, retention: str) -> None:
     with Cluster(3, tmp_path, flags=[f"--auto-compaction-retention={retention}"]) as cluster:

@@ -359,7 +359,6 @@ async def test_member_catches_up_after_its_peer_url_is_updated(tmp_path: Path) -
         await caught_up(live)
 
 
-@pytest.mark.slow
 async def test_membership_change_fails_without_a_quorum(tmp_path: Path) -> None:
     async with Live(tmp_path, 3) as live:
         leader = await live.leader()

@@ -154,6 +154,7 @@ restore.restore(config, Path(sys.argv[1]))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["rows", "current", "identity", "rename"])
 async def test_killed_restore_leaves_no_data_directory_and_can_be_repeated(
     tmp_path: Path, file: Path, where: str
@@ -202,6 +203,7 @@ def kvstore(*arguments: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 def test_restore_command_creates_the_data_directory_and_prints_a_summary(tmp_path: Path, file: Path) -> None:
     done = kvstore("--from", str(file), "--name", "m", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
@@ -221,6 +223,7 @@ def test_restore_command_creates_the_data_directory_and_prints_a_summary(tmp_pat
     store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "code", "text"),
     [

@@ -3,7 +3,7 @@
 import asyncio
 import os
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from kvstore.server.maintenance import erasure
 from kvstore.services import downloads
 from tests.kvstore.server.live import Live, LiveMember
 from tests.kvstore.server.test_erasure import SECRET, finished
+from tests.support.descriptors import open_files
 from tests.support.waiting import until
 
 APP: dict[str, Any] = {"key": b"app/", "range_end": b"app0"}
@@ -93,11 +94,7 @@ async def stall_over_grpc(stack: AsyncExitStack, member: LiveMember, method: str
 
 def deleted_files(folder: Path) -> list[str]:
     """Return the files under `folder` that are deleted but still open in this process."""
-    targets = []
-    for link in Path("/proc/self/fd").glob("*"):
-        with suppress(OSError):
-            targets.append(os.readlink(link))
-    return [target for target in targets if target.startswith(str(folder)) and target.endswith("(deleted)")]
+    return [path for path in open_files(folder) if path.endswith("(deleted)")]
 
 
 @pytest.mark.parametrize("open_", [stall, stall_over_grpc])

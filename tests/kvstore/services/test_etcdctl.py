@@ -12,6 +12,8 @@ import pytest
 
 from tests.kvstore.services.member import RunningMember
 
+pytestmark = pytest.mark.slow
+
 PROGRAMS = {"3.5": Path(sys.executable).parent / "etcdctl", "3.4": Path("/usr/bin/etcdctl")}
 
 

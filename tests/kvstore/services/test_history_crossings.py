@@ -45,6 +45,7 @@ async def compact(client: Client) -> int:
     return revision
 
 
+@pytest.mark.slow
 async def test_ttls_and_expiry_flags_are_sent_to_kvstore_clients_but_not_to_etcd_clients(
     client: Client, address: str
 ) -> None:
@@ -75,6 +76,7 @@ async def test_consumer_group_can_distinguish_an_expiry_from_a_delete(client: Cl
     assert message.change.event.expired
 
 
+@pytest.mark.slow
 async def test_restore_and_replay_keep_ttls_and_leave_internal_keys_unchanged(client, address, tmp_path) -> None:
     await client.put("logins/put", "good", ttl=3600)
     await client.put("logins/expire", "good")

@@ -73,6 +73,7 @@ async def test_the_hash_job_returns_the_hash_of_its_member(tmp_path: Path) -> No
         assert (result["member"], result["hash"]) == ("m1", (await client.hash_kv()).hash)
 
 
+@pytest.mark.slow
 async def test_failed_trial_restore_names_the_backup_file(tmp_path: Path) -> None:
     file = tmp_path / "backup.part"
     file.write_bytes(bytes(4096 + 32))

@@ -131,6 +131,7 @@ def test_json_gateway_supports_ttls_and_increments(address: str) -> None:
     assert 0 < int(post("ttl", key="anNvbg==")["ttl_ms"]) <= 60_000
 
 
+@pytest.mark.slow
 def test_kvctl_supports_ttls_and_increments(address: str, tmp_path: Path) -> None:
     def kvctl(*arguments: str, stdin: bytes = b""):
         return run("kvctl", "--endpoints", address, *arguments, stdin=stdin)

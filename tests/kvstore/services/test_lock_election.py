@@ -28,6 +28,7 @@ from kvstore.services.loopback import InnerClient, origin_of
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
 from tests.kvstore.services.test_services import refused
+from tests.support.clock import skip_ahead
 from tests.support.waiting import until
 
 
@@ -92,15 +93,16 @@ async def put(client: InnerClient, key: bytes, value: bytes = b"") -> None:
 
 
 @pytest.mark.parametrize("way", ["cancel", "deadline"])
-@pytest.mark.load_sensitive
 async def test_key_of_a_contender_is_deleted_on_cancellation_or_deadline(peer: Peer, way: str) -> None:
     await peer.grant(1, 2, 3)
     await peer.lock(1)
-    second = peer.lock(2, timeout=0.3 if way == "deadline" else None)
+    second = peer.lock(2, timeout=1000)
     third = asyncio.ensure_future(peer.lock(3))
     await peer.until(b"a/1", b"a/2", b"a/3")
     if way == "cancel":
         second.cancel()
+    else:
+        skip_ahead(1000)
     await peer.until(b"a/1", b"a/3")
     await peer.unlock(1)
     assert (await asyncio.wait_for(third, 10)).key == b"a/3"

@@ -24,6 +24,8 @@ from kvstore.services.topics import dispatch
 from kvstore.state.cluster.members import Member
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
+from tests.support.clock import skip_ahead
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -142,29 +144,32 @@ async def test_pruned_messages_are_skipped_and_reported_as_a_gap(member: Running
         assert [one.missed_revision for one in await client.tasks.subscriptions()] == [7]
 
 
-@pytest.mark.load_sensitive
 async def test_consumer_groups_require_support_on_all_members(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An older member would assign the messages in a different order."""
-    # Two queries time out: one for the feature level, and one for the first set_subscription call.
-    views = [None, None, MemberView(has_tasks=True), MemberView(has_tasks=True, has_subscriptions=True)]
+    view, unanswered = None, []
 
-    async def ask(*_: object) -> bytes:
-        view = views.pop(0)
+    async def ask(*query: object) -> bytes:
         if view is None:
+            unanswered.append(query)
             raise errors.TIMEOUT.fresh()
         return view.SerializeToString()
 
     monkeypatch.setattr(member.server.leader_calls, "ask", ask)
     member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
     member.server.peers.name_of = lambda _: "m2"
-    async with Client(member.url, timeout=0.01) as client:
+    async with Client(member.url, timeout=1000) as client:
+        setting = asyncio.create_task(client.set_subscription("mail", topic="orders"))
+        await until(lambda: len(unanswered) >= 2)  # one query is for the feature level, and one is for this call
+        skip_ahead(1000)
         with pytest.raises(Unavailable):
-            await client.set_subscription("mail", topic="orders")
+            await setting
     async with Client(member.url) as client:
+        view = MemberView(has_tasks=True)
         with pytest.raises(PreconditionFailed, match="consumer groups yet: member m2 runs an older release"):
             await client.set_subscription("mail", topic="orders")
+        view = MemberView(has_tasks=True, has_subscriptions=True)
         await client.set_subscription("mail", topic="orders")
 
 

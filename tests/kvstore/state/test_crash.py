@@ -13,6 +13,8 @@ from kvstore.mvcc.store import MvccStore
 from tests.kvstore.state.crash_child import COMPACTED, compaction_entries, delete_entries
 from tests.kvstore.state.support import Entry, State, state_hash
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -40,7 +42,6 @@ async def hashes_of(path: Path, entries: list[Entry]) -> dict[int, str]:
     return hashes
 
 
-@pytest.mark.slow
 async def test_crash_at_any_slice_of_a_big_delete_leaves_the_state_before_or_after_it(tmp_path: Path) -> None:
     entries = delete_entries()
     expected = await hashes_of(tmp_path / "reference", entries)
@@ -58,7 +59,6 @@ async def test_crash_at_any_slice_of_a_big_delete_leaves_the_state_before_or_aft
     assert hidden > 5, "no crash left rows of a delete that is not visible"
 
 
-@pytest.mark.slow
 async def test_crash_between_the_table_files_of_a_big_delete_leaves_the_state_before_it(tmp_path: Path) -> None:
     entries = delete_entries()
     expected = await hashes_of(tmp_path / "reference", entries)
@@ -73,7 +73,6 @@ async def test_crash_between_the_table_files_of_a_big_delete_leaves_the_state_be
         state.close()
 
 
-@pytest.mark.slow
 async def test_crash_during_compaction_keeps_the_visible_state_and_compaction_resumes(tmp_path: Path) -> None:
     """S-45: the current revision never decreases, and an interrupted compaction can be run again."""
     entries = compaction_entries()
@@ -99,7 +98,6 @@ async def test_crash_during_compaction_keeps_the_visible_state_and_compaction_re
         store.close()
 
 
-@pytest.mark.slow
 async def test_applied_index_matches_the_data_after_a_crash_during_a_flush(tmp_path: Path) -> None:
     flushed = 0
     for path in run_to_every_crash("flush", tmp_path):

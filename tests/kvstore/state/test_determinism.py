@@ -15,10 +15,10 @@ from kvstore.mvcc.leases import LeaseSweeper
 from kvstore.mvcc.store import StoreOptions
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.state import applier as applier_module
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state import workload
 from tests.kvstore.state.model import Model
 from tests.kvstore.state.support import Entry, State, entry, state_hash
+from tests.support.seed import tiered
 
 
 def make_entries(rng: Random, count: int) -> list[Entry]:
@@ -43,8 +43,7 @@ def make_entries(rng: Random, count: int) -> list[Entry]:
     return entries
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", first_seeds(1, of=3))
+@pytest.mark.parametrize("seed", tiered(range(3)))
 async def test_three_members_agree_at_every_index(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = Random(seed)
     entries = make_entries(rng, 60)

@@ -300,7 +300,6 @@ async def test_big_delete_detaches_all_keys_from_their_lease(state: State) -> No
     assert state.store.get_latest(b"k00004") is not None
 
 
-@pytest.mark.slow
 async def test_large_revoke_yields_to_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The revoke works in slices. Its 30,000 keys are scattered among others, so no single range covers them."""
     keys = names(30_000)

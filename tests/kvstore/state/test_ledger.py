@@ -145,7 +145,6 @@ def check(member: Member, now: int) -> None:
         assert sorted(holder.held) == sorted([one.number for one in deliveries if one.holder == holder.id])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("window", [1, 3, 256])
 def test_restarted_ledger_makes_the_same_assignments(monkeypatch: pytest.MonkeyPatch, window: int) -> None:
     monkeypatch.setattr(queue_state, "WINDOW", window)

@@ -16,12 +16,12 @@ from kvstore.mvcc.store import StoreOptions
 from kvstore.pb import kv_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state import workload
 from tests.kvstore.state.model import Model
 from tests.kvstore.state.support import State, response
+from tests.support.seed import tiered
 
-SEEDS = first_seeds(2, of=6)
+SEEDS = tiered(range(6), in_ci=2)
 SMALL = 1  # a delete of more keys than this counts as a big delete
 
 
@@ -82,7 +82,6 @@ async def compare_events(state: State, model: Model, handed_over: bool) -> None:
             assert prev_kv(state.store, event.key, revision.revision) == known
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("big", [False, True], ids=["", "big"])
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_random_requests_get_the_same_responses_as_from_the_model(

@@ -93,7 +93,6 @@ def request_in(batch, run, at):
     return request
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [8000, pytest.param(30_000, marks=pytest.mark.long)])
 def test_fast_batch_parser_agrees_with_protobuf_even_on_corrupt_batches(rounds):
     rng, read = random.Random(1), 0
@@ -110,7 +109,6 @@ def test_fast_batch_parser_agrees_with_protobuf_even_on_corrupt_batches(rounds):
     assert read > rounds // 10
 
 
-@pytest.mark.slow
 async def test_fast_parser_and_protobuf_produce_the_same_rows_and_results(tmp_path, monkeypatch):
     rng, sequences = random.Random(1), Counter()
     batches = [batch_of(rng, sequences, rng.choice([1, 5, 5, 600])) for _ in range(60)]

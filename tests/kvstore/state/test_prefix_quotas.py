@@ -22,10 +22,10 @@ from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.command import Op
 from tests.kvstore.backup.files import save
 from tests.kvstore.backup.test_tasks import load_file
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state import support, workload
 from tests.kvstore.state.recount import assert_exact, recount
 from tests.kvstore.state.support import State, entry, state_hash
+from tests.support.seed import tiered
 
 PREFIXES = [b"", b"a", b"a\0", b"b", b"\xff"]
 LEVEL = FeatureLevel(level=schema.LEVEL_WRITES)
@@ -82,8 +82,7 @@ def a_request(rng: Random, store: MvccStore) -> Message:
     return workload.a_write(rng, store.current_revision, store.compact_revision)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", first_seeds(2, of=12))
+@pytest.mark.parametrize("seed", tiered(range(12), in_ci=2))
 async def test_random_requests_keep_usage_exact_and_are_refused_only_over_quota(
     state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

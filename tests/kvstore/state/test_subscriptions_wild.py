@@ -19,9 +19,9 @@ from kvstore.pb.tasks_pb2 import Delivery, Task, TaskCommand, TaskSubmitRequest
 from kvstore.services.tasks.checks import check_submit
 from kvstore.state.tasks import clearing
 from kvstore.state.tasks.reads import list_tasks
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.support import State, entry, state_hash
 from tests.kvstore.state.test_tasks import MAIL, WORKER, Cluster, ack, put
+from tests.support.seed import tiered
 
 IDS = [*"abcdef", "mail/1/2.0"]
 
@@ -116,8 +116,7 @@ async def drain(cluster: Cluster) -> None:
             return
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", first_seeds(1, of=int(os.environ.get("WILD", "2"))))
+@pytest.mark.parametrize("seed", tiered(range(int(os.environ.get("WILD", "2")))))
 async def test_members_agree_under_random_commands_and_no_rows_leak(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

@@ -76,7 +76,6 @@ async def test_task_starts_beyond_the_limit_of_one_entry_move_to_later_entries(g
     assert ledger.queues["other"].running == 2
 
 
-@pytest.mark.slow
 async def test_schedules_with_large_payloads_fire_a_few_at_a_time(guarded) -> None:
     due = guarded.state.time // MILLISECOND + 1
     for number in range(12):

@@ -49,8 +49,8 @@ from kvstore.state.tasks.reads import list_tasks, read_status
 from kvstore.state.tasks.schedules import NO_SCHEDULE, list_schedules
 from kvstore.state.tasks.submission import NO_TASK
 from kvstore.state.tasks.timer_rows import MILLISECOND, SECOND, timers_until
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.support import State, entry, state_hash
+from tests.support.seed import tiered
 
 WORKER = 5
 
@@ -448,8 +448,7 @@ def a_command(rng: Random, ledger: Ledger, number: int) -> Message:  # noqa: PLR
     return TaskCommand(work=TaskWorkRequest(worker=rng.randint(1, 4), queues=queues, capacity=rng.randint(0, 3)))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", first_seeds(1, of=3))
+@pytest.mark.parametrize("seed", tiered(range(3)))
 async def test_members_agree_regardless_of_entry_grouping_and_restarts(tmp_path: Path, seed: int) -> None:
     rng, entries = Random(seed), []
     first, states = State(tmp_path / "first"), []

@@ -16,8 +16,8 @@ from kvstore.services.tasks.checks import fill_in
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.totals import count_totals
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.test_tasks import MAIL, WORKER, Cluster, ack, cluster, feed_of_two  # noqa: F401
+from tests.support.seed import tiered
 
 IDS = ["a", "b", "c", "mail/1/2.0", "mail/1/3.0"]
 OPTIONS = {
@@ -67,8 +67,7 @@ def steps(cluster: Cluster, rng):  # noqa: F811
     yield lambda: cluster.ask(work={"worker": WORKER, "queues": ["q", MAIL], "capacity": 3, "reports_starts": True})
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", first_seeds(2, of=int(os.environ.get("WILD", "4"))))
+@pytest.mark.parametrize("seed", tiered(range(int(os.environ.get("WILD", "4"))), in_ci=2))
 async def test_queue_counters_match_the_tasks_under_random_requests(cluster: Cluster, seed):  # noqa: F811
     rng = Random(seed)
     await feed_of_two(cluster)

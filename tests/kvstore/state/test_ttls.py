@@ -21,10 +21,10 @@ from kvstore.server.maintenance.task_hashes import hash_tasks
 from kvstore.state import expiry
 from kvstore.state.applier import AppliedResult
 from kvstore.state.checks import check_txn
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.model import refused
 from tests.kvstore.state.support import State, entry, live_bytes, state_hash
 from tests.kvstore.state.ttl_model import MILLISECOND, TtlModel
+from tests.support.seed import tiered
 
 SECOND = 1000 * MILLISECOND
 KEYS = [b"a", b"a\0", b"b", b"c", b"d"]
@@ -81,8 +81,7 @@ def _request(rng: Random):
     return made if isinstance(made, txn.Request) else op(made)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", first_seeds(2, of=20))
+@pytest.mark.parametrize("seed", tiered(range(20), in_ci=2))
 async def test_random_requests_match_the_model_however_entries_are_grouped(tmp_path, monkeypatch, seed) -> None:
     monkeypatch.setattr(deletes, "BIG_DELETE", [10_000, 1][seed % 2])
     rng, model = Random(seed), TtlModel()

@@ -20,8 +20,8 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.state.applier import AppliedResult
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.support import MEMBER, State, entry, state_hash
+from tests.support.seed import tiered
 
 MB = b"x" * 1_000_000
 ALL = pb.RequestOp(request_range=pb.RangeRequest(key=b"k", range_end=b"l"))
@@ -129,7 +129,6 @@ async def test_the_limit_on_compares_does_not_depend_on_grouping(
     assert [state.sinks.answers[2000 + at] == COMPARES_TOO_COSTLY for at in (0, 2, 4)] == [False, True, False]
 
 
-@pytest.mark.slow
 async def test_bytes_copied_by_ignore_value_puts_are_limited_per_entry(state: State) -> None:
     await state.apply(GUARD, *puts(1, MB), pb.PutRequest(key=b"small"))
     touch = pb.PutRequest(key=b"k00000", ignore_value=True)
@@ -139,7 +138,6 @@ async def test_bytes_copied_by_ignore_value_puts_are_limited_per_entry(state: St
     assert state.store.get_latest(b"done") is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["range", "single", "revoke"])
 async def test_keys_deleted_earlier_in_an_entry_are_not_rescanned(state: State, rows_read: list[int], how: str) -> None:
     count = deletes.BIG_DELETE + 1 if how == "revoke" else 2000
@@ -154,7 +152,6 @@ async def test_keys_deleted_earlier_in_an_entry_are_not_rescanned(state: State, 
     assert sum(rows_read) <= 2 * count
 
 
-@pytest.mark.slow
 async def test_previous_values_buffered_for_watchers_are_limited(state: State) -> None:
     for request in (pb.PutRequest, pb.DeleteRangeRequest):
         await state.apply(*puts(50, MB))
@@ -163,7 +160,6 @@ async def test_previous_values_buffered_for_watchers_are_limited(state: State) -
         assert not state.sinks.revisions  # the watch hub reads the events from the store instead
 
 
-@pytest.mark.slow
 async def test_many_small_deletes_in_one_entry_count_as_a_big_one(state: State) -> None:
     await state.apply(*puts(20_000))
     state.sinks.revisions.clear()
@@ -172,7 +168,7 @@ async def test_many_small_deletes_in_one_entry_count_as_a_big_one(state: State) 
     assert not state.store.scan_latest(b"k", None).rows(1)
 
 
-@pytest.mark.parametrize("seed", first_seeds(6, of=20))
+@pytest.mark.parametrize("seed", tiered(range(20), in_ci=6))
 async def test_scans_of_a_write_group_match_a_dictionary(
     state: State, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

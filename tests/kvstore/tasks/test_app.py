@@ -279,6 +279,7 @@ async def test_app_works_on_several_event_loops_and_closes_their_connections(mem
     assert app.client is client, "the outer block still uses the connection"
 
 
+@pytest.mark.slow
 async def test_an_app_works_on_both_sides_of_a_fork(member: RunningMember) -> None:
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", FORKING, member.url, env=clean_environment())
     assert await process.wait() == 0

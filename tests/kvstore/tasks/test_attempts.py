@@ -393,7 +393,6 @@ def test_retry_and_non_retryable_exceptions_work_inside_an_exception_group() -> 
     assert (later.is_final, later.is_requested, later.delay) == (False, True, 60)
 
 
-@pytest.mark.load_sensitive
 async def test_short_heartbeat_timeout_makes_heartbeats_more_frequent(
     app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -402,7 +401,7 @@ async def test_short_heartbeat_timeout_makes_heartbeats_more_frequent(
     # worker's stream.
     monkeypatch.setattr("kvstore.tasks.processes.keeper.Keeper.pulse", lambda *_: None)
 
-    @app.task(heartbeat_timeout=2)
+    @app.task(heartbeat_timeout=2, retries=10, backoff=0.01)  # on a busy machine, an attempt may miss its heartbeat
     async def patient() -> None:
         while True:
             current().progress("alive")

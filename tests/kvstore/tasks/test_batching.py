@@ -80,6 +80,7 @@ async def test_threads_are_reused_and_a_hung_call_blocks_no_other_call() -> None
     assert len(set(used)) == 2
 
 
+@pytest.mark.slow
 def test_a_program_exits_although_it_has_not_closed_its_threads() -> None:
     program = "from kvstore.tasks import threads as t; t.POLL_SECONDS = 0.01; t.Threads().start(lambda: lambda: None)"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

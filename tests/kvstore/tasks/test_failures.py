@@ -240,6 +240,7 @@ async def test_deploy_removes_only_its_own_obsolete_schedules_and_keeps_paused_o
         await app.sync_schedules()
 
 
+@pytest.mark.slow
 async def test_app_needs_permissions_on_its_queues_and_on_its_failure_handlers_queues() -> None:
     with Member() as member:
         async with App(member.address) as admin, App(member.address, name="shop", user="shop", password="p") as app:

@@ -240,6 +240,7 @@ async def test_stopping_worker_releases_unfinished_tasks(member: RunningMember) 
     assert (info.state, info.attempt) == ("waiting", 0)
 
 
+@pytest.mark.slow
 async def test_worker_process_exits_without_waiting_for_a_hung_function(member: RunningMember, tmp_path: Path) -> None:
     (tmp_path / "hanging.py").write_text(HANGING)
     handle = app.handle((await app.client.tasks.submit([Task(name="hang")])).ids[0])

@@ -21,9 +21,7 @@ from tests.support.cluster import Member
 from tests.support.programs import kvctl
 from tests.support.waiting import wait_for
 
-# Chromium aborts its requests, even those to loopback, whenever the host's addresses change (ERR_NETWORK_CHANGED). The
-# partition tests add and remove an address, so they must not run at the same time.
-pytestmark = [pytest.mark.calm, pytest.mark.skipif(PROGRAM is None, reason="Chromium is not installed")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(PROGRAM is None, reason="Chromium is not installed")]
 
 Run = Callable[[str], str]
 MARKUP = "<img src=x onerror=alert(1)>"

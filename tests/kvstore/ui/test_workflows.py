@@ -13,7 +13,7 @@ from tests.kvstore.ui.test_views import MARKUP, OVERRIDE, column, command, go, t
 from tests.support.browser import PROGRAM
 from tests.support.waiting import until, wait_for
 
-pytestmark = [pytest.mark.calm, pytest.mark.skipif(PROGRAM is None, reason="Chromium is not installed")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(PROGRAM is None, reason="Chromium is not installed")]
 
 
 @pytest.fixture(scope="module")

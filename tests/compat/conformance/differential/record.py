@@ -41,7 +41,7 @@ With three members, membership changes and MoveLeader are left out, and the list
 **Failure scenarios.** Members crash, hang, shut down or fall behind, to provoke the errors that the random cases do not
 reach. Most scenarios have three members on each side.
 
-If a case differs, the exit code is 1, and a random case is shrunk and printed as Python. `make test` runs fixed seeds
+If a case differs, the exit code is 1, and a random case is shrunk and printed as Python. CI runs fixed seeds
 of the random cases. `--record` adds the result of a longer run to this page.
 
 ## Results

@@ -195,6 +195,7 @@ def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         yield pair
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FOUND)
 def test_case_that_once_differed_matches_etcd(pair: Pair, name: str) -> None:
     if pair.members > 1 and name in OF_ONE_MEMBER:
@@ -202,6 +203,7 @@ def test_case_that_once_differed_matches_etcd(pair: Pair, name: str) -> None:
     pair.play(FOUND[name])
 
 
+@pytest.mark.slow
 def test_responses_to_random_requests_match_etcd(pair: Pair) -> None:
     for seed in share(SEEDS[pair.reference, pair.members], TRIED, "DIFFERENTIAL_SEED"):
         found = report(pair, Generator(seed, pair.served, pair.members).case())
@@ -209,6 +211,7 @@ def test_responses_to_random_requests_match_etcd(pair: Pair) -> None:
     print(pair.coverage.report(pair.reference))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pair", [("3.5.1", 1)], indirect=True)
 def test_injected_difference_is_found_and_shrunk(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """Shows that the comparison can fail: the value of one put is dropped on its way to kvstore."""

@@ -8,6 +8,7 @@ from tests.compat.conformance.differential.servers import PROGRAMS, REFERENCES, 
 OF_GO = "context deadline exceeded"  # Go's own error text, which lacks etcd's prefix
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reference", list(REFERENCES))
 def test_etcd_binary_lacks_exactly_the_listed_error_texts(reference: str) -> None:
     if not is_installed(reference):

@@ -18,7 +18,6 @@ VALUES = st.one_of(st.binary(max_size=100), st.integers(0, 20_000).map(lambda si
 BUCKETS = st.dictionaries(NAMES, st.dictionaries(st.binary(min_size=1, max_size=300), VALUES, max_size=40), max_size=6)
 
 
-@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(buckets=BUCKETS, take_every=st.integers(1, 50))
 def test_reader_returns_the_buckets_that_were_written(
@@ -34,6 +33,7 @@ def test_reader_returns_the_buckets_that_were_written(
         assert list(reader.rows(b"none of that name")) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [0, 1, 100, 130, 20_000])
 @pytest.mark.parametrize("size", [0, 10, 2000, 9000])
 def test_written_file_passes_bbolts_consistency_check(tmp_path: Path, count: int, size: int) -> None:
@@ -52,7 +52,6 @@ def test_written_file_passes_bbolts_consistency_check(tmp_path: Path, count: int
     assert decode(path)[b"many"] == rows
 
 
-@pytest.mark.slow
 def test_memory_does_not_grow_with_the_file() -> None:
     writer = BboltWriter()
     writer.begin(b"b")

@@ -15,6 +15,7 @@ from kvstore.backup.etcd.bbolt import reader as reader_module
 from kvstore.backup.etcd.bbolt.format import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE, PAGE_BYTES, PageKind
 from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
 from tests.kvstore.backup.bbolt.files import decode, encode
+from tests.support.descriptors import open_files
 
 GOOD = encode(
     {
@@ -62,7 +63,6 @@ HEADS = st.integers(0, len(GOOD) // PAGE_BYTES - 1).flatmap(
 )
 
 
-@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     changes=st.one_of(
@@ -226,8 +226,7 @@ def test_one_corrupt_meta_page_is_tolerated_but_two_are_not(tmp_path: Path) -> N
 def test_failed_open_leaks_no_file_descriptor(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"no bbolt")
-    before = len(os.listdir("/proc/self/fd"))
     for _ in range(10):
         with pytest.raises(BboltError):
             BboltReader(path)
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert open_files(tmp_path) == []

@@ -13,9 +13,9 @@ from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task, TaskCo
 from kvstore.services.tasks.checks import fill_in
 from kvstore.state.tasks import journals
 from kvstore.state.tasks.reads import list_tasks
-from tests.kvstore.seeds import first_seeds
 from tests.kvstore.state.test_tasks import WORKER, ack
 from tests.kvstore.state.workflows.support import DAY, NEVER_TRUE, Kind, increment, run, signal
+from tests.support.seed import tiered
 
 IDS = "abcdef"
 OPTIONS = {
@@ -77,7 +77,7 @@ def steps(runs, rng, seen):
     yield from [suspend] * 2 * runs.status(id_).task.is_workflow
 
 
-@pytest.mark.parametrize("seed", first_seeds(1, of=int(os.environ.get("WILD", "6"))))
+@pytest.mark.parametrize("seed", tiered(range(int(os.environ.get("WILD", "6")))))
 async def test_random_commands_lose_no_wake_up_and_leave_no_rows(runs, monkeypatch, seed):
     monkeypatch.setattr(journals, "DROPPED_MAX", 3)
     rng, seen, suspended = Random(seed), {}, 0

@@ -196,6 +196,7 @@ def test_crashes_reveal_state_that_a_step_keeps_in_memory(offline):
         InlineRun(crash=True).run(careless)
 
 
+@pytest.mark.slow
 def test_testing_module_needs_no_server_packages():
     check = "import sys, kvstore.tasks.workflows.testing; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", check], capture_output=True, text=True, check=True).stdout.split()
