@@ -32,7 +32,9 @@ os.environ.update({"GOMAXPROCS": "1", "GOGC": "400"} | os.environ)
 
 # grpcio and urllib would send calls to the tests' own servers through the user's proxy, which downloads still need.
 UNPROXIED = "localhost,127.0.0.1,::1,127.0.0.0/8,198.18.0.0/16"
-os.environ["no_proxy"] = ",".join(filter(None, [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), UNPROXIED]))
+_users = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+if _users != "*":
+    os.environ["no_proxy"] = f"{_users},{UNPROXIED}" if _users else UNPROXIED
 
 # grpcio's threads would log each connection that a test closes, also while pytest does not capture the output. grpcio
 # reads this variable when it is first used. The programs that the tests start must not inherit it.

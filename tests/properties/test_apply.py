@@ -11,7 +11,7 @@ from tests.support.seed import tries_all
 
 # A request to a store that a seed has filled can take seconds, so only `make test-all` runs all steps of every seed.
 SEEDS = [  # add any seed that finds a bug, with STEPS
-    pytest.param(2, 30, id="short"),
+    pytest.param(4, 30, id="short"),
     pytest.param(2, STEPS, id="empty", marks=pytest.mark.slow),
     pytest.param(1, 40, id="large values", marks=pytest.mark.slow),
     pytest.param(3, 40, id="many keys", marks=pytest.mark.slow),

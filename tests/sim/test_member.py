@@ -30,8 +30,8 @@ from tests.sim.member.world import World
 from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
 from tests.support.seed import FIXED, simulated, tiered
 
-# Seeds differ in their kinds of faults and their options. Those that CI adds have the kinds that the first lacks.
-FURTHER_SEEDS = (3, 4)
+# Seeds differ in their kinds of faults and their options. So CI runs these in addition to the first.
+FURTHER_SEEDS = (2, 3, 4)
 
 
 @pytest.mark.parametrize("seed", simulated("MEMBER_SEED", FURTHER_SEEDS, in_a_row=8))

@@ -16,7 +16,7 @@ from raft.testing.sim.trace import Trace
 from tests.sim.mutants.mutant import ROOT, load_all, mutated, simulate
 from tests.support.seed import FIXED, simulated
 
-# Seeds differ in their kinds of faults and their options. Those that CI adds have the kinds that the first lacks.
+# Seeds differ in their kinds of faults and their options. So CI runs these in addition to the first.
 FURTHER_SEEDS = (4, 6)
 
 

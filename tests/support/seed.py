@@ -36,9 +36,10 @@ def simulated(variable: str, further: Sequence[int], in_a_row: int) -> list[obje
 
     `make test-all` runs `in_a_row` consecutive seeds from each of the former.
     """
-    if tries_all():
-        return [first + at for first in seeds(variable) for at in range(in_a_row)]
-    return [*seeds(variable), *[pytest.param(seed, marks=pytest.mark.slow) for seed in further]]
+    chosen = sorted({first + at for first in seeds(variable) for at in range(in_a_row if tries_all() else 1)})
+    if os.environ.get(variable):
+        return [*chosen]
+    return [*chosen, *[pytest.param(seed, marks=pytest.mark.slow) for seed in further if seed not in chosen]]
 
 
 def tiered(numbers: Sequence[int], in_ci: int = 1) -> list[object]:
