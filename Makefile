@@ -177,6 +177,9 @@ sim-backups: $(DEV_READY) ## sim: log shipping, retention and restores on a faul
 sim-workflows: N = 100
 sim-workflows: $(DEV_READY) ## sim: 100 workflow runs for each seed, with failing workers and members (FIRST, N, SEED; ARGS=--trace)
 	$(BIN)/python -m tests.sim.workflows $(SEEDS) $(ARGS)
+sim-programs: N = 5000
+sim-programs: $(DEV_READY) ## sim: generated workflows against plain asyncio (FIRST, N; ARGS=careless)
+	$(BIN)/python -m tests.properties.workflows $(FIRST) $(N) $(ARGS)
 sim-front-door: N = 100
 sim-front-door: $(DEV_READY) ## sim: raft.Member with crashes, partitions and lost disks (FIRST, N, SEED)
 	$(BIN)/python -m tests.sim.front_door $(SEEDS) $(ARGS)

@@ -122,6 +122,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "a run's journal | {} signals and {}": [journals.SIGNALS_MAX, size(journals.SIGNAL_BYTES_MAX)],
     "one transaction sends | {}": [transactions.TASKS_MAX],
     "a signal's name | 1 to {} bytes": [task_rules.SIGNAL_NAME_BYTES_MAX],
+    "a run's status | {}": [size(task_rules.STATUS_BYTES_MAX)],
     "levels of children | {}": [checkpoints.DEPTH_MAX],
     "page of a journal | {} entries or {}": [task_rules.DROPPED_MAX, size(reads.PAGE_BYTES)],
     # Topics

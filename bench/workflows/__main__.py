@@ -11,7 +11,7 @@ from bench.measure import QUICK, Effort, RefusedError
 from bench.turns import TURN
 from bench.workflows import race, suspended
 
-PARTS: Final = ("rates", "kill", "sleeping", "replay")
+PARTS: Final = ("rates", "kill", "sleeping", "replay", "fan-in")
 
 
 def parse() -> argparse.Namespace:
@@ -39,6 +39,8 @@ async def measure(options: argparse.Namespace) -> None:
         await suspended.sleeping(options.runs, effort, 8 if options.quick else 60)
     if "replay" in options.only:
         await suspended.replay((100, 1000), 3 if options.quick else 15)
+    if "fan-in" in options.only:
+        await suspended.fan_in((10, 100) if options.quick else (100, 1000), options.rounds)
 
 
 def main() -> int:

@@ -2,12 +2,13 @@
 
 import asyncio
 import time
+from contextlib import aclosing
 from datetime import timedelta
 from typing import Final
 
 from bench.workflows import program
 from kvstore.tasks import App
-from kvstore.tasks.workflows import sleep, step, wait_for
+from kvstore.tasks.workflows import child, sleep, step, wait_for
 
 BATCH: Final = 500  # runs in a request
 POLL_SECONDS: Final = 0.1
@@ -54,6 +55,34 @@ async def waiting(steps: int) -> int:
     number = await counting(steps)
     await wait_for("go")
     return number
+
+
+@App().task(queue="children")  # no worker runs it
+async def idle() -> None:
+    pass
+
+
+@app.workflow
+async def fanning(count: int) -> int:
+    children = [await child(idle) for _ in range(count)]
+    return len(await asyncio.gather(*[one.result() for one in children]))
+
+
+async def fan_in(count: int) -> None:
+    """Run a parent whose children finish one at a time, each when the parent is suspended again."""
+    tasks = app.client.tasks
+    handle, lease = await app.submit(fanning, count), (await app.client.lease_grant(3600)).id
+    attempts = []
+    async with aclosing(aiter(tasks.work(lease, ["children"], count))) as stream:
+        while len(attempts) < count:
+            attempts += (await anext(stream)).attempts
+        for attempt in attempts:
+            while (await handle.info()).state != "delayed":  # noqa: ASYNC110
+                await asyncio.sleep(0.002)
+            await tasks.complete(attempt.task.id, attempt.token)
+    await app.client.lease_revoke(lease)
+    if (result := await handle.result()) != count:
+        raise ValueError(f"a parent of {count} children returned {result!r}")
 
 
 async def run(steps: int) -> int:
@@ -113,6 +142,7 @@ async def caller() -> None:
             start_sleeping=start_sleeping,
             start_waiting=start_waiting,
             resume=resume,
+            fan_in=fan_in,
         )
 
 

@@ -1,12 +1,13 @@
 """Measures what suspended runs cost: memory and puts while they sleep, and the replay when one resumes."""
 
 import asyncio
+import statistics
 import time
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from bench.clusters import cluster, resident_bytes
+from bench.clusters import cluster, cpu_seconds, resident_bytes
 from bench.keeping import puts
 from bench.measure import MIB, REST_SECONDS, Effort, RefusedError, Scene, seed
 from bench.turns import Numbers, compare, warm_up_turns
@@ -50,8 +51,23 @@ async def replay(lengths: tuple[int, int], turns: int) -> None:
         system = replace(served, tuned_for=count)
         async with system.program("worker"), system.program("caller") as caller:
             ids = {steps: await caller.call("start_waiting", steps, count) for steps in lengths}
+        # A new worker has none of the runs in its memory.
+        async with system.program("worker"), system.program("caller") as caller:
             await compare({f"{steps:,} steps": partial(_resume, caller, ids[steps], steps) for steps in lengths}, turns)
 
 
 async def _resume(caller: Program, ids: list[str], steps: int) -> Numbers:
     return {"ms to resume a run": 1000 * await caller.call("resume", ids.pop(), steps)}
+
+
+async def fan_in(counts: tuple[int, int], rounds: int) -> None:
+    """Print the worker's CPU time for each child of a parent that is woken by each of them."""
+    async with serving(OURS) as system, system.program("worker") as worker, system.program("caller") as caller:
+        await caller.call("fan_in", counts[0])
+        found: dict[int, list[float]] = {count: [] for count in counts}
+        for count in counts * rounds:
+            before = cpu_seconds([worker.pid])
+            await caller.call("fan_in", count)
+            found[count].append(1000 * (cpu_seconds([worker.pid]) - before) / count)
+    print("\n| children | the worker's ms of CPU time for each |\n|--:|--:|")
+    print("\n".join(f"| {count:,} | {statistics.median(times):.2f} |" for count, times in found.items()), flush=True)

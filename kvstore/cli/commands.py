@@ -11,6 +11,7 @@ import typer
 
 from kvstore.cli.help import Command, Group
 from kvstore.cli.options import VERSION_OPTION, option
+from kvstore.cli.replay import replay
 from kvstore.cli.restore import restore
 from kvstore.cli.worker import worker
 from kvstore.settings.flags import SETTINGS
@@ -61,6 +62,7 @@ app.command(
 
 app.command(cls=Command)(restore)
 app.command(cls=Command)(worker)
+app.command(cls=Command)(replay)
 
 
 @app.command(cls=Command)

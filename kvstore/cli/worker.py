@@ -89,7 +89,7 @@ def worker(
     standard_log = set_up_log()
     worker_tasks.isolate()
     sources = Sources() if reload else None
-    found = _find(app) if sources is None else sources.restart_on_error(partial(_find, app))
+    found = find_app(app) if sources is None else sources.restart_on_error(partial(find_app, app))
     worker_log.enable()
     found.around_worker(worker_log.enable)  # runs after the app's hooks, which may disable kvstore's loggers
     if endpoints:
@@ -110,7 +110,7 @@ def worker(
     raise typer.Exit(worker_process.run(found, made, sources))
 
 
-def _find(where: str) -> "App":
+def find_app(where: str) -> "App":
     """Import and return the app named by MODULE:APP. Raises BadParameter if there is no such app."""
     from kvstore.tasks import App
 

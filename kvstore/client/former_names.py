@@ -19,7 +19,6 @@ _MOVED: Final = {
     "client.topics.ordered": "subscriber subscription_attempts=attempts subscription_loops=loops "
     "subscription_reader=reader subscription_redelivery=redelivery subscription_turn=turn",
     "tasks.attempt": "call group_results log_context outcome signals",
-    "tasks.codec": "models signature",
     "tasks.processes": "child child_main child_output guard keeper keeper_main stand_in",
     "tasks.worker": "job linger=job reporter runner task_log",
 }
@@ -27,6 +26,11 @@ CURRENT_NAMES: Final = {
     f"kvstore.{folder.partition('.')[0]}.{name.partition('=')[0]}": f"kvstore.{folder}.{name.rpartition('=')[2]}"
     for folder, names in _MOVED.items()
     for name in names.split()
+} | {
+    "kvstore.tasks.codec": "kvstore.common.codec",
+    "kvstore.tasks.models": "kvstore.common.codec.models",
+    "kvstore.tasks.codec.models": "kvstore.common.codec.models",
+    "kvstore.tasks.codec.signature": "kvstore.tasks.signature",
 }
 # The former base classes of `Client`, by module. Each of these names is an alias of `Client`.
 CLIENT_ALIASES: Final = {

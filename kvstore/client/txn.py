@@ -17,12 +17,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from numbers import Integral
-from typing import Final, Literal, TypeAlias, TypedDict, Unpack, overload
+from typing import Any, Final, Literal, TypeAlias, TypedDict, Unpack, overload
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.task_ids import check_name
 from kvstore.client.types import Bytes, key_range, to_bytes
-from kvstore.common import topics
+from kvstore.common import codec, topics
 from kvstore.common.transactions import AnyTxn, all_ops
 from kvstore.pb import keys_pb2, rpc_pb2
 from kvstore.pb.tasks_pb2 import Task
@@ -212,14 +212,18 @@ def submit(task: Task) -> Task:
     return task
 
 
-def signal(run_id: str, name: str, value: object = None) -> keys_pb2.SignalRequest:
-    """Build an operation that sends a signal to a workflow run. `value` must be JSON data."""
+def signal(run_id: str, name: str, value: object = None, *, kind: Any = None) -> keys_pb2.SignalRequest:
+    """Build an operation that sends a signal to a workflow run. `value` may have any type that a task's argument may.
+
+    kind: the type that the run waits for. It is needed only for a union whose members look alike as JSON.
+    """
     if not isinstance(run_id, str):
         raise InvalidOption(f"a run's id must be a str, not {type(run_id).__name__}")
     check_name("a signal", name)
     try:
-        return keys_pb2.SignalRequest(id=run_id, name=name, data=json.dumps(value, separators=(",", ":")).encode())
-    except (TypeError, ValueError) as error:
+        data = codec.encode_untyped(value) if kind is None else codec.encode_tagged(value, kind)
+        return keys_pb2.SignalRequest(id=run_id, name=name, data=json.dumps(data, separators=(",", ":")).encode())
+    except (TypeError, ValueError, RecursionError) as error:
         raise InvalidOption(f"the value of the signal {name} must be JSON-serializable: {error}") from None
 
 

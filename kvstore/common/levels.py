@@ -16,3 +16,5 @@ WRITES: Final = 3
 TRANSACTIONS: Final = 4
 # Level 5 adds workflows: journals, signals, children and suspended tasks.
 WORKFLOWS: Final = 5
+# Level 6: a workflow run has a status, can be rerun from a step, and reports its compensation and its unread signals.
+RUN_STATUS: Final = 6

@@ -5,6 +5,7 @@ This module needs the extra `pydantic-ai`.
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import fields, is_dataclass, replace
+from functools import partial
 from typing import Any, Final, Self
 from weakref import WeakKeyDictionary
 
@@ -14,7 +15,9 @@ from pydantic_ai import durable_exec as durable
 from pydantic_ai.messages import ModelRequest, ModelResponse, SystemPromptPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.tools import AgentDepsT
 
-from kvstore.tasks import NonRetryable, workflows
+from kvstore.client.durations import duration_ms
+from kvstore.common.task_rules import BACKOFF_MAX_MS
+from kvstore.tasks import workflows
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.run import Run, current_run
 
@@ -47,7 +50,12 @@ class KvstoreDurability(durable.BaseDurabilityCapability[AgentDepsT]):
 
     def __init__(self, *, steps: workflows.StepOptions | None = None, **options: Any) -> None:
         super().__init__(**options)
-        self._step = workflows.step.using(**steps or {})
+        longest = duration_ms("backoff_max", (steps or {}).get("backoff_max") or BACKOFF_MAX_MS / 1000) / 1000
+        defaults = workflows.StepOptions(
+            retry_if=lambda error: not durable.is_non_retryable(error),
+            retry_after=partial(durable.model_error_retry_after, maximum=longest),
+        )
+        self._step = workflows.step.using(**defaults | (steps or {}))
 
     @property
     def in_durable_context(self) -> bool:
@@ -84,12 +92,7 @@ class _Steps(durable.JournalCallableOperationBackend[Any]):
         self, *, name: str, body: Callable[[], Awaitable[object]], cache_key: object, config: Any, **_: object
     ) -> object:
         async def unit() -> Any:
-            try:
-                return await body()
-            except Exception as error:
-                if durable.is_non_retryable(error):  # the workflow must still be able to catch it by its own class
-                    error.__class__ = type(type(error).__name__, (type(error), NonRetryable), {})
-                raise
+            return await body()
 
         return await config.using(name=name, key=cache_key)(unit)
 

@@ -273,7 +273,7 @@ class JournalEntry(_message.Message):
         RETRY: JournalEntry._Kind.ValueType  # 2
         """A try of a step has failed with `error`. The next try follows after `wait_ms`."""
         VALUE: JournalEntry._Kind.ValueType  # 3
-        """The run has taken a time or a random value."""
+        """The run has taken a time or a random value, or has set its status."""
         PATCH: JournalEntry._Kind.ValueType  # 4
         """The run has chosen between old and new code."""
         SLEEP: JournalEntry._Kind.ValueType  # 5
@@ -309,7 +309,7 @@ class JournalEntry(_message.Message):
     RETRY: JournalEntry.Kind.ValueType  # 2
     """A try of a step has failed with `error`. The next try follows after `wait_ms`."""
     VALUE: JournalEntry.Kind.ValueType  # 3
-    """The run has taken a time or a random value."""
+    """The run has taken a time or a random value, or has set its status."""
     PATCH: JournalEntry.Kind.ValueType  # 4
     """The run has chosen between old and new code."""
     SLEEP: JournalEntry.Kind.ValueType  # 5
@@ -347,6 +347,10 @@ class JournalEntry(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     TOOK_MS_FIELD_NUMBER: _builtins.int
+    BRANCH_FIELD_NUMBER: _builtins.int
+    CALL_FIELD_NUMBER: _builtins.int
+    IS_INSERTED_FIELD_NUMBER: _builtins.int
+    COMPENSATED_FROM_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Set by the cluster: the position in the journal, from 1."""
     time_ms: _builtins.int
@@ -366,12 +370,20 @@ class JournalEntry(_message.Message):
     user: _builtins.str
     """Set by the cluster for SIGNAL, CANCEL and RESUME: who has sent the request."""
     state: Global___TaskState.ValueType
-    """Set by the cluster for CHILD_END: DONE, FAILED or CANCELLED."""
+    """For CHILD_END: DONE, FAILED or CANCELLED. For RETRY: CANCELLED if interrupted."""
     took_ms: _builtins.int
     """For STEP and RETRY: how long the step's function has run."""
+    branch: _builtins.int
+    """A hash of the function's branch that has called the operation. Only workers interpret this field and the next two."""
+    call: _builtins.int
+    """A hash that tells the operation from equal ones in the same or in other branches."""
+    is_inserted: _builtins.bool
+    """New code has called the operation before others that were recorded earlier."""
+    compensated_from: _builtins.int
+    """For FAILED: the first step that has compensated for the failure. 0: none has."""
     @_builtins.property
     def numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Other entries to which this one refers."""
+        """Other entries to which this one refers. For RESUME: the request's `from_entry`."""
 
     def __init__(
         self,
@@ -388,10 +400,14 @@ class JournalEntry(_message.Message):
         user: _builtins.str = ...,
         state: Global___TaskState.ValueType = ...,
         took_ms: _builtins.int = ...,
+        branch: _builtins.int = ...,
+        call: _builtins.int = ...,
+        is_inserted: _builtins.bool = ...,
+        compensated_from: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_wait_ms", b"_wait_ms", "wait_ms", b"wait_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wait_ms", b"_wait_ms", "data", b"data", "error", b"error", "key", b"key", "kind", b"kind", "name", b"name", "number", b"number", "numbers", b"numbers", "state", b"state", "time_ms", b"time_ms", "took_ms", b"took_ms", "user", b"user", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wait_ms", b"_wait_ms", "branch", b"branch", "call", b"call", "compensated_from", b"compensated_from", "data", b"data", "error", b"error", "is_inserted", b"is_inserted", "key", b"key", "kind", b"kind", "name", b"name", "number", b"number", "numbers", b"numbers", "state", b"state", "time_ms", b"time_ms", "took_ms", b"took_ms", "user", b"user", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__wait_ms: _TypeAlias = _typing.Literal["wait_ms"]  # noqa: Y015
     _WhichOneofArgType__wait_ms: _TypeAlias = _typing.Literal["_wait_ms", b"_wait_ms"]  # noqa: Y015
@@ -439,6 +455,7 @@ class TaskJournalResponse(_message.Message):
     SERIAL_FIELD_NUMBER: _builtins.int
     NOW_MS_FIELD_NUMBER: _builtins.int
     OFFSET_MS_FIELD_NUMBER: _builtins.int
+    SEEN_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """There may be more entries after this page."""
     serial: _builtins.int
@@ -447,6 +464,8 @@ class TaskJournalResponse(_message.Message):
     """The time of the newest log entry."""
     offset_ms: _builtins.int
     """0, unless an operator has set the cluster's time back."""
+    seen: _builtins.int
+    """The `seen` of the run's last Suspension. 0 below feature level 6."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -462,10 +481,11 @@ class TaskJournalResponse(_message.Message):
         serial: _builtins.int = ...,
         now_ms: _builtins.int = ...,
         offset_ms: _builtins.int = ...,
+        seen: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "header", b"header", "more", b"more", "now_ms", b"now_ms", "offset_ms", b"offset_ms", "serial", b"serial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "header", b"header", "more", b"more", "now_ms", b"now_ms", "offset_ms", b"offset_ms", "seen", b"seen", "serial", b"serial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -480,10 +500,13 @@ class Checkpoint(_message.Message):
     ENTRY_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     DROP_FIELD_NUMBER: _builtins.int
+    IS_STATUS_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """Number of the last entry that a worker has written with the same key, or 0. If there is a later one, the request
     counts as repeated. So the transaction of a step commits only once.
     """
+    is_status: _builtins.bool
+    """The entry's data, of at most 4 KiB, becomes TaskStatus.status. Needs feature level 6."""
     @_builtins.property
     def entry(self) -> Global___JournalEntry:
         """The entry to append, atomically with the request's transaction and tasks. Unset: the request can have neither.
@@ -501,10 +524,11 @@ class Checkpoint(_message.Message):
         entry: Global___JournalEntry | None = ...,
         after: _builtins.int = ...,
         drop: _abc.Iterable[_builtins.int] | None = ...,
+        is_status: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "drop", b"drop", "entry", b"entry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "drop", b"drop", "entry", b"entry", "is_status", b"is_status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -952,12 +976,17 @@ class TaskCompleteRequest(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     KEYS_TXN_FIELD_NUMBER: _builtins.int
     CHECKPOINT_FIELD_NUMBER: _builtins.int
+    RECEIVED_SIGNALS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     token: _builtins.int
     """The attempt's fencing token."""
     result: _builtins.bytes
     """The function's result, for TaskStatus.result. The cluster does not interpret it."""
+    received_signals: _builtins.int
+    """For a workflow run: how many of the signals in its journal it has received. From feature level 6 on, the others are
+    reported as unread.
+    """
     @_builtins.property
     def txn(self) -> _rpc_pb2.TxnRequest:
         """Committed with the completion. If a compare fails, the `failure` operations run and the attempt stays open."""
@@ -984,12 +1013,15 @@ class TaskCompleteRequest(_message.Message):
         tasks: _abc.Iterable[Global___Task] | None = ...,
         keys_txn: _keys_pb2.KeysTxnRequest | None = ...,
         checkpoint: Global___Checkpoint | None = ...,
+        received_signals: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "keys_txn", b"keys_txn", "txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals", "checkpoint", b"checkpoint", "keys_txn", b"keys_txn", "received_signals", b"received_signals", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "id", b"id", "keys_txn", b"keys_txn", "result", b"result", "tasks", b"tasks", "token", b"token", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals", "checkpoint", b"checkpoint", "id", b"id", "keys_txn", b"keys_txn", "received_signals", b"received_signals", "result", b"result", "tasks", b"tasks", "token", b"token", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__received_signals: _TypeAlias = _typing.Literal["received_signals"]  # noqa: Y015
+    _WhichOneofArgType__received_signals: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__received_signals) -> _WhichOneofReturnType__received_signals | None: ...
 
 Global___TaskCompleteRequest: _TypeAlias = TaskCompleteRequest  # noqa: Y015
 
@@ -1007,6 +1039,7 @@ class TaskCompleteResponse(_message.Message):
     KEYS_TXN_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
+    UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
     completed: _builtins.bool
     """False if a compare of the transaction failed."""
     repeated: _builtins.bool
@@ -1015,6 +1048,8 @@ class TaskCompleteResponse(_message.Message):
     """With `checkpoint`: the number of the new entry. 0: none was appended."""
     time_ms: _builtins.int
     """With `number`: the time of the new entry."""
+    unread_signals: _builtins.int
+    """As in TaskStatus."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1040,10 +1075,11 @@ class TaskCompleteResponse(_message.Message):
         keys_txn: _keys_pb2.KeysTxnResponse | None = ...,
         number: _builtins.int = ...,
         time_ms: _builtins.int = ...,
+        unread_signals: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "keys_txn", b"keys_txn", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed", b"completed", "duplicates", b"duplicates", "header", b"header", "keys_txn", b"keys_txn", "number", b"number", "repeated", b"repeated", "time_ms", b"time_ms", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed", b"completed", "duplicates", b"duplicates", "header", b"header", "keys_txn", b"keys_txn", "number", b"number", "repeated", b"repeated", "time_ms", b"time_ms", "txn", b"txn", "unread_signals", b"unread_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1288,16 +1324,22 @@ class TaskRetryRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
+    FROM_ENTRY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
+    from_entry: _builtins.int
+    """For a finished workflow run: the number of a step's entry in its journal. That step and all that the run has begun
+    after it run again. The run may be DONE, unless it has a parent or belongs to a group. Needs feature level 6.
+    """
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
+        from_entry: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_entry", b"from_entry", "id", b"id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1310,16 +1352,20 @@ class TaskRetryResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HEADER_FIELD_NUMBER: _builtins.int
+    HAS_COMPENSATED_FIELD_NUMBER: _builtins.int
+    has_compensated: _builtins.bool
+    """As in TaskStatus before the request."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     def __init__(
         self,
         *,
         header: _rpc_pb2.ResponseHeader | None = ...,
+        has_compensated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_compensated", b"has_compensated", "header", b"header"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1393,6 +1439,9 @@ class TaskStatus(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
+    HAS_COMPENSATED_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     """The current state."""
     attempt: _builtins.int
@@ -1409,6 +1458,14 @@ class TaskStatus(_message.Message):
     """A Unix time that depends on the state: the due time if DELAYED, the attempt's timeout if RUNNING, and the finish
     time if finished. 0: none.
     """
+    status: _builtins.bytes
+    """The next fields are for workflow runs, and are set from feature level 6 on.
+    What the run has last set as its status. Only workers and clients interpret it.
+    """
+    unread_signals: _builtins.int
+    """Number of acknowledged signals that the run had not received when it was DONE."""
+    has_compensated: _builtins.bool
+    """The run is FAILED or CANCELLED, and it or one of its children has compensated. Retry does not undo that."""
     @_builtins.property
     def task(self) -> Global___Task:
         """The definition, as it was submitted."""
@@ -1424,10 +1481,13 @@ class TaskStatus(_message.Message):
         error: _builtins.str = ...,
         result: _builtins.bytes = ...,
         time_ms: _builtins.int = ...,
+        status: _builtins.bytes = ...,
+        unread_signals: _builtins.int = ...,
+        has_compensated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "progress", b"progress", "result", b"result", "state", b"state", "task", b"task", "time_ms", b"time_ms", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "has_compensated", b"has_compensated", "progress", b"progress", "result", b"result", "state", b"state", "status", b"status", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2964,6 +3024,9 @@ class JournalHead(_message.Message):
     SIGNALS_FIELD_NUMBER: _builtins.int
     SIGNAL_BYTES_FIELD_NUMBER: _builtins.int
     IS_CANCELLED_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    SEEN_FIELD_NUMBER: _builtins.int
+    HAS_COMPENSATED_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """Part of the row keys of the entries."""
     last: _builtins.int
@@ -2976,6 +3039,12 @@ class JournalHead(_message.Message):
     signal_bytes: _builtins.int
     is_cancelled: _builtins.bool
     """A CANCEL entry was appended since the run was started or resumed."""
+    status: _builtins.int
+    """Number of the entry that holds the run's status."""
+    seen: _builtins.int
+    """As in TaskJournalResponse."""
+    has_compensated: _builtins.bool
+    """The run or a child has compensated since the run was started or resumed."""
     def __init__(
         self,
         *,
@@ -2986,10 +3055,13 @@ class JournalHead(_message.Message):
         signals: _builtins.int = ...,
         signal_bytes: _builtins.int = ...,
         is_cancelled: _builtins.bool = ...,
+        status: _builtins.int = ...,
+        seen: _builtins.int = ...,
+        has_compensated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_cancelled", b"is_cancelled", "last", b"last", "record_bytes", b"record_bytes", "records", b"records", "serial", b"serial", "signal_bytes", b"signal_bytes", "signals", b"signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_compensated", b"has_compensated", "is_cancelled", b"is_cancelled", "last", b"last", "record_bytes", b"record_bytes", "records", b"records", "seen", b"seen", "serial", b"serial", "signal_bytes", b"signal_bytes", "signals", b"signals", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3181,6 +3253,7 @@ class TaskEnd(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     TIME_FIELD_NUMBER: _builtins.int
     TIMER_FIELD_NUMBER: _builtins.int
+    UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
     ERROR_BYTES_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     token: _builtins.int
@@ -3192,6 +3265,7 @@ class TaskEnd(_message.Message):
     time: _builtins.int
     timer: _builtins.int
     """Number of the timer that deletes the task."""
+    unread_signals: _builtins.int
     error_bytes: _builtins.int
     """Bytes of `error` that count towards the storage quota."""
     def __init__(
@@ -3205,11 +3279,12 @@ class TaskEnd(_message.Message):
         error: _builtins.str = ...,
         time: _builtins.int = ...,
         timer: _builtins.int = ...,
+        unread_signals: _builtins.int = ...,
         error_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "error_bytes", b"error_bytes", "result", b"result", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "error_bytes", b"error_bytes", "result", b"result", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -206,8 +206,8 @@ class TasksServicer:
         """Requeues a dead-lettered or cancelled task, and resets its retry count. It has no effect on an unfinished task.
         A workflow run keeps its journal, and gets a RESUME entry.
         Permission: write on the queue key.
-        Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, or if its subscription
-        is still removing the messages from before a seek.
+        Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, if `from_entry` does not
+        apply to it, or if its subscription is still removing the messages from before a seek.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

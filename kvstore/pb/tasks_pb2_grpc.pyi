@@ -102,8 +102,8 @@ class TasksStub:
     """Requeues a dead-lettered or cancelled task, and resets its retry count. It has no effect on an unfinished task.
     A workflow run keeps its journal, and gets a RESUME entry.
     Permission: write on the queue key.
-    Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, or if its subscription
-    is still removing the messages from before a seek.
+    Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, if `from_entry` does not
+    apply to it, or if its subscription is still removing the messages from before a seek.
     """
     Get: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskGetRequest, _tasks_pb2.TaskGetResponse]
     """Returns the status of a task, optionally after waiting for the task to finish.
@@ -236,8 +236,8 @@ class TasksAsyncStub(TasksStub):
     """Requeues a dead-lettered or cancelled task, and resets its retry count. It has no effect on an unfinished task.
     A workflow run keeps its journal, and gets a RESUME entry.
     Permission: write on the queue key.
-    Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, or if its subscription
-    is still removing the messages from before a seek.
+    Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, if `from_entry` does not
+    apply to it, or if its subscription is still removing the messages from before a seek.
     """
     Get: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskGetRequest, _tasks_pb2.TaskGetResponse]  # type: ignore[assignment]
     """Returns the status of a task, optionally after waiting for the task to finish.
@@ -409,8 +409,8 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         """Requeues a dead-lettered or cancelled task, and resets its retry count. It has no effect on an unfinished task.
         A workflow run keeps its journal, and gets a RESUME entry.
         Permission: write on the queue key.
-        Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, or if its subscription
-        is still removing the messages from before a seek.
+        Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task has completed, if `from_entry` does not
+        apply to it, or if its subscription is still removing the messages from before a seek.
         """
 
     @_abc_1.abstractmethod

@@ -100,6 +100,7 @@ class Tasks:
         self.lifecycle.has_delivery = group.feature_level >= schema.LEVEL_DELIVERY
         self.lifecycle.has_transactions = group.feature_level >= schema.LEVEL_TRANSACTIONS
         self.lifecycle.counts_errors = group.feature_level >= schema.LEVEL_WRITES
+        self.lifecycle.has_run_status = group.feature_level >= schema.LEVEL_RUN_STATUS
         if self.lifecycle.is_guarded:
             self.ledger.limit(STARTS_MAX, RUNNING_MAX)
 
@@ -181,7 +182,7 @@ class Tasks:
         elif kind == "cancel":
             body = submission.cancel(tasks, command.cancel, now, who.user)
         elif kind == "retry":
-            submission.retry(tasks, command.retry, now, who.user)
+            body = submission.retry(tasks, command.retry, now, who.user)
         elif kind in _STEPS:
             body = _STEPS[kind](tasks, getattr(command, kind), now)
         else:

@@ -19,7 +19,6 @@ from kvstore.common.transactions import TASKS_MAX, AnyPut, AnyTxn, all_ops
 from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, KeysPutRequest, SignalRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.tasks import codec
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.connections import Connected, is_outage
 from kvstore.tasks.errors import FailedTask
@@ -126,9 +125,9 @@ class Change:
             raise InvalidOption(f"a transaction can publish only one message to {topic!r} with the key {key!r:.200}")
         self._write(put)
 
-    def signal(self, run_id: str, name: str, value: object = None) -> None:
-        """Send a signal to a workflow run with the commit. `value` is JSON data, a dataclass or a pydantic model."""
-        self._append(ops.signal(run_id, name, codec.encode(value, type(value))))
+    def signal(self, run_id: str, name: str, value: object = None, *, kind: Any = None) -> None:
+        """Send a signal to a workflow run with the commit. The arguments are those of `txn.signal`."""
+        self._append(ops.signal(run_id, name, value, kind=kind))
 
     def txn(
         self,
@@ -368,6 +367,10 @@ class Attempt(Change):
         self._on_outage = on_outage
         self._on_checkpoint: Callable[[], object] = bool
         self._failure: Failure | None = None  # set by a workflow: what to report in place of the function's outcome
+        self._received_signals: int | None = None  # set by a workflow that has returned
+        self._payload = b""
+        self._is_stopping: Callable[[], bool] = bool  # whether the worker is stopping
+        self._run_cache: Any = None  # the worker's `RunCache`
 
     def progress(self, text: object) -> None:
         """Report progress such as "3/10" or "40%", which `kvctl task` shows. Any other value is converted to text."""

@@ -4,7 +4,7 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Protocol, final
+from typing import Any, Protocol, cast, final
 
 from kvstore.client.client import Client
 from kvstore.client.errors import ClientError, Unavailable
@@ -63,9 +63,11 @@ class Connections:
     def client(self) -> Client:
         """Return the running loop's client. Outside a loop, return a new client that any one loop can use."""
         try:
-            asyncio.get_running_loop()
+            loop = asyncio.get_running_loop()
         except RuntimeError:
             return Client(self._endpoints(), **self._options)
+        if (borrow := getattr(loop, "borrow", None)) is not None:  # the loop of a workflow run has no sockets
+            return cast(Client, borrow(self._loop_client))
         return self._loop_client()
 
     def enter(self) -> None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from kvstore.client.durations import Duration, duration_ms, time_ms
+from kvstore.pb.tasks_pb2 import Task
 
 
 class Retry(Exception):
@@ -38,6 +39,14 @@ class FailedTask:
     name: str
     error: str  # why the task was dead-lettered, usually a traceback
     attempts: int  # 0 if the task never started
+
+    @staticmethod
+    def of(handler: Task) -> "FailedTask | None":
+        """Return the task for which `handler` runs, or None if that is no failure handler."""
+        if not handler.HasField("failure"):
+            return None
+        failed = handler.failure
+        return FailedTask(failed.id, failed.queue, failed.name, failed.error, failed.attempts)
 
 
 class TaskCancelled(Exception):

@@ -9,9 +9,9 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar, Unpack
 from kvstore.client.durations import InvalidOption
 from kvstore.client.tasks import new_id
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.tasks.codec.signature import Signature, dump_arguments
 from kvstore.tasks.options import TaskOptions as TaskOptions  # noqa: PLC0414 -- programs import it from here
 from kvstore.tasks.options import task_template
+from kvstore.tasks.signature import Signature, dump_arguments
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105

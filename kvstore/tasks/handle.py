@@ -12,7 +12,7 @@ from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError, NotFound
 from kvstore.client.logs import Logger
 from kvstore.client.tasks import JournalEntry, TaskInfo
-from kvstore.tasks import codec
+from kvstore.common import codec
 from kvstore.tasks.connections import Connected, is_outage
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 
@@ -98,16 +98,25 @@ class Handle(Generic[R]):
         """
         return await self._client.tasks.cancel(self.id, force=force)
 
-    async def retry(self) -> None:
-        """Requeue the task if it is dead-lettered or cancelled. A workflow run resumes from its failed step."""
-        await self._client.tasks.retry(self.id)
+    async def retry(self, *, from_step: str | int | None = None, confirmed: bool = False) -> None:
+        """Requeue the task if it is dead-lettered or cancelled. A workflow run resumes from its failed step.
 
-    async def signal(self, name: str, value: object = None, *, idempotency_key: str | None = None) -> None:
-        """Send a signal to a workflow run. It is durable when this returns. See `Change.signal`.
+        from_step, confirmed: for workflow runs, as in `TaskCalls.retry`.
+        """
+        await self._client.tasks.retry(self.id, from_step=from_step, confirmed=confirmed)
+
+    async def status(self, kind: Any = Any) -> Any:
+        """Return what a workflow run has last passed to `set_status`, as the type `kind`, or None."""
+        return codec.decode_untagged(json.loads((await self.info()).status or b"null"), kind)
+
+    async def signal(
+        self, name: str, value: object = None, *, kind: Any = None, idempotency_key: str | None = None
+    ) -> None:
+        """Send a signal to a workflow run. It is durable when this returns. See `txn.signal`.
 
         idempotency_key: makes a repeated call have no effect, as for `Client.put`.
         """
-        operation = txn.signal(self.id, name, codec.encode(value, type(value)))
+        operation = txn.signal(self.id, name, value, kind=kind)
         await self._client.txn(then=[operation], idempotency_key=idempotency_key)
 
     async def journal(self) -> list[JournalEntry]:

@@ -43,6 +43,7 @@ class SyncHandle(Blocking[Handle[R]], Generic[R]):
     info = blocking(Handle.info)
     cancel = blocking(Handle.cancel)
     retry = blocking(Handle.retry)
+    status = blocking(Handle.status)
     signal = blocking(Handle.signal)
     journal = blocking(Handle.journal)
     dismiss = blocking(Handle.dismiss)

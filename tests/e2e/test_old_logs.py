@@ -155,7 +155,7 @@ def test_tasks_keep_working_during_a_rolling_upgrade_from_the_last_release(make_
             assert len(client.tasks.find("a", "done")[0]) == 10
             assert [one.id.rpartition("/")[2] for one in client.tasks.find("b")[0]] == ["new"]
             client.auth.disable()
-        assert check_all_alike(cluster) == schema.FORMAT_WORKFLOWS
+        assert check_all_alike(cluster) == schema.FORMATS[-1]
 
 
 async def run_a_workflow(endpoints: list[str]) -> None:
@@ -200,4 +200,4 @@ def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscript
         assert client.tasks.get("old").state == "waiting"
         assert [(one.name, one.next_ms) for one in client.tasks.schedules()] == schedules
         asyncio.run(run_a_workflow(cluster.endpoints))
-        assert check_all_alike(cluster) == schema.FORMAT_WORKFLOWS
+        assert check_all_alike(cluster) == schema.FORMATS[-1]

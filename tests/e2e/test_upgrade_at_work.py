@@ -102,7 +102,7 @@ async def test_an_upgrade_from_0_2_loses_no_task_message_or_ttl(make_cluster):
                 return not (await client.leases()).ids
 
             await until(have_left)
-        assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMAT_WORKFLOWS
+        assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMATS[-1]
 
 
 @pytest.mark.timeout(400)

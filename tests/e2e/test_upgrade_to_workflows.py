@@ -76,4 +76,4 @@ def test_workflows_are_refused_until_all_members_are_upgraded(make_cluster, stor
         with SyncClient(cluster.endpoints, timeout=60, dial_timeout=60) as client:
             client.tasks.submit([pb.Task(id="later", queue="q", is_workflow=True)])
             assert [client.tasks.get(id_).is_workflow for id_ in ("run", "later")] == [False, True]
-        assert check_all_alike(cluster) == schema.FORMAT_WORKFLOWS
+        assert check_all_alike(cluster) == schema.FORMATS[-1]

@@ -4,6 +4,7 @@ Every call is idempotent and is retried until its deadline: the cluster deduplic
 token.
 """
 
+import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -58,6 +59,7 @@ class Completed:
     completed: bool  # False if the transaction's comparisons failed; the attempt is then still running
     txn: TxnResult | None
     duplicates: tuple[str, ...] = ()  # as in `Submitted`; empty after a retry or below feature level 4
+    unread_signals: int = 0  # as in `TaskInfo`
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +81,9 @@ class TaskInfo:
     then: str = ""  # the id of the final task of its group
     is_workflow: bool = False  # the task is a workflow run; while it is suspended, `progress` says what it waits for
     parent: str = ""  # the id of the workflow run that has started the task as its child
+    status: bytes = b""  # what a workflow run has last passed to `set_status`, as JSON
+    unread_signals: int = 0  # the signals that a workflow run had not received when it was done
+    has_compensated: bool = False  # a workflow run that is failed or cancelled has compensated, or its child has
 
     @staticmethod
     def of(message: pb.TaskStatus) -> "TaskInfo":
@@ -99,6 +104,9 @@ class TaskInfo:
             then=task.then,
             is_workflow=task.is_workflow,
             parent=task.parent.id,
+            status=message.status,
+            unread_signals=message.unread_signals,
+            has_compensated=message.has_compensated,
         )
 
 
@@ -249,6 +257,17 @@ def state_name(state: "TaskState.ValueType") -> str:
     return TaskState.Name(state).lower()
 
 
+def _first_entry(journal: Sequence[JournalEntry], step: str | int) -> int:
+    """Return the number of the first entry of a step or a child, given its name or the number of any of its entries."""
+    steps = [one for one in journal if one.kind in ("step", "retry", "child")]
+    first = {one.key: one.number for one in reversed(steps)}
+    found = sorted({first[one.key] for one in steps if step in (one.name, one.number)})
+    if len(found) != 1:
+        problem = f"several such steps; give one of the numbers {found[:20]}" if found else "no such step"
+        raise InvalidOption(f"from_step is {step!r}, but the run's journal has {problem}")
+    return found[0]
+
+
 @final
 class TaskCalls:
     """The low-level calls for tasks, queues, schedules and consumer groups, available as `client.tasks`."""
@@ -328,20 +347,29 @@ class TaskCalls:
         txn: AnyTxn | None = None,
         tasks: Sequence[Task] = (),
         *,
+        received_signals: int | None = None,
         timeout: float | None = None,
     ) -> Completed:
         """Complete an attempt, atomically with its writes (`txn`) and follow-up `tasks`.
 
         Raises `StaleAttempt` if `token` is no longer the task's current fencing token.
+
+        received_signals: for workflow runs, as in `TaskCompleteRequest`.
         """
         if txn is None and not tasks:
-            await self._completions.complete(pb.TaskCompleteRequest(id=id_, token=token, result=result), timeout)
-            return _COMPLETED  # without a transaction, no comparison can fail
+            request = pb.TaskCompleteRequest(id=id_, token=token, result=result, received_signals=received_signals)
+            unread = (await self._completions.complete(request, timeout)).unread_signals
+            return Completed(True, None, (), unread) if unread else _COMPLETED  # no comparison can have failed
         await require_features(self._calls, tasks, txn, timeout)
         for task in tasks:
             task.id = task.id or new_id()
         request = pb.TaskCompleteRequest(
-            id=id_, token=token, result=result, tasks=tasks, **await self._field(txn, timeout)
+            id=id_,
+            token=token,
+            result=result,
+            tasks=tasks,
+            received_signals=received_signals,
+            **await self._field(txn, timeout),
         )
         # A transaction with a failure branch needs an idempotency key. That branch does not complete the attempt, so a
         # retry would still be accepted, and would run the branch again.
@@ -351,7 +379,8 @@ class TaskCalls:
             response = await self._completions.complete(request, timeout)
         duplicates = [tasks[at] for at in response.duplicates]
         warn_if_reused(duplicates)
-        return Completed(response.completed, txn_result(response), tuple(task.id for task in duplicates))
+        ids = tuple(task.id for task in duplicates)
+        return Completed(response.completed, txn_result(response), ids, response.unread_signals)
 
     async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:
         """Complete up to 1,000 attempts without writes, given as (id, token). Stale attempts are skipped."""
@@ -415,6 +444,8 @@ class TaskCalls:
         return await self._read(lambda e: e.tasks.Journal, pb.TaskJournalRequest(id=id_, after=after), timeout)
 
     async def _checkpoint(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
+        if request.checkpoint.is_status:
+            await self._calls.require_level(levels.RUN_STATUS, "set_status", None)
         if request.checkpoint.drop:
             return await self._write_without_key(lambda e: e.tasks.Complete, request, None)
         return await self._completions.complete(request, None)
@@ -427,14 +458,30 @@ class TaskCalls:
         await self._calls.require_level(levels.TRANSACTIONS, "dismiss", timeout)
         await self._write(lambda e: e.tasks.Cancel, pb.TaskCancelRequest(id=id_, dismiss=True), timeout)
 
-    async def retry(self, id_: str, *, timeout: float | None = None) -> None:
-        """Requeue a failed or cancelled task. A workflow run resumes from the step at which it failed."""
-        await self._write(lambda e: e.tasks.Retry, pb.TaskRetryRequest(id=id_), timeout)
+    async def retry(
+        self, id_: str, *, from_step: str | int | None = None, confirmed: bool = False, timeout: float | None = None
+    ) -> None:
+        """Requeue a failed or cancelled task. A workflow run resumes from the step at which it failed.
+
+        from_step: the name or the journal number of a step or a child. It runs again, and so does all that the workflow
+            run has begun after it. The run may also be done.
+        confirmed: do not warn if the run has compensated. Resuming a run does not undo its compensation.
+        """
+        request = pb.TaskRetryRequest(id=id_)
+        if from_step is not None:
+            await self._calls.require_level(levels.RUN_STATUS, "from_step", timeout)
+            request.from_entry = _first_entry(await self.journal(id_, timeout=timeout), from_step)
+        if (await self._write(lambda e: e.tasks.Retry, request, timeout)).has_compensated and not confirmed:
+            warnings.warn(f"the run {id_} was resumed although it has compensated; that is not undone", stacklevel=2)
 
     async def get(self, id_: str, *, wait: bool = False, timeout: float | None = None) -> TaskInfo:
         """Return a task. With `wait`, first wait up to ten seconds for it to finish."""
         request = pb.TaskGetRequest(id=id_, wait=wait)
         return TaskInfo.of((await self._read(lambda e: e.tasks.Get, request, timeout)).status)
+
+    async def _definition(self, id_: str) -> Task:
+        response: pb.TaskGetResponse = await self._read(lambda e: e.tasks.Get, pb.TaskGetRequest(id=id_), None)
+        return response.status.task
 
     async def find(
         self,

@@ -3,15 +3,16 @@
 import asyncio
 import re
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from enum import StrEnum
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvstore.client.errors import NotFound, PreconditionFailed, Unavailable, UpgradeRequired
+from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, Unavailable, UpgradeRequired
 from kvstore.kvctl.arguments import IdempotencyKey, json_value
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.failures import Failure, usage
@@ -57,6 +58,7 @@ class State(StrEnum):
 COMPLETED: Final = frozenset((State.DONE, State.FAILED, State.CANCELLED))
 TASK_TITLES: Final = ("ID", "STATE", "QUEUE", "NAME", "ATTEMPT", "TIME", "PROGRESS OR ERROR")
 TIMELINE_TITLES: Final = ("TIME", "KIND", "NAME", "DURATION", "DETAILS")
+_RUN_FIELDS: Final = ("is_workflow", "parent", "status", "unread_signals", "has_compensated")
 DETAIL_LENGTH: Final = 200  # a timeline shortens longer results and errors
 
 TaskId = Annotated[str, typer.Argument(metavar="ID", help="The task ID.")]
@@ -104,7 +106,7 @@ def show_record(session: Session, found: "TaskInfo | QueueInfo | ScheduleInfo", 
     if session.write_out is WriteOut.FIELDS:
         for name, value in asdict(found).items():
             title = "ID" if name == "id" else name.title().replace("_", "")
-            if value or name not in ("is_workflow", "parent"):  # ordinary tasks keep the fields that scripts expect
+            if value or name not in _RUN_FIELDS:  # ordinary tasks keep the fields that scripts expect
                 write_fields(**{title: value.encode() if isinstance(value, str) else value})
         write()
     elif session.write_out is not WriteOut.TABLE:
@@ -319,7 +321,10 @@ def _details(task: "TaskInfo") -> Iterator[str]:
         "Attempt": str(task.attempt),
         "Worker": f"{task.worker:x}" if task.worker else "",
         "Waits for" if task.is_workflow and task.state == State.DELAYED else "Progress": task.progress,
+        "Status": _text(task.status),
         "Result": _text(task.result),
+        "Unread signals": str(task.unread_signals or ""),
+        "Compensated": "yes; a retry does not undo that" if task.has_compensated else "",
     }
     for title, text in lines.items():
         if text:
@@ -451,19 +456,45 @@ async def task_retry(
     id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to retry.")] = "",
     every: Annotated[bool, typer.Option("--all", help="Retry all failed (dead-lettered) tasks in the queue.")] = False,
+    from_step: Annotated[
+        str,
+        typer.Option(metavar="NAME|NUMBER", help="Run a finished workflow run again from this step or journal entry."),
+    ] = "",
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Resume workflow runs that have compensated without a question or a warning.")
+    ] = False,
 ) -> None:
     """Retry a failed or cancelled task, or all failed tasks in a queue.
 
     Prints the number of retried tasks. Each task gets its full number of attempts again. A workflow run resumes from
-    its failed step.
+    its failed step. If it has compensated, a terminal is asked first, and a script gets a warning.
 
     Examples:
+
+    kvctl task retry order-7 --from-step ship
 
     kvctl task retry 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
 
     kvctl task retry --queue images --all
     """
-    await _handle_dead_letters(session, "retry", "retried", id_, queue, every)
+    ids, compensated = await _dead_letters(session, "retry", id_, queue, every)
+    if from_step and every:
+        raise usage("task retry: --from-step needs the ID of one run")
+    if id_ and not yes:
+        with suppress(PermissionDenied):  # retrying needs no permission to read
+            compensated = [id_] * (await session.client.tasks.get(id_)).has_compensated
+    if compensated and not yes:
+        _confirm_resume(compensated)
+    step = int(from_step) if from_step.isdecimal() else from_step or None
+    retry = partial(session.client.tasks.retry, from_step=step, confirmed=yes or bool(compensated))
+    await _handle_dead_letters(session, retry, "retried", ids, every)
+
+
+def _confirm_resume(ids: list[str]) -> None:
+    names = ", ".join(map(escaped, ids[:10])) + (f" and {len(ids) - 10} more" if ids[10:] else "")
+    print(f"warning: resuming does not undo the compensation that has run in {names}", file=sys.stderr)
+    if sys.stdin.isatty() and not typer.confirm("Resume anyway?", err=True):
+        raise Failure("nothing was retried")
 
 
 async def task_dismiss(
@@ -484,14 +515,25 @@ async def task_dismiss(
 
     kvctl task dismiss --queue images --all
     """
-    await _handle_dead_letters(session, "dismiss", "dismissed", id_, queue, every)
+    ids, _ = await _dead_letters(session, "dismiss", id_, queue, every)
+    await _handle_dead_letters(session, session.client.tasks.dismiss, "dismissed", ids, every)
 
 
-async def _handle_dead_letters(session: Session, action: str, title: str, id_: str, queue: str, every: bool) -> None:
+async def _dead_letters(
+    session: Session, action: str, id_: str, queue: str, every: bool
+) -> tuple[list[str], list[str]]:
+    """Return the IDs that the arguments select, and with `every` also those of the runs that have compensated."""
     if bool(id_) == every or bool(queue) != every:
         raise usage(f"task {action}: give the ID of one task, or --queue QUEUE --all")
-    call = session.client.tasks.retry if action == "retry" else session.client.tasks.dismiss
+    if not every:
+        return [id_], []
+    found = {task.id: task.has_compensated async for task in find(session.client, queue, State.FAILED)}
+    return list(found), [one for one, has_compensated in found.items() if has_compensated]
 
+
+async def _handle_dead_letters(
+    session: Session, call: Callable[[str], Awaitable[None]], title: str, ids: list[str], every: bool
+) -> None:
     async def handle(one: str) -> bool:
         """Retry or dismiss one task. Return False if the task is no longer in the failed state."""
         try:
@@ -503,11 +545,10 @@ async def _handle_dead_letters(session: Session, action: str, title: str, id_: s
         return True
 
     if every:
-        failed = [task.id async for task in find(session.client, queue, State.FAILED)]
         count = 0
-        for at in range(0, len(failed), RETRY_CONCURRENCY):
-            count += sum(await asyncio.gather(*[handle(one) for one in failed[at : at + RETRY_CONCURRENCY]]))
+        for at in range(0, len(ids), RETRY_CONCURRENCY):
+            count += sum(await asyncio.gather(*[handle(one) for one in ids[at : at + RETRY_CONCURRENCY]]))
     else:
-        await call(id_)
+        await call(ids[0])
         count = 1
     session.show({title: count}, str(count))

@@ -12,6 +12,7 @@ from kvstore.common.task_rules import (
     ERROR_LENGTH_MAX,
     FUNCTION_BYTES_MAX,
     NAME_BYTES_MAX,
+    STATUS_BYTES_MAX,
     handler_problem,
     is_record,
     newest_option,
@@ -108,6 +109,8 @@ def _newest_field(command: TaskCommand) -> tuple[int, str]:
         (schema.LEVEL_TRANSACTIONS, "owner"): bool(command.set_schedule.owner or command.delete_schedule.owner),
         (schema.LEVEL_TRANSACTIONS, "if_timer"): bool(command.set_schedule.if_timer),
         (schema.LEVEL_WORKFLOWS, "workflows"): command.complete.HasField("checkpoint"),
+        (schema.LEVEL_RUN_STATUS, "the status of a run"): command.complete.checkpoint.is_status,
+        (schema.LEVEL_RUN_STATUS, "from_entry"): bool(command.retry.from_entry),
     }
     option = newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
     return max([option, *[field for field, is_used in used.items() if is_used]])
@@ -263,6 +266,8 @@ def _check_checkpoint(request: TaskCompleteRequest) -> None:
         raise bad_request("an entry of the kind CHILD needs exactly one task")
     check_name("the key of a journal entry", entry.key)
     check_size("the name of a journal entry", entry.name, FUNCTION_BYTES_MAX)
+    if wanted.is_status:
+        check_size("the status of a run", entry.data, STATUS_BYTES_MAX)
     if not 0 <= entry.wait_ms <= DURATION_MS_MAX:
         raise bad_request(f"wait_ms is {entry.wait_ms}: it must be from 0 to 100 years")
     entry.DiscardUnknownFields()

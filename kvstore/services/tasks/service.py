@@ -240,6 +240,7 @@ class TaskService:
             entries=entries,
             more=bool(entries) and entries[-1].number < head.last,
             serial=head.serial,
+            seen=head.seen,
             now_ms=store.last_entry_time // MILLISECOND,
             offset_ms=read_offset(store) // MILLISECOND,
         )

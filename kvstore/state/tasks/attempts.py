@@ -118,7 +118,7 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
     succeeded, done, ops = await run_txn(tasks, group, wanted, answer, held.queue, ())
     response = TaskCompleteResponse(completed=succeeded)
     if succeeded:
-        finish(tasks, wanted, group.entry_time)
+        response.unread_signals = finish(tasks, wanted, group.entry_time)
         response.duplicates.extend(create_following(tasks, wanted.tasks, group.entry_time))
     signals.send(tasks, group, ops)
     return with_txn(response, done)
@@ -142,11 +142,14 @@ def create_following(tasks: Lifecycle, wanted: Sequence[Task], now: int) -> list
     return skipped
 
 
-def finish(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> None:
-    """Complete a running attempt and store its result."""
+def finish(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> int:
+    """Complete a running attempt and store its result. Returns the number of signals that a run leaves unread."""
+    head = tasks.journals.head(wanted.id) if wanted.HasField("received_signals") and tasks.has_run_status else None
+    unread = 0 if head is None else max(head.signals - wanted.received_signals, 0)
     delivery = tasks.ledger.settle(wanted.token)
     tasks.ledger.queues[delivery.queue].completed += 1
-    tasks.end(delivery, DONE, now, result=wanted.result)
+    tasks.end(delivery, DONE, now, result=wanted.result, unread_signals=unread)
+    return unread
 
 
 def acknowledge(
@@ -192,6 +195,9 @@ def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
     if not wanted.is_released or delivery.task.is_cancelled:
         state = tasks.attempt_failed(delivery, error, now, is_final=wanted.is_final, delay_ms=delay_ms)
     elif head is not None:
+        if tasks.has_run_status and head.seen < wanted.suspension.seen <= head.last:
+            head.seen = wanted.suspension.seen
+            tasks.journals.write(wanted.id, head)
         state = _suspend(tasks, delivery, wanted.suspension, head.last, now)
     else:
         state = _release(tasks, delivery, error, delay_ms, now)

@@ -54,6 +54,9 @@ async def checkpoint(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRe
     response = TaskCompleteResponse(completed=succeeded)
     if succeeded:
         head.is_cancelled &= entry.kind != JournalEntry.CONTINUED
+        if tasks.has_run_status:
+            head.status = head.last + 1 if wanted.checkpoint.is_status else head.status
+            head.has_compensated |= bool(entry.compensated_from)
         tasks.journals.append(wanted.id, head, entry, now)
         response.number, response.time_ms = entry.number, entry.time_ms
         response.duplicates.extend(create_following(tasks, wanted.tasks, now))

@@ -57,5 +57,5 @@ def _try_complete(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> by
         or held_attempt(tasks, wanted.id, wanted.token) is None
     ):
         return None
-    finish(tasks, wanted, now)
-    return COMPLETED
+    unread = finish(tasks, wanted, now)
+    return TaskCompleteResponse(completed=True, unread_signals=unread).SerializeToString() if unread else COMPLETED

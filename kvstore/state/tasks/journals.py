@@ -44,6 +44,11 @@ def read_head(rows: TaskRows, id_: str) -> JournalHead | None:
     return None if found is None else JournalHead.FromString(found)
 
 
+def read_run_status(rows: TaskRows, head: JournalHead) -> bytes:
+    found = rows.get_large(_ENTRY.pack(ENTRIES, head.serial, head.status)) if head.status else None
+    return b"" if found is None else JournalEntry.FromString(found).data
+
+
 def read_entries(rows: TaskRows, serial: int, after: int, bytes_max: int) -> list[JournalEntry]:
     """Return the next entries of a journal: at most DROPPED_MAX, and about `bytes_max`."""
     entries: list[JournalEntry] = []
@@ -67,7 +72,7 @@ class Journals:
         return read_head(self._rows, id_)
 
     def open(self, id_: str) -> None:
-        self._write(id_, JournalHead(serial=self._ledger.next_number()))
+        self.write(id_, JournalHead(serial=self._ledger.next_number()))
 
     def close(self, id_: str) -> int:
         """Delete a run's head. Returns the serial number for `delete_some`, or 0 if the journal has no entries."""
@@ -88,7 +93,7 @@ class Journals:
             self._rows.put(_last_row(head.serial, entry.key), pack_u64(entry.number))
         self._ledger.totals.bytes += entry.ByteSize() + ENTRY_BYTES
         _count(head, entry, 1)
-        self._write(id_, head)
+        self.write(id_, head)
 
     def drop(self, id_: str, head: JournalHead, numbers: Iterable[int]) -> None:
         """Delete entries, until DROPPED_BYTES_MAX are reached."""
@@ -102,7 +107,7 @@ class Journals:
                 size += len(encoded)
                 if size >= DROPPED_BYTES_MAX:
                     break
-        self._write(id_, head)
+        self.write(id_, head)
 
     def delete_some(self, serial: int) -> bool:
         """Delete the first entries of a closed journal. Returns True if there may be more."""
@@ -119,7 +124,7 @@ class Journals:
         if is_record(entry) and self._rows.get(_last_row(serial, entry.key)) == pack_u64(entry.number):
             self._rows.put(_last_row(serial, entry.key), None)
 
-    def _write(self, id_: str, head: JournalHead) -> None:
+    def write(self, id_: str, head: JournalHead) -> None:
         self._rows.put_large(HEADS + id_.encode(), head.SerializeToString())  # unlike `put`, this caches the row
 
 

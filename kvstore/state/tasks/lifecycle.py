@@ -63,6 +63,7 @@ class Lifecycle:
         self.has_delivery = False  # whether the rules of LEVEL_DELIVERY apply
         self.has_transactions = False  # whether the rules of LEVEL_TRANSACTIONS apply
         self.counts_errors = False  # whether error texts count towards the quota (from LEVEL_WRITES on)
+        self.has_run_status = False  # whether the rules of LEVEL_RUN_STATUS apply
         # Finished tasks that have an ordering key. `match` enqueues the next task of each such key.
         self.gone: list[Delivery] = []
         # The events of the current write group (TaskEvents).
@@ -206,7 +207,14 @@ class Lifecycle:
             delivery.error_bytes = size
 
     def end(
-        self, delivery: Delivery, state: "TaskState.ValueType", now: int, *, result: bytes = b"", error: str = ""
+        self,
+        delivery: Delivery,
+        state: "TaskState.ValueType",
+        now: int,
+        *,
+        result: bytes = b"",
+        error: str = "",
+        unread_signals: int = 0,
     ) -> "TaskState.ValueType":
         note, id_ = delivery.task, delivery.item
         keep = KEEP_MESSAGE_MS if state != FAILED and is_subscription(delivery.queue) else keep_ms(note, state)
@@ -220,6 +228,8 @@ class Lifecycle:
         end = TaskEnd(
             state=state, token=delivery.number, attempt=delivery.attempt, worker=delivery.holder, time=now, timer=timer
         )
+        if unread_signals:
+            end.unread_signals = unread_signals
         if result or error or delivery.error_bytes:
             end.result, end.error = result, error
             end.error_bytes = len(error.encode()) if self.counts_errors else 0
@@ -231,7 +241,7 @@ class Lifecycle:
             self.rows.put(UNSUCCESSFUL + id_.encode(), b"")
         self.ended.append(id_)
         if note.HasField("parent"):
-            self._tell_parent(note.parent, end)
+            self._tell_parent(id_, note.parent, end)
         if note.then and self._is_same_group(id_, note.then):
             self._one_ended(id_, note.then, state, now)
         if state == FAILED and self.has_transactions and not is_subscription(delivery.queue):
@@ -247,7 +257,7 @@ class Lifecycle:
             delivery.at = 0
             self.ledger.offer(delivery, now)
 
-    def _tell_parent(self, parent: TaskParent, end: TaskEnd) -> None:
+    def _tell_parent(self, id_: str, parent: TaskParent, end: TaskEnd) -> None:
         head = self.journals.head(parent.id)
         if head is None or head.serial != parent.serial:  # the parent has been deleted
             return
@@ -256,6 +266,8 @@ class Lifecycle:
             entry.data = end.result
         else:
             entry.state, entry.error = FAILED, "the parent's journal has no room for the result of its child"
+        if end.state != DONE and (own := self.journals.head(id_)) is not None:
+            head.has_compensated |= own.has_compensated  # resuming the parent may resume this child
         self.notify(parent.id, head, entry, end.time)
 
     def _submit_handler(self, task: Task, end: TaskEnd) -> None:

@@ -6,6 +6,7 @@ from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskEnd, TaskState, TaskStatus
 from kvstore.state.cluster_time import time_offset
 from kvstore.state.tasks.groups import GROUPS, Groups
+from kvstore.state.tasks.journals import read_head, read_run_status
 from kvstore.state.tasks.ledger.assignment import DELIVERIES, HELD, Ledger
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER
@@ -93,6 +94,14 @@ def list_tasks(
 
 
 def _status(rows: TaskRows, id_: str) -> TaskStatus:
+    status = _task_status(rows, id_)
+    if status.task.is_workflow and (head := read_head(rows, id_)) is not None:
+        status.status = read_run_status(rows, head)
+        status.has_compensated = head.has_compensated and status.state in (TaskState.FAILED, TaskState.CANCELLED)
+    return status
+
+
+def _task_status(rows: TaskRows, id_: str) -> TaskStatus:
     task, end = read_task(rows, id_), read_end(rows, id_)
     if end is not None:
         return TaskStatus(
@@ -102,6 +111,7 @@ def _status(rows: TaskRows, id_: str) -> TaskStatus:
             worker=end.worker,
             error=end.error,
             result=end.result,
+            unread_signals=end.unread_signals,
             time_ms=(end.time - time_offset(rows)) // MILLISECOND,
         )
     delivery = Ledger.read(rows, id_)

@@ -17,10 +17,13 @@ from kvstore.pb.tasks_pb2 import (
     RUNNING,
     Delivery,
     JournalEntry,
+    JournalHead,
     Task,
     TaskCancelRequest,
     TaskCancelResponse,
+    TaskEnd,
     TaskRetryRequest,
+    TaskRetryResponse,
     TaskSubmitRequest,
     TaskSubmitResponse,
 )
@@ -29,6 +32,7 @@ from kvstore.state.tasks import signals
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.groups import GROUP_TAKEN
 from kvstore.state.tasks.ids import isolate
+from kvstore.state.tasks.journals import NOT_A_RUN
 from kvstore.state.tasks.lifecycle import Lifecycle, first_by_unique_key, new_delivery, unique_row, unknown_tasks
 from kvstore.state.tasks.reads import ENDS, TASKS, is_needed, read_end, read_options, read_task
 from kvstore.state.tasks.rows import PIECE_BYTES
@@ -231,23 +235,26 @@ def _cancel_unfinished(tasks: Lifecycle, delivery: Delivery, now: int) -> bytes:
     return TaskCancelResponse(state=tasks.end(delivery, CANCELLED, now)).SerializeToString()
 
 
-def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int, user: str) -> None:
-    id_ = wanted.id
-    end = read_end(tasks.rows, id_)
-    if end is None:
-        if tasks.is_known(id_):
-            return  # the task has already been retried
+def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int, user: str) -> bytes:
+    id_, rerun = wanted.id, [wanted.from_entry] if wanted.from_entry and tasks.has_run_status else []
+    if not tasks.is_known(id_):
         raise NO_TASK.fresh()
-    if end.state == DONE:
+    task, end = read_options(tasks.rows, id_), read_end(tasks.rows, id_)
+    head = tasks.journals.head(id_) if task.is_workflow else None
+    if rerun:
+        _check_rerun(task, end, head, wanted.from_entry)
+    if end is None:
+        return b""  # the task has already been retried
+    if end.state == DONE and not rerun:
         raise NOT_RETRYABLE.fresh()
-    task = read_options(tasks.rows, id_)
     queue = tasks.ledger.queues.get(task.queue)
     if queue is not None and queue.row.clearing:  # the queue is being cleared, which would remove the retried message
         raise IS_CLEARING.fresh()
     tasks.delete_end(task, end)
-    if task.is_workflow and (head := tasks.journals.head(id_)) is not None:
-        head.is_cancelled = False
-        tasks.notify(id_, head, JournalEntry(kind=JournalEntry.RESUME, user=user), now)
+    response = TaskRetryResponse(has_compensated=head is not None and head.has_compensated and end.state != DONE)
+    if head is not None:
+        head.is_cancelled = head.has_compensated = False
+        tasks.notify(id_, head, JournalEntry(kind=JournalEntry.RESUME, user=user, numbers=rerun), now)
     if task.then and tasks.counts_failure(id_, task.then):
         tasks.groups.one_retried(task.then)
     if task.unique_key:
@@ -257,3 +264,18 @@ def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int, user: str) -> No
             task.unique_key = ""  # another task owns the key now, and keeps it
     if tasks.groups.left(id_) is None:
         tasks.offer(task, now, now)
+    return response.SerializeToString()
+
+
+def _check_rerun(task: Task, end: TaskEnd | None, head: JournalHead | None, number: int) -> None:
+    if head is None:
+        raise NOT_A_RUN.fresh()
+    if end is None:
+        problem = "has not finished; cancel it first"
+    elif number > head.last:
+        problem = f"has no entry {number}"
+    elif end.state == DONE and (task.HasField("parent") or task.then or task.waits_for):
+        problem = "has completed, and its parent or its group has already counted it"
+    else:
+        return
+    raise KvError(Code.FAILED_PRECONDITION, f"kvstore: cannot rerun from a step, because the run {problem}")

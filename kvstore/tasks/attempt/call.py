@@ -44,6 +44,7 @@ class Call:
 
     async def run_async(self) -> Outcome:
         """Call a coroutine function."""
+        attempt, self.attempt._payload = self.attempt, self.payload
         running.set(self.attempt)
         on_rate_limit.set(self.attempt._on_outage)
         hooks = self.app.hooks.task
@@ -52,7 +53,7 @@ class Call:
             async with around_async(hooks, self.function, self.attempt) if hooks else nullcontext():
                 args, kwargs = self._decode()
                 encoded = self.function.encode_result(await self.function.function(*args, **kwargs))
-            return self.attempt._failure or Success(encoded, self.attempt.request(), self.attempt.tasks)
+            return attempt._failure or Success(encoded, attempt.request(), attempt.tasks, attempt._received_signals)
         except BaseException as error:
             return self.attempt._failure or Failure.of(error)
 

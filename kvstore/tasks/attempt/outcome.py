@@ -24,6 +24,7 @@ class Success:
     result: bytes
     txn: AnyTxn | None
     tasks: Sequence[Task]
+    received_signals: int | None = None  # of a workflow run
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +38,7 @@ class Failure:
     is_leaving: bool = False
     delay: float | None = None
     is_requested: bool = False  # the task raised `Retry`
-    is_throttled: bool = False  # a client call in the task raised `RateLimited` or `NoSpace`
+    is_throttled: bool = False  # put the task back with a backoff, as after `RateLimited` or `NoSpace`
     is_cancelled: bool = False  # a workflow run has stopped because it was cancelled
     suspension: Suspension | None = None  # a workflow run is waiting, and nothing has failed
 

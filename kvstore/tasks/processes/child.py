@@ -20,7 +20,7 @@ from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.processes import guard
-from kvstore.tasks.processes.child_main import LENGTH, Finished, Load, Outage, Run, Setup, encode
+from kvstore.tasks.processes.child_main import LENGTH, Finished, Load, Outage, Run, Setup, Stopping, encode
 from kvstore.tasks.processes.child_output import ChildOutput
 
 LOAD_SECONDS: Final = 600.0  # the time that a child has to import the app and run the process hooks
@@ -70,8 +70,15 @@ class Child:
         except (EOFError, ConnectionError):
             return await self._died()
 
-    async def run(self, call: Call, on_outage: Callable[[], None]) -> Outcome:
-        attempt = call.attempt
+    async def run(self, call: Call, on_outage: Callable[[], None], stopping: asyncio.Event | None = None) -> Outcome:
+        """stopping: tell the child when this is set, so that it hands its workflow run over."""
+
+        async def tell(event: asyncio.Event) -> None:
+            await event.wait()
+            with suppress(OSError):
+                await self._send(Stopping())
+
+        attempt, telling = call.attempt, None
         try:
             await self._send(
                 Run(
@@ -84,6 +91,7 @@ class Child:
                     attempt.failure,
                 )
             )
+            telling = None if stopping is None else asyncio.create_task(tell(stopping))
             while not isinstance(message := await self._receive(), Finished):
                 if isinstance(message, Outage):
                     on_outage()
@@ -91,11 +99,15 @@ class Child:
                     attempt.progress(message)
         except (EOFError, ConnectionError):
             return await self._died()
+        finally:
+            if telling is not None:
+                telling.cancel()
         self.attempts, self.memory, self.is_ready = self.attempts + 1, message.memory, True
         if isinstance(message.outcome, Failure):
             return message.outcome
         request = TaskCompleteRequest.FromString(message.outcome)
-        return Success(request.result, txn_of(request), request.tasks)
+        received = request.received_signals if request.HasField("received_signals") else None
+        return Success(request.result, txn_of(request), request.tasks, received)
 
     async def end(self) -> None:
         """Stop the child, and wait until it and all its descendants have exited.

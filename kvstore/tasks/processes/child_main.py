@@ -37,6 +37,7 @@ from kvstore.tasks.change import Attempt
 from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.hooks import around
+from kvstore.tasks.workflows.cache import RunCache
 
 LENGTH: Final = struct.Struct("!Q")  # the length prefix of each message
 
@@ -65,6 +66,11 @@ class Run:
     results: Sequence[GroupResult]
     limits: Limits
     failure: FailedTask | None
+
+
+@dataclass(frozen=True, slots=True)
+class Stopping:
+    """Tells a child that runs a workflow that the worker is stopping. It is the only message during a run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,14 +116,17 @@ class _Server:
         self._app: App | None = None
         self._functions: dict[str, TaskFunction[..., Any]] = {}
         self._stack = ExitStack()
+        self._run_cache = RunCache()
         self._loop = asyncio.Runner()  # one event loop for all attempts, so that their connections stay usable
 
     def serve(self) -> None:
         with self._stack:
             try:
                 while True:
-                    self._serve_one(self._receive())
+                    if not isinstance(message := self._receive(), Stopping):
+                        self._serve_one(message)
             except EOFError:
+                self._loop.run(self._run_cache.close())
                 self._loop.close()
 
     def _serve_one(self, load: Load) -> None:
@@ -133,6 +142,7 @@ class _Server:
         )
         attempt._limits = run.limits
         attempt.name, attempt.failure = load.name, run.failure
+        attempt._is_stopping, attempt._run_cache = self._has_message, self._run_cache
         outcome = self._run(Call(app, function, attempt, run.payload, run.results))
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
@@ -142,7 +152,12 @@ class _Server:
         if isinstance(outcome, Failure):
             self._send(Finished(outcome, _resident_bytes()))
         else:
-            request = TaskCompleteRequest(result=outcome.result, tasks=outcome.tasks, **txn_field(outcome.txn))
+            request = TaskCompleteRequest(
+                result=outcome.result,
+                tasks=outcome.tasks,
+                received_signals=outcome.received_signals,
+                **txn_field(outcome.txn),
+            )
             self._send(Finished(request.SerializeToString(), _resident_bytes()))
 
     def _run(self, call: Call) -> Outcome:
@@ -171,6 +186,12 @@ class _Server:
         process._inheriting = True
         multiprocessing.spawn.prepare(self._setup.preparation)
         del process._inheriting
+
+    def _has_message(self) -> bool:
+        with suppress(BlockingIOError):
+            self._connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+            return True
+        return False
 
     def _receive(self) -> Any:
         header = self._reader.read(LENGTH.size)

@@ -101,7 +101,7 @@ class Worker:
         task_log = TaskLog(task_logger)
         children = Children(app, max_tasks_per_child, max_memory_per_child, child_initializer)
         self._keeper = Keeper(app, self._queues)
-        self._runner = Runner(app, concurrency, children, self._keeper, task_log)
+        self._runner = Runner(app, concurrency, children, self._keeper, task_log, self._stopping)
         self._reporter = Reporter(app, task_log)
 
     @property

@@ -63,7 +63,15 @@ class Reporter:
 
     async def _complete(self, session: Session, job: Job, success: Success) -> Failure | None:
         id_, tasks = job.task.id, self._app.client.tasks
-        call = partial(tasks.complete, id_, job.assigned.token, success.result, success.txn, success.tasks)
+        call = partial(
+            tasks.complete,
+            id_,
+            job.assigned.token,
+            success.result,
+            success.txn,
+            success.tasks,
+            received_signals=success.received_signals,
+        )
         try:
             response = await self._retry(session, job, call, (Overloaded, DataLoss, ResponseDropped))
         except ClientError as refused:
@@ -75,6 +83,8 @@ class Reporter:
         if not response.completed:
             return self._conflict(job, success.txn or TxnRequest())
         self._conflicts.pop(id_, None)
+        if response.unread_signals:
+            self._log.left_signals(job, response.unread_signals)
         return None
 
     def _conflict(self, job: Job, txn: AnyTxn) -> Failure:

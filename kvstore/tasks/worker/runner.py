@@ -29,6 +29,7 @@ from kvstore.tasks.processes.keeper_main import INTERRUPT_SIGNAL
 from kvstore.tasks.threads import Threads
 from kvstore.tasks.worker.job import NOT_STARTED, Job
 from kvstore.tasks.worker.task_log import TaskLog
+from kvstore.tasks.workflows.cache import RunCache
 
 CANCEL_SECONDS: Final = 3.0  # the time that a cancelled coroutine has to return, before the worker stops waiting
 
@@ -40,8 +41,12 @@ class Runner:
     A function that cannot be stopped is *abandoned*: it keeps running without a slot, and its outcome is discarded.
     """
 
-    def __init__(self, app: App, concurrency: int, children: Children, keeper: Keeper, log: TaskLog) -> None:
+    def __init__(
+        self, app: App, concurrency: int, children: Children, keeper: Keeper, log: TaskLog, stopping: asyncio.Event
+    ) -> None:
         self._app = app
+        self._stopping = stopping
+        self._run_cache = RunCache()
         self._children = children
         self._keeper = keeper
         self._log = log
@@ -72,6 +77,7 @@ class Runner:
 
     async def close(self) -> None:
         self._threads.close()
+        await self._run_cache.close()
         await self._children.close()
 
     async def _prepare_and_run(
@@ -83,9 +89,8 @@ class Runner:
         )
         attempt._limits = self._app.client._calls.limits
         attempt.name, attempt._on_checkpoint = function.name, job.on_checkpoint
-        if task.HasField("failure"):
-            failed = task.failure
-            attempt.failure = FailedTask(failed.id, failed.queue, failed.name, failed.error, failed.attempts)
+        attempt._is_stopping, attempt._run_cache = self._stopping.is_set, self._run_cache
+        attempt.failure = FailedTask.of(task)
         call = Call(self._app, function, attempt, task.payload, ())
         if task.waits_for:
             try:
@@ -114,7 +119,7 @@ class Runner:
             self._keeper.announce(math.inf, True)
         try:
             if child is not None:
-                return await child.run(call, job.note_outage)
+                return await child.run(call, job.note_outage, self._stopping if task.is_workflow else None)
             if inspect.iscoroutinefunction(call.function.function):
                 return await self._run_on_loop(job, call)
             return await self._run_in_thread(call)

@@ -51,6 +51,9 @@ class TaskLog:
         else:
             log.error("task attempt failed", **_fields(job), error=summary)
 
+    def left_signals(self, job: Job, count: int) -> None:
+        log.warning("workflow finished with unread signals", **_fields(job), count=count)
+
     def conflicted(self, job: Job) -> None:
         self._routine.info("task conflicted with another write; running it again", **_fields(job))
 

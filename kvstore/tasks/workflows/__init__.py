@@ -14,6 +14,7 @@ returns its recorded outcome. So the function must do all I/O in steps. An ordin
 from kvstore.tasks.workflows.children import Child, child
 from kvstore.tasks.workflows.errors import Cancelled, StepFailed
 from kvstore.tasks.workflows.function import WorkflowFunction, continue_as_new
+from kvstore.tasks.workflows.reports import is_replaying, logger, set_status
 from kvstore.tasks.workflows.run import in_workflow
 from kvstore.tasks.workflows.steps import StepOptions, step
 from kvstore.tasks.workflows.values import now, patched, random, uuid
@@ -28,9 +29,12 @@ __all__ = [
     "child",
     "continue_as_new",
     "in_workflow",
+    "is_replaying",
+    "logger",
     "now",
     "patched",
     "random",
+    "set_status",
     "sleep",
     "step",
     "uuid",

@@ -1,67 +1,233 @@
-"""The branches of a workflow: the asyncio tasks that its function has started, and what they wait for.
-
-asyncio has no public way to tell what a task waits for, so this reads a private attribute. If a wait is not recognised,
-the run merely keeps its worker.
-"""
+"""The branches of a workflow: its function, and the asyncio tasks that this has started."""
 
 import asyncio
-import gc
 import inspect
 import sys
-from contextvars import ContextVar, copy_context
-from functools import partial
-from typing import Any, Final
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterator
+from contextvars import Context, ContextVar, copy_context
+from itertools import count
+from types import FrameType
+from typing import Any, Final, NamedTuple, final
 
-# The modules and functions in which a branch waits only for other branches, or for the journal.
-_INSIDE: Final = (
-    *("asyncio.locks.", "asyncio.queues.", "asyncio.taskgroups.", "asyncio.tasks._wait"),
-    *("anyio._backends._asyncio.TaskGroup.", "kvstore.tasks.workflows."),
-)
+from kvstore.tasks.workflows.errors import has_cancelled
+from kvstore.tasks.workflows.identity import short_digest
 
+_LIBRARIES: Final = ("asyncio", "threading", "contextlib", "kvstore.tasks", "kvstore.contrib")
 
 active: ContextVar[Any] = ContextVar("kvstore workflow", default=None)  # the `Run` whose function is running
 # The branch was started in an `except` block, or runs an operation for a thread that is in one.
 in_handler: ContextVar[bool] = ContextVar("kvstore workflow handler", default=False)
 
 
+class Site(NamedTuple):
+    """A place in the user's code, with the calls that have led there."""
+
+    line: str = "an unknown line"  # FILE:NUMBER
+    path: int = 0  # a hash of the calls, which is valid only in this process
+
+
 def is_handling() -> bool:
     """Whether the caller is handling an exception, as compensation does."""
-    return in_handler.get() or sys.exception() not in (None, active.get().outer_error)
+    run = active.get()
+    return in_handler.get() or (run is not None and sys.exception() not in (None, run.loop.branches.outer_error))
 
 
-def track_branches(loop: asyncio.AbstractEventLoop) -> None:
-    """Have the loop report each task that a workflow's function starts to its `Run`."""
-    if getattr(before := loop.get_task_factory(), "func", None) is not _create_task:
-        loop.set_task_factory(partial(_create_task, before))
+def branch_context() -> Context:
+    """Return the context for a task that the caller starts."""
+    context = copy_context()
+    if is_handling():
+        context.run(in_handler.set, True)
+    return context
 
 
-def _create_task(factory: Any, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
-    context = options.get("context")
-    run = active.get() if context is None else context.get(active)
-    if run is not None and context is None and is_handling():
-        options["context"] = copy_context()
-        options["context"].run(in_handler.set, True)
-    task = factory(loop, coroutine, **options) if factory else asyncio.Task(coroutine, loop=loop, **options)
-    if run is not None:
-        run.add_branch(task)
-    return task
+def find_site(outer: Site) -> Site:
+    """Return the caller's site. `outer` is where its branch was started."""
+    frames, frame = [], inspect.currentframe()
+    while frame is not None and frame.f_code is not _Watched._resume.__code__:
+        frames.append(frame)
+        frame = frame.f_back
+    return _site(frames, outer)
 
 
-def waits_outside(task: Any) -> bool:
-    """Whether the task can go on, or waits for something that would not wake a suspended run, such as a thread."""
-    waiter = task._fut_waiter
-    if waiter is None or waiter.done():
-        return True
-    if type(waiter) is not asyncio.Future:  # another task, or the result of `gather`
-        return False
-    frame = _innermost(task.get_coro())
-    return frame is None or not f"{frame.f_globals['__name__']}.{frame.f_code.co_qualname}".startswith(_INSIDE)
+def _site(frames: list[FrameType], outer: Site) -> Site:
+    """`frames` begin with the innermost."""
+    own = [one for one in frames if not one.f_globals.get("__name__", "").startswith(_LIBRARIES)]
+    if not own:
+        return outer
+    shown = next((one for one in own if "site-packages" not in one.f_code.co_filename), None)
+    shown = shown or (None if outer.path else own[0])
+    line = outer.line if shown is None else f"{shown.f_code.co_filename}:{shown.f_lineno}"
+    return Site(line, hash((outer.path, *[(id(one.f_code), one.f_lasti) for one in own])))
 
 
-def _innermost(awaited: Any) -> Any:
-    """Return the frame of the coroutine or asynchronous generator at the end of a chain of awaits, if there is one."""
-    if type(awaited).__name__ in ("async_generator_asend", "async_generator_athrow", "anext_awaitable"):
-        return _innermost(gc.get_referents(awaited)[0])  # these have no attribute for what they wrap
-    if inspect.isasyncgen(awaited):
-        return _innermost(awaited.ag_await) or awaited.ag_frame
-    return (_innermost(awaited.cr_await) or awaited.cr_frame) if hasattr(awaited, "cr_frame") else None
+@final
+class Branches:
+    """The branches of one run."""
+
+    def __init__(self, refuse_io: Callable[[str], BaseException]) -> None:
+        self.refuse_io = refuse_io
+        self.root: Branch | None = None  # runs the workflow's function
+        self.live: dict[Branch, None] = {}
+        self.live_ids: set[int] = set()
+        # Those that await a future which the loop has not made. Only something unknown, like a thread, can complete it.
+        self.outside: set[Branch] = set()
+        self.outer_error: BaseException | None = None  # what the host is handling while it runs the loop
+        self.late_errors: list[BaseException] = []  # those of the branches that have outlived the function
+        self.serials = count(1)
+        self.is_cancelled = False  # the run's cancellation has begun
+        self.is_passing_cancel = False  # branches are ending with `Cancelled` right now
+        # Called with a branch that is about to raise. If it returns a future, the branch first waits for that.
+        self.on_error: Callable[[Branch, Exception], asyncio.Future[None] | None] = lambda *_: None
+
+    def current(self) -> "Branch":
+        """Return the running branch. A plain callback counts as part of the root."""
+        task = asyncio.current_task()
+        found = task if isinstance(task, Branch) else self.root
+        assert found is not None
+        return found
+
+    def remove(self, branch: "Branch") -> None:
+        del self.live[branch]
+        self.live_ids.discard(branch.id)
+        self.outside.discard(branch)
+        is_late = self.root is not None and self.root is not branch and self.root.done()
+        # Once an exception is retrieved, asyncio does not log it.
+        error = branch.exception() if (is_late or branch.has_failed_before) and not branch.cancelled() else None
+        if is_late and error is not None:
+            self.late_errors.append(error)
+
+
+@final
+class Branch(asyncio.Task[Any]):
+    """A task of a run's loop.
+
+    Its `id` follows from its parent's, from its coroutine's name, and from those arguments that are text or integers.
+    Only siblings that agree in all of these are told apart by their order.
+    """
+
+    def __init__(
+        self,
+        coroutine: Coroutine[Any, Any, Any],
+        loop: asyncio.AbstractEventLoop,
+        branches: Branches,
+        name: str | None,
+        context: Context | None,
+    ) -> None:
+        parent = None if branches.root is None else branches.current()
+        self._serial = next(branches.serials)
+        self._coroutine = coroutine
+        self.branches = branches
+        self.counts: Counter[object] = Counter()  # of its equal operations, and of its equal children
+        self.id: int = 0 if parent is None else parent.next_id(*_identity(coroutine))
+        self.depth: int = 0 if parent is None else parent.depth + 1
+        self.site: Site = Site() if parent is None else find_site(parent.site)  # where it was started
+        self.position: int = 0 if parent is None else parent.position  # the record of its last operation, in a replay
+        self.has_seen_cancel: bool = parent is not None and parent.has_seen_cancel  # `Cancelled` was raised in it
+        self.has_failed_before = False  # it has raised in a part of the run that is being replayed
+        self.awaited: Any = None  # the future on which it is blocked
+        self.last_timer: list[int] = []  # the entries of its last asyncio timer that has fired, outside of handlers
+        self._watched = _Watched(coroutine, self)
+        super().__init__(self._watched, loop=loop, name=name, context=context or branch_context())
+        branches.root = branches.root or self
+        branches.live[self] = None
+        branches.live_ids.add(self.id)
+        self.add_done_callback(branches.remove)
+
+    def __hash__(self) -> int:
+        """asyncio and programs iterate over sets of tasks, so their order must not depend on addresses."""
+        return self._serial
+
+    def next_id(self, *identity: object) -> int:
+        """Return a number for an operation or a child of this branch, which differs for each call."""
+        self.counts[identity] += 1
+        return short_digest(self.id, identity, self.counts[identity])
+
+    def get_coro(self) -> Any:
+        return self._coroutine
+
+    def result(self) -> Any:
+        try:
+            return super().result()
+        except Exception as error:
+            caller = asyncio._get_running_loop() and asyncio.current_task()
+            if isinstance(caller, Branch) and has_cancelled(error):
+                caller.has_seen_cancel = True
+            raise
+
+    def throw(self, error: Exception) -> None:
+        """Raise an exception where the branch is blocked."""
+        if self.awaited is None:
+            self._watched.to_throw = error
+        else:
+            self.awaited.set_exception(error)
+
+    def blocked_at(self) -> str:
+        def frames(awaited: Any) -> Iterator[FrameType]:
+            while (frame := getattr(awaited, "cr_frame", None)) is not None:
+                yield frame
+                awaited = awaited.cr_await
+
+        return _site(list(frames(self._coroutine))[::-1], self.site).line
+
+
+def _identity(coroutine: Any) -> list[object]:
+    code = getattr(coroutine, "cr_code", None)
+    if code is None:
+        return []
+    values = inspect.getcoroutinelocals(coroutine)
+    arguments = [values.get(name) for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]]
+    return [code.co_name, *[one for one in arguments if type(one) in (str, int)]]
+
+
+@final
+class _Watched(Coroutine[Any, Any, Any]):
+    """Stands between a branch and its coroutine, and so sees what the coroutine awaits and raises."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], branch: Branch) -> None:
+        self.to_throw: BaseException | None = None
+        self._coroutine = coroutine
+        self._branch = branch
+        self._error: Exception | None = None  # what the coroutine has raised
+
+    def send(self, value: object) -> Any:
+        if self.to_throw is None:
+            return self._resume(self._coroutine.send, value)
+        error, self.to_throw = self.to_throw, None
+        return self.throw(error)
+
+    def throw(self, error: Any, *_: Any) -> Any:
+        # A `TaskGroup` cancels its parent when a task has failed, and raises that task's exception itself.
+        is_from_group = self._branch.branches.is_passing_cancel and isinstance(error, asyncio.CancelledError)
+        self._branch.has_seen_cancel |= is_from_group or has_cancelled(error)
+        return self._resume(self._coroutine.throw, error)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Any:
+        raise NotImplementedError
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._coroutine, name)
+
+    def _resume(self, resume: Callable[[Any], Any], value: object) -> Any:
+        branch, branches = self._branch, self._branch.branches
+        if self._error is not None:
+            raise self._error
+        try:
+            awaited = resume(value)
+            if asyncio.isfuture(awaited) and awaited.get_loop() is not branch.get_loop():
+                awaited._asyncio_future_blocking = False
+                awaited = self._coroutine.throw(
+                    branches.refuse_io(f"awaits a future of another loop at {branch.blocked_at()}")
+                )
+        except StopIteration:
+            raise
+        except Exception as error:
+            if (delay := branches.on_error(branch, error)) is None:
+                raise
+            self._error, awaited = error, next(delay.__await__())
+        branch.awaited = awaited
+        (branches.outside.add if type(awaited) is asyncio.Future else branches.outside.discard)(branch)
+        return awaited

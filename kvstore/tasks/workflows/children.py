@@ -2,17 +2,23 @@
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Generic, ParamSpec, TypeVar, cast, final
 
-from kvstore.client.durations import InvalidOption
+from kvstore.client import txn
+from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import ClientError
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, JournalEntry, Task
+from kvstore.tasks.change import current
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.workflows.branches import Site
+from kvstore.tasks.workflows.deliveries import Want
 from kvstore.tasks.workflows.errors import load_error
 from kvstore.tasks.workflows.journal import Kind
-from kvstore.tasks.workflows.run import Run, Want, current_run
-from kvstore.tasks.workflows.steps import decoded, failed_entry
+from kvstore.tasks.workflows.replay import Operation
+from kvstore.tasks.workflows.run import Run, current_run
+from kvstore.tasks.workflows.steps import decoded, failed_entry, step
 from kvstore.tasks.workflows.threads import awaited
 
 P = ParamSpec("P")
@@ -23,36 +29,61 @@ R = TypeVar("R")
 class Child(Generic[R]):
     """A task that the run has started."""
 
-    def __init__(self, run: Run, started: JournalEntry, decode: Callable[[bytes], Any]) -> None:
+    def __init__(self, run: Run, operation: Operation, started: JournalEntry, decode: Callable[[bytes], Any]) -> None:
         self.id = started.data.decode()  # the task's id
         self._run = run
-        self._started = started
+        self._operation = operation
         self._decode = decode
         self._end: JournalEntry | None = None
         self._waiting = asyncio.Lock()  # the end is delivered once, but several branches may ask for it
 
     @awaited
-    async def result(self) -> R:
-        """Wait for the child's result, without holding a worker. Raises `TaskFailed` or `TaskCancelled`."""
-        run, key = self._run, self._started.key
-        async with self._waiting:
-            action = self._resume if key in run.journal.resumed else None
-            want = Want((key,), action, reason=f"child {self._started.name}", is_step=False)
+    async def result(self, timeout: Duration | None = None) -> R:
+        """Wait for the child's result, without holding a worker. Raises `TaskFailed` or `TaskCancelled`.
+
+        timeout: raise `TimeoutError` if the child has not finished in this time. The child goes on.
+        """
+        run, started = self._run, self._operation
+        seconds = None if timeout is None else max(duration_ms("timeout", timeout), 1) / 1000
+        async with asyncio.timeout(seconds), self._waiting:
+            operation = replace(started, kind="result", branch=run.loop.branches.current(), site=Site(), record=0)
+            action = self._resume if started.key in run.journal.resumed else None
+            want = Want(operation, action, reason=f"child {started.name}", is_wait=True)
             end = self._end = self._end or await run.receive(want)
         if end.state == DONE:
             return cast(R, decoded(run, self._decode, end.data))
-        raise run.caused_by(TaskCancelled(self.id) if end.state == CANCELLED else TaskFailed(end.error), [end.number])
+        raise run.causes.add(TaskCancelled(self.id) if end.state == CANCELLED else TaskFailed(end.error), [end.number])
+
+    @awaited
+    async def signal(self, name: str, value: object = None, *, kind: Any = None) -> None:
+        """Send a signal to the child, exactly once. The arguments and errors are those of `Handle.signal`."""
+        operation = txn.signal(self.id, name, value, kind=kind)
+
+        async def send() -> None:
+            current()._append(operation)
+
+        await step.using(name=f"signal {name} to {self._operation.name}", key=self._operation.key, retries=0)(send)
+
+    @awaited
+    async def cancel(self) -> None:
+        """Cancel the child, unless it has finished. `result` waits until it has stopped."""
+
+        async def cancel() -> None:
+            if self._operation.key in self._run.journal.children:
+                await self._run.journal.store.cancel_child(self.id)
+
+        await step.using(name=f"cancel {self._operation.name}", key=self._operation.key)(cancel)
 
     async def _resume(self) -> None:
         """Resume a child whose failure had failed the run. Starting a new one would repeat its completed steps."""
-        journal, key = self._run.journal, self._started.key
+        journal = self._run.journal
         try:
             await journal.store.resume_child(self.id)
         except ClientError as error:
             await journal.refresh()  # the child may have been resumed by hand, and have completed
-            if key in journal.children:
+            if self._operation.key in journal.children:
                 text = f"the child {self.id} cannot be resumed: {error.message}"
-                await journal.write(failed_entry(key, self._started.name, error, text))
+                await journal.write(failed_entry(self._run, self._operation, error, text))
 
 
 @awaited
@@ -66,16 +97,15 @@ async def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwar
         raise InvalidOption(f"a child must be registered with @app.workflow or @app.task, not {function!r:.200}")
     task = function.task(*args, **kwargs)
     identity = function._signature().normalise(args, kwargs) if "id" not in function._options else task.id
-    key = run.key("child", function.name, identity)
-    entry = await run.receive(Want((key,), lambda: _start(run, key, task)))
+    operation = run.operation("child", task.name, function.name, identity)
+    entry = await run.receive(Want(operation, lambda: _start(run, operation, task)))
     if entry.error:
-        raise run.caused_by(load_error(entry), [entry.number])
-    return Child(run, entry, function.decode_result)
+        raise run.causes.add(load_error(entry), [entry.number])
+    return Child(run, operation, entry, function.decode_result)
 
 
-async def _start(run: Run, key: str, task: Task) -> None:
-    entry = JournalEntry(kind=Kind.CHILD, key=key, name=task.name, data=task.id.encode())
+async def _start(run: Run, operation: Operation, task: Task) -> None:
     try:
-        await run.journal.write(entry, None, [task])
+        await run.journal.write(run.entry(operation, Kind.CHILD, data=task.id.encode()), None, [task])
     except ClientError as error:
-        await run.journal.write(failed_entry(key, task.name, error, error.message))
+        await run.journal.write(failed_entry(run, operation, error, error.message))

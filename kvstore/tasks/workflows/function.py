@@ -1,17 +1,21 @@
 """Workflow functions: task functions whose attempt replays the journal, and may end by suspending the run."""
 
+import asyncio
 import inspect
 from collections.abc import Callable, Sequence
 from functools import partial, wraps
 from typing import Any, NoReturn, ParamSpec, TypeVar, final
 
 from kvstore.client.logs import Logger
-from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, Task
+from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, Task, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure, leaves
-from kvstore.tasks.change import current
+from kvstore.tasks.change import Attempt, current, running
 from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.workflows.cache import RunCache
+from kvstore.tasks.workflows.dry import DryStore, Finding, play
 from kvstore.tasks.workflows.errors import Cancelled, RunStopped
 from kvstore.tasks.workflows.journal import Journal, Kind
+from kvstore.tasks.workflows.replay import describe
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.store import Store
 from kvstore.tasks.workflows.threads import run_branch
@@ -44,6 +48,7 @@ class WorkflowFunction(TaskFunction[P, R]):
     def __init__(self, function: Callable[P, Any], name: str, **options: Any) -> None:
         super().__init__(function, name, **options)
         self._body = function
+        self.is_async = inspect.iscoroutinefunction(inspect.unwrap(function))
 
         @wraps(function)
         async def attempt(*args: Any, **kwargs: Any) -> Any:
@@ -64,71 +69,122 @@ class WorkflowFunction(TaskFunction[P, R]):
 
     async def _attempt(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Return the function's result, or raise its error. Raises `RunStopped` if the attempt ends otherwise."""
-        journal = Journal(Store(current()))
-        await journal.load()
-        if journal.continued.number:
-            args, kwargs = self.decode_arguments(journal.continued.data)
-        run = Run(journal, self)
-        outcome = await run.drive(self._call(partial(self._body, *args, **kwargs)))
-        _report_unused(journal)
-        if isinstance(outcome, Suspension):
-            raise _suspended(outcome)
-        result, error = outcome.result()
-        if error is None:
-            return result
-        await _close_journal(run, error)
-        raise error
-
-    async def _call(self, call: Callable[[], Any]) -> tuple[Any, BaseException | None]:
+        attempt = current()
+        cache: RunCache | None = attempt._run_cache
+        run = await self._cached(attempt) or await self._start(Store(attempt), (args, kwargs))
         try:
-            is_async = inspect.iscoroutinefunction(inspect.unwrap(self._body))
-            return await call() if is_async else await run_branch(call), None
-        except BaseException as error:  # even `SystemExit` must end only this run
-            return None, error
+            suspension = await run.advance(partial(self._look_ahead, attempt, run))
+            if run.replay.unclaimed and run.has_claimed_all and (failure := run.replay.verdict(is_complete=True)):
+                raise RunStopped(failure)
+        except BaseException:
+            await run.close()
+            raise
+        # What the function has collected in `current()` would be missing in the next attempt.
+        is_kept = suspension is not None and not (
+            attempt.operations or attempt.tasks or attempt.compares or attempt._reads
+        )
+        await (cache.keep(run) if is_kept and cache is not None and not attempt._is_stopping() else run.close())
+        if suspension is not None:
+            raise RunStopped(Failure("", is_released=True, is_leaving=attempt._is_stopping(), suspension=suspension))
+        return await _finish(run, attempt)
+
+    async def _start(self, store: Store, call: tuple[Sequence[Any], dict[str, Any]], loaded: int | None = None) -> Run:
+        journal = Journal(store)
+        await journal.load(loaded)
+        args, kwargs = self.decode_arguments(journal.continued.data) if journal.continued.number else call
+        body = partial(self._body, *args, **kwargs)
+        return Run(journal, self, partial(_call, body) if self.is_async else partial(run_branch, body))
+
+    async def _cached(self, attempt: Attempt) -> Run | None:
+        run: Run | None = attempt._run_cache and attempt._run_cache.take(attempt.id)
+        if run is None:
+            return None
+        is_current = False
+        try:
+            is_current = run.function._body is self._body and await run.journal.load_more(Store(attempt))
+        finally:
+            if not is_current:
+                await run.close()
+        if not is_current:
+            return None
+        run.enter_attempt(attempt)
+        return run
+
+    async def _look_ahead(self, attempt: Attempt, run: Run) -> Failure | None:
+        """Tell whether a replay that has come to a step without a record would still claim the remaining records."""
+        journal, added, at_worst = run.journal, run.replay.added, run.replay.verdict(is_complete=True)
+        copy = TaskJournalResponse(
+            entries=journal.entries, serial=journal.serial, now_ms=journal.now_ms, offset_ms=journal.offset_ms
+        )
+        found = await self.dry_run(attempt, copy, journal.loaded)
+        return found.failure if added <= found.added else at_worst  # or else no two replays are alike
+
+    async def dry_run(self, real: Attempt, journal: TaskJournalResponse, loaded: int | None = None) -> Finding:
+        """Replay a journal without any effect."""
+        attempt = Attempt(real.id, real.number, lambda _: None, real.results, app=real._app)
+        attempt.name, attempt.failure = self.name, real.failure
+        token = running.set(attempt)
+        try:
+            return await play(
+                await self._start(DryStore(attempt, journal), self.decode_arguments(real._payload), loaded)
+            )
+        finally:
+            running.reset(token)
 
 
-def _suspended(suspension: Suspension) -> RunStopped:
-    return RunStopped(Failure("", is_released=True, suspension=suspension))
+async def _call(body: Callable[[], Any]) -> Any:
+    return await body()
 
 
-async def _close_journal(run: Run, error: BaseException) -> None:
+async def _finish(run: Run, attempt: Attempt) -> Any:
+    """Return the result of a function that has ended, or write its last entry and raise."""
+    journal = run.journal
+    if run.replay.unclaimed:
+        records = sorted({describe(one) for one in run.replay.unclaimed.values()})
+        log.warning("the replay left records unused; the code has changed", task=attempt.id, records=records[:10])
+    try:
+        result = run.root.result()
+        if run.is_root_cancelled and not run.root.has_seen_cancel:
+            raise run.cancelled()  # only its branches have seen the exception, as with `return_exceptions=True`
+    except BaseException as error:  # even `SystemExit` must end only this run
+        await _close_journal(run, attempt, error)
+        raise
+    attempt._received_signals = sum([one.kind == Kind.SIGNAL for one in journal.entries]) - len(
+        journal.unread_signals()
+    )
+    return result
+
+
+async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> None:
     """Write the last entry of a function that has raised, and decide what the worker reports."""
     journal, errors = run.journal, leaves(error)
     if all(isinstance(one, _ContinueAsNew) for one in errors):
-        kept = {one.number for entries in journal.unclaimed.values() for one in entries if one.kind == Kind.SIGNAL}
-        kept.update(() if run.has_seen_cancel else journal.cancel_requests)
+        earlier = [
+            one.number for one in journal.entries if one.kind == Kind.VALUE and one.number < journal.continued.number
+        ]
+        kept = {one.number for one in journal.unread_signals()} | {run.status or max(earlier, default=0)}
+        kept.update(() if run.root.has_seen_cancel else journal.cancel_requests)
         obsolete = [one.number for one in journal.entries if one.number not in kept]
         await journal.write(
             JournalEntry(kind=Kind.CONTINUED, key="continued", data=errors[0].args[0], numbers=obsolete)
         )
-        raise _suspended(Suspension(seen=0))  # due at once, since the journal has entries
-    found, is_cancelled = Failure.of(error), all(isinstance(one, Cancelled) for one in errors)
+        raise RunStopped(Failure("", is_released=True, suspension=Suspension(seen=0)))  # due at once
+    kinds = Cancelled | asyncio.CancelledError if run.is_root_cancelled else Cancelled
+    found, is_cancelled = Failure.of(error), all(isinstance(one, kinds) for one in errors)
     summary = "" if is_cancelled else found.error.rstrip().rpartition("\n")[2]
-    numbers = sorted({number for one in errors for number in _causes(run, one)})
+    numbers = sorted(run.causes.entries(error) or (run.causes.entries(run.cancelled()) if is_cancelled else ()))
     # Resuming also retries the failures that the function has never seen, as in the other branches of a `gather`.
-    unseen = [one for entries in journal.unclaimed.values() for one in entries if one.error and one.kind != Kind.FAILED]
-    numbers += {one.number for one in unseen}.union(*[_causes(run, one) for one in run.branch_errors]) - {*numbers}
-    await journal.write(JournalEntry(kind=Kind.FAILED, key="failed", error=summary, numbers=numbers))
+    unseen = {
+        one.number
+        for entries in journal.undelivered.values()
+        for one in entries
+        if one.error and one.kind != Kind.FAILED
+    }
+    numbers += sorted(unseen.union(*map(run.causes.entries, run.loop.branches.late_errors)) - {*numbers})
+    entry = JournalEntry(kind=Kind.FAILED, key="failed", error=summary, numbers=numbers)
+    entry.compensated_from = run.causes.first_compensation(error)
+    await journal.write(entry)
+    if is_cancelled and (unread := journal.unread_signals()):
+        log.warning("workflow was cancelled with unread signals", task=attempt.id, count=len(unread))
     # A replay would raise the same error, so the run is not retried.
-    current()._failure = Failure(found.error, found.traceback, is_final=True, is_cancelled=is_cancelled)
-
-
-def _causes(run: Run, error: BaseException | None) -> list[int]:
-    """Return the entries from which the error comes, or else the error during whose handling it was raised."""
-    seen: set[int] = set()
-    while error is not None and id(error) not in seen:
-        if (found := run.causes.get(id(error))) is not None:
-            return found[1]
-        seen.add(id(error))
-        error = error.__cause__ or error.__context__
-    return []
-
-
-def _report_unused(journal: Journal) -> None:
-    unused = [journal.unclaimed[key][0] for key in journal.backlog if journal.unclaimed[key]]
-    if names := sorted({one.name or Kind.Kind.Name(one.kind).lower() for one in unused}):
-        log.warning(
-            "the replay left recorded steps unused; the code has changed, or their arguments differ between replays",
-            task=journal.store.id,
-            steps=names[:10],
-        )
+    attempt._failure = Failure(found.error, found.traceback, is_final=True, is_cancelled=is_cancelled)

@@ -15,7 +15,11 @@ from pathlib import PurePath
 from typing import Any
 from uuid import UUID
 
-from kvstore.tasks.codec.models import is_model
+from kvstore.common.codec.models import is_model
+
+
+class Placeholder:
+    """Stands for a value in a dry run. Its digest is that of its text."""
 
 
 def digest(*values: object) -> str:
@@ -23,8 +27,15 @@ def digest(*values: object) -> str:
     return blake2b(_text(values).encode(), digest_size=16).hexdigest()
 
 
+def short_digest(*values: object) -> int:
+    """Return 64 bits for values that consist of text and integers."""
+    return int.from_bytes(blake2b(ascii(values).encode(), digest_size=8).digest())
+
+
 def _text(value: Any) -> str:  # noqa: PLR0911
     """Return a text that does not depend on the order of a dict or a set."""
+    if issubclass(type(value), Placeholder):
+        return str(value)
     if isinstance(value, Enum):
         return f"{type(value).__name__}:{_text(value.value)}"
     if value is None or isinstance(value, str | int | float):

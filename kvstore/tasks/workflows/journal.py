@@ -13,8 +13,9 @@ from kvstore.tasks.workflows.store import Store
 
 Kind: Final = JournalEntry  # holds the constants of JournalEntry.Kind
 
-# The kinds of entries that show how far the function has come.
-PROGRESS: Final = (Kind.STEP, Kind.RETRY, Kind.VALUE, Kind.SLEEP, Kind.WAIT, Kind.CHILD)
+# The kinds of entries with which an operation begins. Those of the first group stand for an effect.
+EFFECTS: Final = (Kind.STEP, Kind.RETRY, Kind.CHILD)
+BEGINNINGS: Final = (*EFFECTS, Kind.VALUE, Kind.PATCH, Kind.SLEEP, Kind.WAIT)
 
 
 def signal_slot(name: str) -> str:
@@ -29,8 +30,11 @@ class Journal:
         self.store = store
         self.on_entry: Callable[[str], None] = lambda _: None  # called with the slot of each new entry
         self.entries: list[JournalEntry] = []
-        self.unclaimed: dict[str, deque[JournalEntry]] = defaultdict(deque)  # by slot: what no operation has received
+        self.size = 0  # the bytes of the entries
+        self.undelivered: dict[str, deque[JournalEntry]] = defaultdict(deque)  # by slot
         self.seen = 0  # the number of the newest entry
+        self.loaded = 0  # the number of the newest entry when this attempt began
+        self.replayed = -1  # earlier attempts have acted on the entries up to this one
         self.serial = 0
         self.offset_ms = 0
         self.continued = JournalEntry()  # the newest CONTINUED entry; its number tells the run's generations apart
@@ -38,7 +42,10 @@ class Journal:
         self.cancelling = 0  # the number of the CANCELLING entry, if there is one
         self.children: dict[str, str] = {}  # by key: the ids of the children that have not finished
         self.resumed: set[str] = set()  # the keys of operations whose failure was forgotten when the run was resumed
-        self.backlog: dict[str, int] = {}  # by key: the first entry of each operation that the replay has not come to
+        self.discarded: set[str] = set()  # the keys of operations that a rerun from a step has replaced
+        self.keys: dict[int, str] = {}  # by `JournalEntry.call`
+        self.first: dict[str, int] = {}  # by key: the number of the operation's first entry that counts
+        self.expected: list[JournalEntry] = []  # the first entries of earlier attempts that a replay should come to
         self._last: dict[str, int] = {}  # by key: the number of the last entry that a worker has written
         self._clock_ms = 0.0  # the log time at which `store.clock` was 0, or a little earlier
         self._reading = asyncio.Lock()
@@ -51,44 +58,79 @@ class Journal:
     def _note_time(self, time_ms: int) -> None:
         self._clock_ms = max(self._clock_ms, time_ms - 1000 * self.store.clock())
 
-    async def load(self) -> None:
-        """Read the journal, and delete what the run has left behind when it continued as new."""
+    def unread_signals(self) -> list[JournalEntry]:
+        return [one for entries in self.undelivered.values() for one in entries if one.kind == Kind.SIGNAL]
+
+    async def load(self, loaded: int | None = None) -> None:
+        """Read the journal, and delete what the run has left behind when it continued as new.
+
+        loaded: take the entries after this one for those of the current attempt.
+        """
         self._clock_ms = float("-inf")
-        entries = await self._read()
+        entries = await self._read(0)
         obsolete: set[int] = set()
         forgotten: set[int] = set()
         abandoned: set[int] = set()  # what followed a failure; the resumed run does not come to its compensation
-        failure: Sequence[int] = ()
+        failure: JournalEntry | None = None
         for at, entry in enumerate(entries):
             if entry.kind == Kind.CONTINUED:
                 self.continued = entry
                 obsolete.update(entry.numbers)
-            elif entry.kind == Kind.RESUME and failure:
-                since = entries[bisect_left(entries, failure[0], key=lambda one: one.number) : at]
-                abandoned.update([one.number for one in since])
-                forgotten.update(failure, [one.number for one in since if one.state == CANCELLED])
+            elif entry.kind == Kind.RESUME:
+                if failure is not None:
+                    since = _since_failure(entries[:at], failure)
+                    abandoned.update([one.number for one in since])
+                    forgotten.update(failure.numbers, [one.number for one in since if one.state == CANCELLED])
+                if entry.numbers:
+                    forgotten.update(self._discard(entries[:at], entry.numbers[0]))
             if is_record(entry) or entry.kind == Kind.RESUME:
-                failure = entry.numbers if entry.kind == Kind.FAILED else ()
+                failure = entry if entry.kind == Kind.FAILED else None
         await self._drop([entry for entry in entries if entry.number in obsolete])
+        self.loaded = entries[-1].number if entries and loaded is None else loaded or 0
         for entry in entries:
             if entry.number not in obsolete:
-                self._add(entry, is_forgotten=entry.number in forgotten)
-                if entry.kind in PROGRESS and entry.number not in abandoned and not self.cancelling:
-                    self.backlog.setdefault(entry.key, entry.number)
+                self._add(entry, is_forgotten=entry.number in forgotten, is_expected=entry.number not in abandoned)
+
+    async def load_more(self, store: Store) -> bool:
+        """Go on with this copy in a new attempt. Returns False if the run needs a replay from its start instead."""
+        serial, last, self.store, self._clock_ms = self.serial, self.entries[-1], store, float("-inf")
+        entries = await self._read(last.number - 1)
+        # After a restore of the cluster, the same numbers may stand for other entries.
+        if (
+            self.serial != serial
+            or not entries
+            or (entries[0].number, entries[0].time_ms) != (last.number, last.time_ms)
+        ):
+            return False
+        if any(one.kind in (Kind.CONTINUED, Kind.FAILED, Kind.RESUME) for one in entries[1:]):
+            return False
+        self.loaded = entries[-1].number
+        for entry in entries:
+            self._add(entry)
+        return True
+
+    def _discard(self, entries: list[JournalEntry], number: int) -> list[int]:
+        """Discard the operations that began with this entry or later. Returns the cancellations since then."""
+        first = {one.key: one.number for one in reversed(entries) if one.kind in BEGINNINGS}
+        self.discarded.update([key for key, found in first.items() if found >= number])
+        return [one.number for one in entries if one.number >= number and one.kind in (Kind.CANCEL, Kind.CANCELLING)]
 
     async def refresh(self, wanted: int | None = None) -> None:
         """Read the new entries, unless the entry with the number `wanted` is known by now."""
         async with self._reading:
             if wanted is None or wanted > self.seen:
-                for entry in await self._read():
+                for entry in await self._read(self.seen):
                     self._add(entry)
 
-    async def write(self, entry: JournalEntry, txn: AnyTxn | None = None, tasks: Sequence[Task] = ()) -> bool:
+    async def write(
+        self, entry: JournalEntry, txn: AnyTxn | None = None, tasks: Sequence[Task] = (), *, is_status: bool = False
+    ) -> bool:
         """Append an entry. Returns False if a condition of the transaction was false.
 
         If an earlier request has appended another entry with this key in the meantime, that entry counts instead.
         """
-        response = await self.store.write(Checkpoint(entry=entry, after=self._last.get(entry.key, 0)), txn, tasks)
+        checkpoint = Checkpoint(entry=entry, after=self._last.get(entry.key, 0), is_status=is_status)
+        response = await self.store.write(checkpoint, txn, tasks)
         if response.number == self.seen + 1:
             entry.number, entry.time_ms = response.number, response.time_ms
             self._add(entry)
@@ -96,13 +138,14 @@ class Journal:
             await self.refresh(response.number or None)
         return response.completed
 
-    async def _read(self) -> list[JournalEntry]:
+    async def _read(self, after: int) -> list[JournalEntry]:
         entries: list[JournalEntry] = []
         more = True
         while more:
-            page = await self.store.read(entries[-1].number if entries else self.seen)
+            page = await self.store.read(entries[-1].number if entries else after)
             entries += page.entries
             more, self.serial, self.offset_ms = page.more, page.serial, page.offset_ms
+            self.replayed = max(self.replayed, page.seen or -1)
             self._note_time(page.now_ms)
         return entries
 
@@ -116,17 +159,28 @@ class Journal:
                 await self.store.write(Checkpoint(drop=numbers), None, ())
                 numbers, size = [], 0
 
-    def _add(self, entry: JournalEntry, *, is_forgotten: bool = False) -> None:
+    def _add(self, entry: JournalEntry, *, is_forgotten: bool = False, is_expected: bool = True) -> None:
         if entry.number <= self.seen:
             return
         kind, key, self.seen = entry.kind, entry.key, entry.number
         self.entries.append(entry)
+        self.size += entry.ByteSize()
         self._note_time(entry.time_ms)
         if is_record(entry):
             self._last[key] = entry.number
+            if entry.number <= self.loaded:
+                self.replayed = max(self.replayed, entry.number - 1)
+        if key in self.discarded:
+            return
+        if entry.call:
+            self.keys[entry.call] = key
         if is_forgotten:
             self.resumed.add(key)
             return
+        if kind in BEGINNINGS and key not in self.first:
+            self.first[key] = entry.number
+            if is_expected and self.continued.number < entry.number <= self.loaded:
+                self.expected.append(entry)
         if kind == Kind.CANCEL:
             self.cancel_requests.append(entry.number)
         elif kind == Kind.CANCELLING:
@@ -136,5 +190,15 @@ class Journal:
         elif kind == Kind.CHILD_END:
             self.children.pop(key, None)
         slot = signal_slot(entry.name) if kind == Kind.SIGNAL else key
-        self.unclaimed[slot].append(entry)
+        self.undelivered[slot].append(entry)
         self.on_entry(slot)
+
+
+def _since_failure(entries: list[JournalEntry], failure: JournalEntry) -> list[JournalEntry]:
+    """Return the entries from the one that has failed the run, or from the first step of its compensation."""
+    causes = set(failure.numbers)
+    starts = [
+        one.number for one in entries if one.number in causes and one.kind not in (Kind.RETRY, Kind.WAIT, Kind.SLEEP)
+    ]
+    start = min(*starts, failure.number, failure.compensated_from or failure.number)
+    return entries[bisect_left(entries, start, key=lambda one: one.number) :]

@@ -1,42 +1,44 @@
-"""One attempt of a run: it connects the operations of the workflow's function with the entries of the journal.
+"""A run in a worker's memory: it connects the operations of the workflow's function with the entries of the journal.
 
-An operation *wants* an entry, and may have an *action* that writes it. One loop does the following, in this order:
+The function runs on an event loop of its own (loop.py). An operation *wants* an entry, and may have an *action* that
+writes it. Whenever all branches are blocked, the run does the first of these that it can:
 
-1. It delivers the oldest entry that is wanted. So concurrent branches see the same order of events in every replay.
-2. If there is none, it starts the actions. So a replay does not start a step that had lost a race.
-3. If no action is running either, and all branches wait for the journal, it suspends the run.
-
-asyncio does not tell when a branch has got as far as it can. So with several branches, the loop first lets the event
-loop turn until no branch has moved for a while.
+1. It delivers the oldest entry that is wanted (deliveries.py).
+2. It starts the actions (actions.py), unless the replay has gone astray (replay.py). So a replay does not start a step
+   that had lost a race.
+3. If no action is running either, it suspends.
 """
 
 import asyncio
-import sys
-from collections import Counter, defaultdict, deque
+import math
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from contextvars import Context, ContextVar, copy_context
-from dataclasses import dataclass, field
-from heapq import heappop, heappush
-from itertools import count
-from typing import Any, Final, TypeAlias, final
+from contextvars import copy_context
+from itertools import islice
+from typing import Any, Final, final
 
-from kvstore.common.task_rules import is_record
-from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
-from kvstore.tasks.workflows.branches import active, is_handling, track_branches, waits_outside
-from kvstore.tasks.workflows.errors import Cancelled
-from kvstore.tasks.workflows.identity import digest
+from kvstore.client.logs import Logger
+from kvstore.common.durations import DURATION_MS_MAX
+from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Suspension
+from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.change import Attempt, current
+from kvstore.tasks.workflows.actions import Actions
+from kvstore.tasks.workflows.branches import Branch, Site, active, find_site, is_handling
+from kvstore.tasks.workflows.cancellation import Cancellation
+from kvstore.tasks.workflows.deliveries import Deliveries, Want
+from kvstore.tasks.workflows.errors import UNDECIDED, Causes, RunStopped
 from kvstore.tasks.workflows.journal import Journal, Kind
+from kvstore.tasks.workflows.loop import RunLoop
+from kvstore.tasks.workflows.replay import Operation, Replay
 
-Action: TypeAlias = Callable[[], Coroutine[Any, Any, object]]
+log = Logger(__name__)
 
-ACTIONS_MAX: Final = 100  # the steps of a run that are in progress at the same time; further ones wait
-QUIET_TURNS: Final = 10  # turns of the event loop after which the branches count as blocked
 POLL_SECONDS: Final = 0.5  # how often to look for signals while one branch waits and another one runs a step
+SPIN_SECONDS: Final = 0.005  # the pause of a function that polls with `asyncio.sleep(0)`
 CLOSE_SECONDS: Final = 2.0  # the time that an interrupted function has to return
-
-# The number of the last entry of `Journal.backlog` that this branch, or the one that started it, has come to.
-position: ContextVar[int] = ContextVar("kvstore workflow position", default=0)
+CLOSE_ROUNDS: Final = 100  # how often a function is interrupted that goes on waiting
+DELIVERIES_MAX: Final = 200  # a replay lets the worker's event loop turn after this many entries
+REASONS_MAX: Final = 10
 
 
 def in_workflow() -> bool:
@@ -51,294 +53,312 @@ def current_run() -> "Run":
     return run
 
 
-@dataclass(eq=False, slots=True)
-class Want:
-    """An operation's request for the next entry of one of its slots."""
-
-    slots: tuple[str, ...]  # the first is the operation's key
-    action: Action | None = None
-    due_ms: int = 0  # the log time before which the action does not start, and after which no signal is accepted
-    reason: str = ""  # what the operation waits for, if it may have to wait without a worker
-    is_step: bool = True  # the run does not finish before the operation has
-    is_shielded: bool = False  # a request to cancel the run waits for the operation
-    future: "asyncio.Future[JournalEntry]" = field(default_factory=asyncio.Future)
-    context: Context = field(default_factory=copy_context)
-    task: "asyncio.Task[object] | None" = None
-
-
 @final
 class Run:
-    def __init__(self, journal: Journal, function: Any) -> None:
+    def __init__(self, journal: Journal, function: Any, body: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         self.journal = journal
-        self.outer_error = sys.exception()  # what the caller of the event loop is handling
         self.function = function  # the WorkflowFunction
         self.step_functions: dict[str, object] = {}  # by the digest of a step's name and arguments
-        self.value_owners: dict[tuple[str, str], Any] = {}  # by kind and name of a value: the branch that uses it
-        self.branch_errors: list[BaseException] = []  # those of the branches that have outlived the function
-        self.thread_turn = asyncio.Lock()  # lets the branches of an ordinary function run one at a time
-        self._threads = 0  # the branches that run in a thread, or wait for `thread_turn`
-        self._counts: Counter[str] = Counter()
-        self._wants: dict[Want, None] = {}
-        self._listeners: dict[str, dict[Want, None]] = defaultdict(dict)  # by slot
-        self._offers: list[tuple[int, str]] = []  # a heap of the entries that may be wanted: (number, slot)
-        self._ready: deque[Want] = deque()  # those whose action is due
-        self._timed: list[tuple[int, int, Want]] = []  # a heap of those whose action is not due yet
-        self._order = count()
-        self._actions: set[asyncio.Task[object]] = set()
-        self.causes: dict[int, tuple[BaseException, list[int]]] = {}  # by id: see `caused_by`
-        self._moves = 0  # how often a branch has begun or left an operation, or has finished
+        self.status = 0  # the number of the entry that holds the run's status
+        self.causes = Causes()
+        self.replay = Replay(journal)
+        self.loop = RunLoop(self)  # type: ignore[abstract]
+        self.deliveries = Deliveries(journal, self.replay, self.loop.branches)
+        self.is_closed = False
+        self.is_root_cancelled = False  # the cancellation began before the function had ended
+        self._attempt = current()
+        self._actions = Actions(self._action_ended)
+        self._cancellation = Cancellation(journal, self.replay, self.loop, self.deliveries, self.causes, self.stop)
         self._changed = asyncio.Event()
-        self._root: asyncio.Task[Any]  # runs the function, from `drive` on
-        self._has_branches = False  # the function has started a task
-        self._branches: set[asyncio.Task[Any]] = set()  # the root, and the tasks that the function has started
-        self._is_cancel_raised = False
-        self.has_seen_cancel = False  # `Cancelled` was raised before the function had finished
-        self._is_closed = False
         self._error: BaseException | None = None
+        self._origin_ms: int | None = None  # the log time at which the loop's time was 0
+        self._io_sites: set[str] = set()
         journal.on_entry = self._offer
+        self.loop.branches.on_error = self._branch_raises
+        context = copy_context()
+        context.run(active.set, self)
+        self.root = self.loop.create_task(body(), context=context)
+
+    @property
+    def is_replaying(self) -> bool:
+        return self.is_closed or self.journal.store.is_dry or self.replay.delivered <= self.journal.replayed
 
     # For the operations
 
     def key(self, *identity: object) -> str:
-        """Return the key of an operation: a digest of what identifies it, and a counter among equal operations."""
-        found = digest(self.journal.continued.number, *identity)
-        self._counts[found] += 1
-        return f"{found}.{self._counts[found]}"
+        """Return a key for something without entries: a digest of what identifies it, and a counter among equals."""
+        return self.replay.free_key(self.replay.identity(*identity))
+
+    def operation(self, kind: str, name: str, *identity: object, variant: int = 0) -> Operation:
+        """Begin an operation. Its record is found by `kind` and `identity`, and preferably has the same `variant`."""
+        if asyncio.get_running_loop() is not self.loop:
+            raise LookupError("this works only on the event loop on which the workflow's function was started")
+        branch, found = self.loop.branches.current(), self.replay.identity(kind, *identity)
+        site = find_site(branch.site) if kind in ("step", "child") else Site()
+        operation = Operation(kind, name, found, branch, branch.next_id(found, variant), site)
+        self.replay.begin(operation)
+        return operation
+
+    def entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
+        """Make an entry of an operation."""
+        entry = JournalEntry(kind=kind, key=operation.key, name=operation.name, **fields)
+        entry.branch, entry.call, entry.is_inserted = operation.branch.id, operation.call, self.replay.is_early
+        return entry
 
     async def receive(self, want: Want) -> JournalEntry:
         """Wait for an entry. Raises `Cancelled` if the run is cancelled first."""
         # Right after a `throw` into a coroutine, `sys.exception` does not see the handlers of its callers.
         # The pause also keeps a function that catches everything in a loop from blocking the event loop.
         await asyncio.sleep(0)
-        if self._is_closed:
+        if self.is_closed:
             raise asyncio.CancelledError
-        want.is_shielded = is_handling()
-        self._wants[want] = None
-        for slot in want.slots:
-            self._listeners[slot][want] = None
-            self._offer(slot)
-        if want.action is not None and want.due_ms:
-            heappush(self._timed, (want.due_ms, next(self._order), want))
-        elif want.action is not None:
-            self._ready.append(want)
-        self._moves += 1
+        operation = want.operation
+        operation.is_handling = is_handling()
+        self._cancellation.check(want)
+        if operation.has_effect and not want.due_ms and not want.is_wait:
+            self.replay.note_call(operation)
+        if operation.kind == "step":
+            want.interrupt = self._interrupt
+        self.deliveries.add(want)
+        self._actions.add(want)
         try:
-            return await want.future
+            return await want
         finally:
-            self._forget(want)
-            position.set(self.journal.backlog.pop(want.slots[0], position.get()))
+            self.deliveries.remove(want)
+            self._actions.remove(want)
 
-    def is_behind(self, context: Context) -> bool:
-        """Whether earlier attempts have come further than the branch with this context."""
-        return next(reversed(self.journal.backlog.values()), 0) > context.get(position, 0)
+    async def record(
+        self,
+        operation: Operation,
+        kind: "JournalEntry.Kind.ValueType",
+        fields: Callable[[], dict[str, Any]],
+        **options: Any,
+    ) -> JournalEntry:
+        """Return the operation's next entry. If there is none, write one with the fields that `fields` returns then."""
+        return await self.receive(
+            Want(operation, lambda: self.journal.write(self.entry(operation, kind, **fields())), **options)
+        )
 
-    async def record(self, key: str, entry: Callable[[], JournalEntry], *slots: str) -> JournalEntry:
-        """Return the next entry with this key or in these slots. If there is none, write the one that `entry` makes."""
+    async def wait(self, operation: Operation, begun: JournalEntry, reason: str, signal: str = "") -> JournalEntry:
+        """Wait for the signal, or until the `wait_ms` of the entry `begun` have passed."""
+        if not begun.HasField("wait_ms"):
+            return await self.receive(Want(operation, signal=signal, reason=reason, is_wait=True))
+        due_ms = begun.time_ms + begun.wait_ms
+        return await self.record(
+            operation, Kind.TIMEOUT, dict, signal=signal, due_ms=due_ms, reason=reason, is_wait=True
+        )
 
-        async def write() -> None:
-            made = entry()
-            made.key = key
-            await self.journal.write(made)
+    def _interrupt(self, want: Want) -> None:
+        """The end of an interrupted step is an event like any other. Its entry also keeps a late commit out."""
 
-        return await self.receive(Want((key, *slots), write))
+        async def record() -> None:
+            if not (want.done() or self.journal.undelivered[want.operation.key]):
+                fields = {"state": CANCELLED, "error": "the step was interrupted", "wait_ms": 0}
+                await self.journal.write(self.entry(want.operation, Kind.RETRY, **fields))
 
-    def caused_by(self, error: Exception, numbers: list[int]) -> Exception:
-        """Note that the error comes from these entries. If it fails the run, resuming the run forgets them."""
-        self.causes[id(error)] = error, numbers
-        return error
+        self._actions.interrupt(want, record)
 
-    def stop(self, error: BaseException) -> asyncio.CancelledError:
-        """End the attempt with an error that the function must not handle. The caller raises the returned exception."""
-        self._error, self._is_closed = self._error or error, True
+    def stop(self, reason: Failure | BaseException) -> BaseException:
+        """End the attempt without the function's noticing why. The caller raises the returned exception."""
+        if not self.is_closed:
+            self._error, self.is_closed = RunStopped(reason) if isinstance(reason, Failure) else reason, True
         self._changed.set()
         return asyncio.CancelledError()
 
-    async def in_thread(self, turn: Callable[[], Awaitable[Any]]) -> Any:
-        """Let a branch run in its thread. Nothing is delivered in the meantime."""
-        self._threads += 1
-        try:
-            async with self.thread_turn:
-                return await turn()
-        finally:
-            self._threads -= 1
-            self._moved()
+    # For the loop
 
-    def add_branch(self, task: "asyncio.Task[Any]") -> None:
-        def finished(_: object) -> None:
-            self._branches.discard(task)
-            if not task.cancelled() and (error := task.exception()) is not None and self._root.done():
-                self.branch_errors.append(error)
-            self._moved()
+    def timer(self, seconds: float) -> Coroutine[Any, Any, None]:
+        """Return a coroutine that sleeps for a timer of asyncio."""
+        wait_ms = math.ceil(round(1000 * seconds, 3)) if 1000 * seconds <= DURATION_MS_MAX else None
+        operation = self.operation("timer", "asyncio", variant=wait_ms or 0)
 
-        self._has_branches |= bool(self._branches)
-        self._branches.add(task)
-        task.add_done_callback(finished)
+        async def sleep() -> None:
+            begun = await self.record(operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms}, is_wait=True)
+            ended = await self.wait(operation, begun, "timer")
+            if not operation.is_handling:
+                operation.branch.last_timer = [begun.number, ended.number]
 
-    def _moved(self) -> None:
-        self._moves += 1
+        return sleep()
+
+    def refuse_io(self, what: str) -> BaseException:
+        line = find_site(self.loop.branches.current().site).line
+        where = "" if " at " in what else f" at {line}"
+        return self.stop(Failure(f"the workflow's function {what}{where}; do I/O in a step", is_final=True))
+
+    def allow_io(self, what: str = "") -> None:
+        if self.journal.store.is_dry or self.is_closed:
+            raise self.stop(UNDECIDED)
+        if what and (line := find_site(self.loop.branches.current().site).line) not in self._io_sites:
+            self._io_sites.add(line)
+            log.warning(
+                "workflow does I/O outside a step; each replay repeats it",
+                task=self.journal.store.id,
+                call=what,
+                line=line,
+            )
+
+    def wake(self) -> None:
         self._changed.set()
 
-    # The loop
+    def _offer(self, slot: str) -> None:
+        self.deliveries.offer(slot)
+        self._changed.set()
 
-    async def drive(self, body: Coroutine[Any, Any, Any]) -> "Suspension | asyncio.Task[Any]":
-        """Run the function until it has finished, and return its task, or until it can be suspended."""
-        context = copy_context()
-        context.run(active.set, self)
-        track_branches(asyncio.get_running_loop())
-        root = self._root = asyncio.create_task(body, context=context)
-        try:
-            while not await self._advance(root):
-                pass
-            return root if root.done() and not any(want.is_step for want in self._wants) else self._suspension()
-        finally:
-            await self._close()
+    def _action_ended(self, error: BaseException | None) -> None:
+        if error is not None:
+            self.stop(error)
+        self._changed.set()
 
-    async def _advance(self, root: "asyncio.Task[Any]") -> bool:
-        """Do what can be done now, or wait for a change. Returns True if nothing is left to do in this attempt."""
-        if self._has_branches:
-            await self._settle()
-        if self._error is not None:
-            raise self._error
-        self._changed.clear()
-        if not self._threads:
-            if self._deliver():
-                return False
-            self._start_actions()
-            if not self._actions and (root.done() or (self._wants and not any(map(waits_outside, self._branches)))):
-                return True
-        await self._wait()
-        return False
+    def _branch_raises(self, branch: Branch, error: Exception) -> "asyncio.Future[None] | None":
+        branch.has_failed_before = self.is_replaying
+        self.causes.add_timeouts(error, branch.last_timer)
+        return None if self.is_closed else self._cancellation.delay_end(branch, error)
 
-    async def _settle(self) -> None:
-        moves = -1
-        while moves != self._moves:
-            moves = self._moves
-            for _ in range(QUIET_TURNS):
+    # The attempt
+
+    def enter_attempt(self, attempt: Attempt) -> None:
+        """Go on in a new attempt, after `Journal.load_more`."""
+        self._attempt.__dict__ = vars(attempt)  # `current()` is still the first attempt's object in all branches
+        self.replay.expect_more()
+        self._actions.enter_attempt()
+
+    async def advance(self, look_ahead: Callable[[], Awaitable[Failure | None]]) -> Suspension | None:
+        """Run the function until it has finished, or can be suspended. Raises `RunStopped`.
+
+        look_ahead: returns the verdict of a dry run.
+        """
+        actions, store = self._actions, self.journal.store
+        while True:
+            await self._deliver_all()
+            if store.is_dry and (self.replay.is_exhausted or self.is_finished):
+                return None
+            if actions.due_ms:
+                is_idle = not (actions.ready_steps or actions.ready_writes or actions.steps or actions.writes)
+                actions.advance_to(
+                    actions.due_ms if store.is_dry and is_idle else 0 if store.is_dry else self.journal.now_ms
+                )
+            has_work = actions.ready_steps or actions.ready_writes or self._cancellation.is_requested
+            if has_work and self.replay.is_unchecked and not store.is_dry:
+                self.replay.is_unchecked = False
+                if self.replay.verdict(is_complete=True) and (failure := await look_ahead()):
+                    raise RunStopped(failure)
+                continue
+            if not self.is_finished:
+                self._start_actions()
+            if not (actions.steps or actions.writes):
+                if self.is_finished:
+                    return None
+                if not (self.loop.is_busy or self.loop.branches.outside) or (
+                    actions.ready_steps and store.is_stopping()
+                ):
+                    return self._suspension()
+            await self._wait()
+
+    @property
+    def is_finished(self) -> bool:
+        """The function has ended, and the branches that it has left behind only wait."""
+        return self.root.done() and len(self.deliveries.wants) == self.deliveries.waits
+
+    @property
+    def has_claimed_all(self) -> bool:
+        """After `advance`: no further records would be claimed, as they might after a wait that new code has added."""
+        if self.is_finished or self.replay.is_exhausted:
+            return True
+        waiting = [want.operation for want in self.deliveries.wants]
+        is_added = any(one.is_inserted or not (one.record or one.kind == "result") for one in waiting)
+        return not (is_added or self._actions.ready_steps)
+
+    async def _deliver_all(self) -> None:
+        """Let the branches run and deliver entries, until they are blocked and no entry is wanted."""
+        loop, cancellation, delivered = self.loop, self._cancellation, 0
+        while True:
+            self._changed.clear()
+            loop.run_ready()
+            if self._error is not None:
+                raise self._error
+            if loop.host_calls:
+                await loop.finish_host_call()
+            elif not cancellation.spread():
+                # A signal must not go to a branch that the function has left behind.
+                number = self.deliveries.oldest(0 if self.root.done() else cancellation.closed_from)
+                if 0 < self.journal.cancelling < number and not self.is_finished and cancellation.may_begin:
+                    self.is_root_cancelled = not self.root.done()
+                    cancellation.raise_in_operations()
+                elif number == math.inf:
+                    return
+                else:
+                    self._note_time(self.deliveries.deliver())
+            if not (delivered := delivered + 1) % DELIVERIES_MAX:
                 await asyncio.sleep(0)
 
+    def cancelled(self) -> Exception:
+        return self._cancellation.error()
+
+    def _note_time(self, entry: JournalEntry) -> None:
+        if self._origin_ms is None and entry.key:
+            self._origin_ms = entry.time_ms - entry.took_ms
+        if self._origin_ms is not None:
+            self.loop.seconds = max(self.loop.seconds, (entry.time_ms - self._origin_ms) / 1000)
+
+    def _start_actions(self) -> None:
+        actions, cancellation = self._actions, self._cancellation
+        if not actions.steps and cancellation.may_begin:
+            if not actions.writes:
+                actions.start(cancellation.begin, actions.steps, copy_context())
+        elif not cancellation.is_beginning:
+            actions.start_ready(self._may_start)
+
+    def _may_start(self, want: Want) -> bool:
+        if self.journal.store.is_stopping() or (want.operation.is_handling and self._actions.interrupted):
+            return False
+        return not self._cancellation.is_requested or self._cancellation.goes_first(want)
+
     async def _wait(self) -> None:
-        if not self._wants or (self._actions and not self._has_branches):
+        due_ms, is_dry = self._actions.due_ms, self.journal.store.is_dry
+        is_idle = not (self._actions.steps or self._actions.writes)
+        if not (due_ms or self.deliveries.waits or is_idle or self.loop.is_busy):
             await self._changed.wait()
             return
-        is_timed = self._timed and not self._must_cancel()
-        seconds = min(POLL_SECONDS, (self._timed[0][0] - self.journal.now_ms) / 1000) if is_timed else POLL_SECONDS
+        seconds = SPIN_SECONDS if self.loop.is_busy else POLL_SECONDS
+        seconds = min(seconds, (due_ms - self.journal.now_ms) / 1000) if due_ms else seconds
         with suppress(TimeoutError):
             async with asyncio.timeout(max(seconds, 0.001)):
                 await self._changed.wait()
                 return
-        if any(not want.is_step for want in self._wants):
+        if is_dry and is_idle:
+            raise RunStopped(UNDECIDED)
+        if self.deliveries.waits or is_idle:
             await self.journal.refresh()
 
-    def _offer(self, slot: str) -> None:
-        if (entries := self.journal.unclaimed.get(slot)) and self._listeners.get(slot):
-            heappush(self._offers, (entries[0].number, slot))
-        self._changed.set()
-
-    def _forget(self, want: Want) -> None:
-        if want in self._wants:
-            del self._wants[want]
-            for slot in want.slots:
-                del self._listeners[slot][want]
-            if want.task is not None and want.future.cancelled():
-                want.task.cancel()
-            self._moved()
-
-    def _receiver(self, number: int, slot: str) -> Want | None:
-        entries, requests = self.journal.unclaimed[slot], [] if self._is_cancel_raised else self.journal.cancel_requests
-        # What arrives after a request to cancel must not overtake it: it may be the end of a child that was cancelled.
-        # And a signal must not go to a branch that the function has left behind.
-        is_late = (bool(requests) and requests[0] < number) or self._root.done()
-        if entries and (entry := entries[0]).number == number and (is_record(entry) or not is_late):
-            for want in self._listeners[slot]:
-                if not (want.future.done() or (entry.kind == Kind.SIGNAL and 0 < want.due_ms < entry.time_ms)):
-                    return want
-        return None
-
-    def _deliver(self) -> bool:
-        """Deliver the oldest entry that is wanted, if there is one."""
-        want, offers, cancelling = None, self._offers, self.journal.cancelling
-        while offers and (want := self._receiver(*offers[0])) is None:
-            heappop(offers)
-        is_due = cancelling and not self._is_cancel_raised and (want is None or cancelling < offers[0][0])
-        if is_due and self._wants and self._may_cancel():
-            self._raise_cancelled()
-            return True
-        if want is None:
-            return False
-        _, slot = heappop(offers)
-        want.future.set_result(self.journal.unclaimed[slot].popleft())
-        self._forget(want)
-        self._offer(slot)
-        return True
-
-    def _start_actions(self) -> None:
-        if self._must_cancel():
-            if not self._actions and self._wants:
-                self._start(self._begin_cancelling, copy_context())
-            return
-        now_ms = self.journal.now_ms if self._timed else 0
-        while self._timed and (self._timed[0][0] <= now_ms or self._timed[0][2].future.done()):
-            self._ready.append(heappop(self._timed)[2])
-        while self._ready and len(self._actions) < ACTIONS_MAX:
-            want = self._ready.popleft()
-            if want.action is not None and not want.future.done() and self._may_start(want):
-                want.task = self._start(want.action, want.context)
-
-    def _start(self, action: Action, context: Context) -> "asyncio.Task[object]":
-        def finished(task: "asyncio.Task[object]") -> None:
-            self._actions.discard(task)
-            self._changed.set()
-            if not task.cancelled() and (error := task.exception()) is not None:
-                self.stop(error)
-
-        context.run(active.set, None)  # an action is no part of the function
-        task = asyncio.create_task(action(), context=context)
-        task.add_done_callback(finished)
-        self._actions.add(task)
-        return task
-
     def _suspension(self) -> Suspension:
-        reasons = dict.fromkeys([want.reason for want in self._wants if want.reason])
-        due = [want.due_ms for want in self._wants if want.due_ms and self._may_start(want)]
-        return Suspension(seen=self.journal.seen, until_ms=min(due, default=0), reason="; ".join(reasons)[:1000])
+        if self._actions.ready_steps and self.journal.store.is_stopping():
+            return Suspension(seen=self.journal.seen, until_ms=1, reason="another worker")
+        if not self.deliveries.wants:
+            lines = sorted({branch.blocked_at() for branch in self.loop.branches.live})
+            problem = f"the workflow is blocked at {', '.join(lines[:5])}, and no step, timer or signal can wake it"
+            raise RunStopped(Failure(f"{problem}; do I/O, and take locks that runs share, in a step", is_final=True))
+        reason = "; ".join(islice(self.deliveries.reasons, REASONS_MAX))
+        return Suspension(seen=self.journal.seen, until_ms=self._actions.due_ms, reason=reason[:1000])
 
-    async def _close(self) -> None:
+    async def close(self) -> None:
         """Interrupt what is still running. From now on, each operation raises `CancelledError` and does nothing."""
-        self._is_closed = True
-        for want in self._wants:
-            want.future.cancel()
-        if running := [task for task in (*self._branches, *self._actions) if task.cancel()]:
-            await asyncio.wait(running, timeout=CLOSE_SECONDS)
-
-    # Cancellation. It waits for the steps that are running, so that the function knows what it has to compensate.
-
-    def _must_cancel(self) -> bool:
-        return bool(self.journal.cancel_requests) and not self._is_cancel_raised and self._may_cancel()
-
-    def _may_cancel(self) -> bool:
-        return not any(map(self._goes_first, self._wants))
-
-    def _may_start(self, want: Want) -> bool:
-        return not self.journal.cancel_requests or self._is_cancel_raised or self._goes_first(want)
-
-    def _goes_first(self, want: Want) -> bool:
-        """Steps that compensate for a failure go first. So do those that new code runs before the recorded ones."""
-        return want.is_step and (want.is_shielded or (not want.due_ms and self.is_behind(want.context)))
-
-    async def _begin_cancelling(self) -> None:
-        journal, slots = self.journal, asyncio.Semaphore(ACTIONS_MAX)
-
-        async def cancel(id_: str) -> None:
-            async with slots:
-                await journal.store.cancel_child(id_)
-
-        await asyncio.gather(*map(cancel, journal.children.values()))
-        await journal.write(JournalEntry(kind=Kind.CANCELLING, key="cancelling"))
-
-    def _raise_cancelled(self) -> None:
-        self._is_cancel_raised, self.has_seen_cancel = True, not self._root.done()
-        numbers = [*self.journal.cancel_requests, self.journal.cancelling]
-        for want in list(self._wants):
-            if not want.future.done():
-                want.future.set_exception(self.caused_by(Cancelled(self.journal.store.id), numbers))
-            self._forget(want)
+        self.is_closed, loop = True, self.loop
+        running = [task for task in (*self._actions.steps, *self._actions.writes) if task.cancel()]
+        for want in self.deliveries.wants:
+            want.interrupt = None
+            want.cancel()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_SECONDS if running or loop.branches.live else None):
+                    for _ in range(CLOSE_ROUNDS):
+                        loop.cancel_all()
+                        loop.run_ready()
+                        while loop.host_calls:
+                            await loop.finish_host_call()
+                            loop.run_ready()
+                        if not loop.branches.live:
+                            break
+                    if running:
+                        await asyncio.wait(running)
+        finally:
+            loop.close()

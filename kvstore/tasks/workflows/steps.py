@@ -13,18 +13,21 @@ from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import ClientError, DuplicateKey, TooManyOperations
 from kvstore.client.logs import Logger
 from kvstore.common.task_rules import backoff_ms, retries
-from kvstore.pb.tasks_pb2 import JournalEntry, Task
+from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Task
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
 from kvstore.tasks.change import Attempt, running
-from kvstore.tasks.codec.signature import Signature
 from kvstore.tasks.django import check_async_connections
 from kvstore.tasks.errors import NonRetryable
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.options import task_template
+from kvstore.tasks.signature import Signature
+from kvstore.tasks.workflows.deliveries import Want
+from kvstore.tasks.workflows.dry import Unknown, is_invented
 from kvstore.tasks.workflows.errors import RunStopped, StepFailed, dump_error, load_error
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Kind
-from kvstore.tasks.workflows.run import Run, Want, current_run
+from kvstore.tasks.workflows.replay import Operation
+from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.threads import awaited, call_in_thread
 
 P = ParamSpec("P")
@@ -33,6 +36,7 @@ R = TypeVar("R")
 log = Logger(__name__)
 
 CONFLICT_SECONDS: Final = 0.005  # after each conflict, a step waits up to this much longer before it runs again
+_OWN_OPTIONS: Final = ("name", "key", "retry_if", "retry_after")  # a task has all other options of a step too
 
 # Inspecting a function takes longer than the rest of a short step. By function, and by whether it is bound.
 _signatures: Final[WeakKeyDictionary[Any, dict[bool, Signature]]] = WeakKeyDictionary()
@@ -47,6 +51,8 @@ class StepOptions(TypedDict, total=False):
     backoff: Duration  # the wait before the first retry, doubled for each further one; the default is 1
     backoff_max: Duration  # the longest wait before a retry; the default is 600
     run_timeout: Duration  # the time limit of one try
+    retry_if: Callable[[BaseException], bool]  # whether to retry after this exception; the default is always
+    retry_after: Callable[[BaseException], Duration | None]  # the wait after this exception, or None for the backoff
 
 
 class StepDefaults:
@@ -56,7 +62,7 @@ class StepDefaults:
         if unknown := options.keys() - StepOptions.__annotations__.keys():
             raise InvalidOption(f"a step has no option {min(unknown)}")
         self._options = options
-        others = {option: value for option, value in options.items() if option not in ("name", "key")}
+        others = {option: value for option, value in options.items() if option not in _OWN_OPTIONS}
         self._template = task_template(options.get("name", ""), others)
 
     def using(self, **options: Unpack[StepOptions]) -> Self:
@@ -71,10 +77,11 @@ class StepDefaults:
         name = self._template.name or _name_of(function)
         signature = _signature(name, function)
         try:
-            key = run.key("step", name, self._identity(run, name, function, signature.normalise(args, kwargs)))
+            identity = self._identity(run, name, function, signature.normalise(args, kwargs))
         except TypeError as error:
             raise InvalidOption(f"cannot identify the step {name}, because {error}; use step.using(key=...)") from None
-        return await _Step(run, key, name, partial(function, *args, **kwargs), signature, self._template).outcome()
+        operation, call = run.operation("step", name, name, identity), partial(function, *args, **kwargs)
+        return await _Step(run, operation, call, signature, self._template, self._options).outcome()
 
     def _identity(self, run: Run, name: str, function: Any, arguments: object) -> str:
         """Return a digest of the step's key or arguments. The module does not count, so a function can be moved."""
@@ -84,7 +91,7 @@ class StepDefaults:
         # Only their order would tell such steps apart, and new code may change that order.
         if run.step_functions.setdefault(identity, function) != function:
             problem = f"different functions or objects make the step {name} with equal arguments; give it a key="
-            raise run.stop(RunStopped(Failure(problem, is_final=True)))
+            raise run.stop(Failure(problem, is_final=True))
         return identity
 
 
@@ -134,64 +141,82 @@ def decoded(run: Run, decode: Callable[[bytes], Any], data: bytes) -> Any:
     try:
         return decode(data)
     except ValueError as error:
-        raise run.stop(RunStopped(replace(Failure.of(error), is_final=True))) from None
+        raise run.stop(replace(Failure.of(error), is_final=True)) from None
 
 
-def failed_entry(key: str, name: str, error: BaseException, text: str) -> JournalEntry:
-    return JournalEntry(kind=Kind.STEP, key=key, name=name, data=dump_error(error), error=text)
+def failed_entry(run: Run, operation: Operation, error: BaseException, text: str) -> JournalEntry:
+    return run.entry(operation, Kind.STEP, data=dump_error(error), error=text)
 
 
 @dataclass(slots=True)
 class _Step:
     run: Run
-    key: str
-    name: str
+    operation: Operation
     call: "partial[Any]"
     signature: Signature
-    options: Task
+    template: Task
+    options: StepOptions
 
     async def outcome(self) -> Any:
+        run, operation = self.run, self.operation
         failures: list[int] = []  # the numbers of the RETRY entries
-        want = Want((self.key,), partial(self._try, 1))
-        while (entry := await self.run.receive(want)).kind == Kind.RETRY:
-            failures.append(entry.number)
-            action = partial(self._try, len(failures) + 1)
-            want = Want((self.key,), action, entry.time_ms + entry.wait_ms, f"retry of {self.name}")
+        want = Want(operation, partial(self._try, 1))
+        while (entry := await run.receive(want)).kind == Kind.RETRY:
+            if entry.state != CANCELLED:  # otherwise earlier code has interrupted the step
+                failures.append(entry.number)
+            action, due_ms = partial(self._try, len(failures) + 1), entry.time_ms + entry.wait_ms
+            want = Want(operation, action, due_ms=due_ms, reason=f"retry of {operation.name}")
         if entry.error:
-            raise self.run.caused_by(load_error(entry), [*failures, entry.number])
-        return decoded(self.run, self.signature.decode_result, entry.data)
+            raise run.causes.add(load_error(entry), [*failures, entry.number])
+        run.causes.steps.append((entry.number, operation.is_handling, operation.branch is run.root))
+        if is_invented(run, entry):
+            return None if self.signature.returns_none else Unknown(run)
+        return decoded(run, self.signature.decode_result, entry.data)
 
     async def _try(self, number: int) -> None:
         """Call the function, and write an entry for its result or its exception."""
-        journal, loop = self.run.journal, asyncio.get_running_loop()
+        run, journal, loop = self.run, self.run.journal, asyncio.get_running_loop()
+        if journal.store.is_dry:
+            await journal.write(run.entry(self.operation, Kind.STEP))
+            return
         started = loop.time()
         try:
             await self._call_and_commit(number)
             return
         except BaseException as error:
             task = asyncio.current_task()
-            if isinstance(error, RunStopped) or (task is not None and task.cancelling()):
+            if isinstance(error, RunStopped):
                 raise
+            if task is not None and task.cancelling():
+                raise asyncio.CancelledError from error
             failure = Failure.of(error)
-            entry = failed_entry(self.key, self.name, error, failure.error)
-            is_final = failure.is_final or isinstance(error, TooManyOperations | DuplicateKey)
+            entry = failed_entry(run, self.operation, error, failure.error)
+            wait_ms = self._retry_wait(number, error, failure)
         entry.took_ms = round(1000 * (loop.time() - started))
-        if not is_final and number <= retries(self.options):
-            options = Task(id=self._idempotency_key())  # the id seeds the jitter
-            options.MergeFrom(self.options)
-            entry.kind, entry.data = Kind.RETRY, b""
-            entry.wait_ms = (
-                backoff_ms(options, number) if failure.delay is None else duration_ms("after", failure.delay)
-            )
-        log.warning("step failed", task=journal.store.id, step=self.name, attempt=number, exception=failure.traceback)
+        if wait_ms is not None:
+            entry.kind, entry.data, entry.wait_ms = Kind.RETRY, b"", wait_ms
+        log.warning("step failed", task=journal.store.id, step=entry.name, attempt=number, exception=failure.traceback)
         await journal.write(entry)
+
+    def _retry_wait(self, number: int, error: BaseException, failure: Failure) -> int | None:
+        """Return the milliseconds before the next try, or None if there is none."""
+        if failure.is_final or isinstance(error, TooManyOperations | DuplicateKey) or number > retries(self.template):
+            return None
+        if "retry_if" in self.options and not self.options["retry_if"](error):
+            return None
+        delay: Duration | None = failure.delay
+        if delay is None and "retry_after" in self.options:
+            delay = self.options["retry_after"](error)
+        options = Task(id=self._idempotency_key())  # the id seeds the jitter
+        options.MergeFrom(self.template)
+        return backoff_ms(options, number) if delay is None else duration_ms("after", delay)
 
     async def _call_and_commit(self, number: int) -> None:
         journal, loop, before = self.run.journal, asyncio.get_running_loop(), None
         for conflicts in range(1, CONFLICTS_MAX + 1):
-            attempt, started = journal.store.new_attempt(self.name, number), loop.time()
+            attempt, started = journal.store.new_attempt(self.operation.name, number), loop.time()
             attempt.idempotency_key = self._idempotency_key()
-            entry = JournalEntry(kind=Kind.STEP, key=self.key, name=self.name, data=await self._call(attempt))
+            entry = self.run.entry(self.operation, Kind.STEP, data=await self._call(attempt))
             entry.took_ms = round(1000 * (loop.time() - started))
             txn = attempt.request()
             if await journal.write(entry, txn, attempt.tasks):
@@ -205,12 +230,17 @@ class _Step:
 
     async def _call(self, attempt: Attempt) -> bytes:
         running.set(attempt)
-        seconds = self.options.run_timeout_ms / 1000
+        seconds = self.template.run_timeout_ms / 1000
         limit = asyncio.timeout(seconds or None)
+
+        def must_wait() -> bool:
+            attempt.is_cancelled = True
+            return not (limit.expired() or self.run.is_closed)
+
         try:
             async with limit:
                 is_async = inspect.iscoroutinefunction(self.call.func)
-                result = self.call() if is_async else await call_in_thread(self.call)
+                result = self.call() if is_async else await call_in_thread(self.call, must_wait)
                 if inspect.isawaitable(result):
                     check_async_connections()
                     result = await result
@@ -225,4 +255,4 @@ class _Step:
             raise NonRetryable(error.message) from None  # another try would only repeat the step's effects
 
     def _idempotency_key(self) -> str:
-        return digest(self.run.journal.store.id, self.run.journal.serial, self.key)
+        return digest(self.run.journal.store.id, self.run.journal.serial, self.operation.key)

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar, final
+from typing import TypeVar
 
 from kvstore.client import errors
 from kvstore.client.commits import txn_field
@@ -21,14 +21,16 @@ T = TypeVar("T")
 log = Logger(__name__)
 
 
-@final
 class Store:
     """Retries each call for as long as the worker lets the attempt run. Raises `RunStopped` or `ClientError`."""
+
+    is_dry = False  # see dry.py
 
     def __init__(self, attempt: Attempt) -> None:
         if attempt._app is None:
             raise RuntimeError("a workflow needs a worker; in a test, use kvstore.tasks.workflows.testing")
         self.id = attempt.id
+        self.is_stopping = attempt._is_stopping
         self._attempt = attempt
         self._tasks = attempt._app.client.tasks
         self.clock = getattr(self._tasks, "clock", asyncio.get_running_loop().time)  # InlineRun has a clock of its own
@@ -59,7 +61,7 @@ class Store:
     async def resume_child(self, id_: str) -> None:
         if (await self._retry(lambda: self._tasks.get(id_))).parent != self.id:
             raise errors.NotFound("another task has taken its id")
-        await self._retry(lambda: self._tasks.retry(id_))
+        await self._retry(lambda: self._tasks.retry(id_, confirmed=True))
 
     async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
         reason = ""

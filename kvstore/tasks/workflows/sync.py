@@ -4,10 +4,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Generic, ParamSpec, TypeVar, final, overload
 
+from kvstore.client.durations import Duration
 from kvstore.tasks.function import TaskFunction
-from kvstore.tasks.workflows import children, values, waits
+from kvstore.tasks.workflows import children, reports, values, waits
 from kvstore.tasks.workflows.errors import Cancelled, StepFailed
 from kvstore.tasks.workflows.function import continue_as_new
+from kvstore.tasks.workflows.reports import is_replaying, logger
 from kvstore.tasks.workflows.steps import StepDefaults
 from kvstore.tasks.workflows.threads import blocking, run_branch
 
@@ -18,9 +20,12 @@ __all__ = [
     "child",
     "continue_as_new",
     "gather",
+    "is_replaying",
+    "logger",
     "now",
     "patched",
     "random",
+    "set_status",
     "sleep",
     "step",
     "uuid",
@@ -51,9 +56,17 @@ class Child(Generic[R]):
         self.id = started.id  # the task's id
         self._started = started
 
-    def result(self) -> R:
-        """Wait for the child's result, without holding a worker. Raises `TaskFailed` or `TaskCancelled`."""
-        return blocking(self._started.result)()
+    def result(self, timeout: Duration | None = None) -> R:
+        """Wait for the child's result, without holding a worker. The errors are those of the awaitable form."""
+        return blocking(self._started.result)(timeout)
+
+    def signal(self, name: str, value: object = None, *, kind: Any = None) -> None:
+        """Send a signal to the child, exactly once."""
+        blocking(self._started.signal)(name, value, kind=kind)
+
+    def cancel(self) -> None:
+        """Cancel the child, unless it has finished."""
+        blocking(self._started.cancel)()
 
 
 def child(function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Child[R]:
@@ -79,3 +92,4 @@ now: Final = blocking(values.now)
 random: Final = blocking(values.random)
 uuid: Final = blocking(values.uuid)
 patched: Final = blocking(values.patched)
+set_status: Final = blocking(reports.set_status)

@@ -20,7 +20,7 @@ from kvstore.common.transactions import txn_of
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, RangeResponse
-from kvstore.tasks import Attempt, TaskCancelled, TaskFailed, TaskFunction, codec
+from kvstore.tasks import Attempt, TaskCancelled, TaskFailed, TaskFunction
 from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, Success
 from kvstore.tasks.workflows.journal import Kind
@@ -46,9 +46,9 @@ class InlineRun:
         self._crash = crash
         self._events: list[pb.JournalEntry] = []  # their times count from the start
 
-    def signal(self, name: str, value: object = None, *, after: Duration = 0) -> None:
+    def signal(self, name: str, value: object = None, *, kind: Any = None, after: Duration = 0) -> None:
         """Arrange for a signal to arrive this long after the start."""
-        data = txn.signal("", name, codec.encode(value, type(value))).data
+        data = txn.signal("", name, value, kind=kind).data
         self._events.append(Kind(kind=Kind.SIGNAL, name=name, data=data, time_ms=duration_ms("after", after)))
 
     def cancel(self, *, after: Duration = 0) -> None:

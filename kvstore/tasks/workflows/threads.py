@@ -5,13 +5,13 @@ import os
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
-from contextvars import ContextVar, copy_context
+from contextvars import Context, ContextVar, copy_context
 from functools import cache, partial, wraps
 from typing import Any, ParamSpec, TypeAlias, TypeVar, cast
 
 from kvstore.tasks.django import fresh_connections
 from kvstore.tasks.threads import Threads
-from kvstore.tasks.workflows.branches import in_handler, is_handling
+from kvstore.tasks.workflows.branches import Site, find_site, in_handler, is_handling
 from kvstore.tasks.workflows.run import current_run
 
 P = ParamSpec("P")
@@ -36,9 +36,9 @@ def _unpack(result: _Result) -> Any:
     return result[0]
 
 
-def _start(function: Callable[[], Any], done: Callable[[_Result], object]) -> None:
+def _start(function: Callable[[], Any], done: Callable[[_Result], object], context: Context) -> None:
     """Call a function in a thread, and then `done` on the running event loop."""
-    loop, context = asyncio.get_running_loop(), copy_context()
+    loop = asyncio.get_running_loop()
 
     def call() -> _Result:
         try:
@@ -54,20 +54,29 @@ def _start(function: Callable[[], Any], done: Callable[[_Result], object]) -> No
     _threads(os.getpid()).start(lambda: partial(report, context.run(call)))
 
 
-async def call_in_thread(function: Callable[[], R]) -> R:
+async def call_in_thread(function: Callable[[], R], must_wait: Callable[[], bool]) -> R:
+    """must_wait: called when this is cancelled. It returns whether to wait for the thread, or to abandon it."""
     results: asyncio.Queue[_Result] = asyncio.Queue()
-    _start(function, results.put_nowait)
-    return cast(R, _unpack(await results.get()))
+    _start(function, results.put_nowait, copy_context())
+    try:
+        result = await results.get()
+    except asyncio.CancelledError:
+        if must_wait():
+            await results.get()
+        raise
+    return cast(R, _unpack(result))
 
 
-async def _carry_out(operation: _Operation, is_in_handler: bool) -> Any:
+async def _carry_out(operation: _Operation, is_in_handler: bool, site: Site) -> Any:
     in_handler.set(is_in_handler)
+    current_run().loop.branches.current().site = site
     return await operation()
 
 
 async def run_branch(function: Callable[[], R]) -> R:
     """Run an ordinary function as a part of the workflow. This coroutine carries out the function's operations."""
-    run, loop = current_run(), asyncio.get_running_loop()
+    loop = current_run().loop
+    site = loop.branches.current().site
     inbox: asyncio.Queue[tuple[Any, Future[_Result] | None]] = asyncio.Queue()  # an operation, or the result at the end
     reply: Future[_Result] | None = None  # what the thread is waiting for
     is_over = False
@@ -80,7 +89,7 @@ async def run_branch(function: Callable[[], R]) -> R:
 
     def call(operation: _Operation) -> Any:
         wanted: Future[_Result] = Future()
-        loop.call_soon_threadsafe(receive, partial(_carry_out, operation, is_handling()), wanted)
+        loop.host.call_soon_threadsafe(receive, partial(_carry_out, operation, is_handling(), find_site(site)), wanted)
         return _unpack(wanted.result())
 
     def main() -> R:
@@ -91,10 +100,12 @@ async def run_branch(function: Callable[[], R]) -> R:
         resume()
         return await inbox.get()
 
-    resume: Callable[[], object] = partial(_start, main, lambda result: inbox.put_nowait((result, None)))
+    resume: Callable[[], object] = partial(
+        _start, main, lambda result: inbox.put_nowait((result, None)), copy_context()
+    )
     try:
         while True:
-            item, reply = await run.in_thread(partial(turn, resume))
+            item, reply = await loop.on_host(partial(turn, resume))
             if reply is None:
                 return cast(R, _unpack(item))
             try:

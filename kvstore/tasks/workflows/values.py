@@ -5,13 +5,10 @@ Each has a name. If they were only counted, new code with one more of them would
 
 import json
 import secrets
-from asyncio import current_task
 from collections.abc import Callable
-from contextvars import copy_context
 from datetime import UTC, datetime
 from uuid import UUID, uuid4
 
-from kvstore.client.durations import InvalidOption
 from kvstore.client.task_ids import check_name
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows.journal import Kind
@@ -40,17 +37,21 @@ async def uuid(name: str) -> UUID:
 
 
 @awaited
-async def patched(name: str) -> bool:
-    """Return False in a run that had passed this point before the call was added to the code, and True in any other."""
+async def patched(name: str, *, retired: bool = False) -> bool:
+    """Return False in a run that had passed this point before the call was added to the code, and True in any other.
+
+    retired: the code for False is gone. The call records nothing, and can be deleted once the runs that have recorded
+        the patch have finished.
+    """
     run = current_run()
-    return (await _recorded("patch", name, lambda: json.dumps(not run.is_behind(copy_context())))).data == b"true"
+    if retired:
+        run.replay.retire_patch(name)
+        return True
+    branch = run.loop.branches.current()
+    return (await _recorded("patch", name, lambda: json.dumps(not run.replay.is_behind(branch)))).data == b"true"
 
 
 async def _recorded(what: str, name: str, make: Callable[[], str]) -> JournalEntry:
     check_name("a value", name)
     run, kind = current_run(), Kind.PATCH if what == "patch" else Kind.VALUE
-    # The order of branches may change with new code, so it must not decide which of them gets which value.
-    owner, run.value_owners[what, name] = run.value_owners.get((what, name)), current_task()
-    if kind == Kind.VALUE and owner not in (None, current_task()) and not owner.done():
-        raise InvalidOption(f"several branches call {what}({name!r}); give each its own name, such as with its item")
-    return await run.record(run.key(what, name), lambda: JournalEntry(kind=kind, name=name, data=make().encode()))
+    return await run.record(run.operation(what, name, name), kind, lambda: {"data": make().encode()})

@@ -3,15 +3,13 @@
 import json
 from collections.abc import Coroutine
 from datetime import datetime, timedelta
-from functools import partial
 from typing import Any, TypeVar, overload
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_ms
 from kvstore.client.task_ids import check_name
-from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks import codec
-from kvstore.tasks.workflows.journal import Kind, signal_slot
-from kvstore.tasks.workflows.run import Run, Want, current_run
+from kvstore.common import codec
+from kvstore.tasks.workflows.journal import Kind
+from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.threads import awaited
 
 T = TypeVar("T")
@@ -27,9 +25,9 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
     run, wait_ms = current_run(), _limit("duration", duration)
     if name or isinstance(duration, datetime):  # a time that is computed anew in each replay would never come
         check_name("a sleep until a time" if isinstance(duration, datetime) else "a sleep", name)
-    key = run.key("sleep", name or wait_ms)
-    begun = await run.record(key, lambda: JournalEntry(kind=Kind.SLEEP, name=name, wait_ms=_left(run, duration)))
-    await _wait(run, begun, (key,), f"sleep {name}".rstrip())
+    operation = run.operation("sleep", name, name or wait_ms)
+    begun = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": _left(run, duration)})
+    await run.wait(operation, begun, f"sleep {name}".rstrip())
 
 
 @overload
@@ -50,20 +48,20 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
     if timeout is not None:
         _limit("timeout", timeout)
 
-    def begin() -> JournalEntry:
-        return JournalEntry(kind=Kind.WAIT, name=name, wait_ms=None if timeout is None else _left(run, timeout))
+    def fields() -> dict[str, Any]:
+        return {"wait_ms": None if timeout is None else _left(run, timeout)}
 
     # A signal that is there already is taken without an entry, so that competing waits get signals in their order.
-    key, slot = run.key("wait", name), signal_slot(name)
-    entry = begun = await run.record(key, begin, slot)
+    operation = run.operation("wait", name, name)
+    entry = begun = await run.record(operation, Kind.WAIT, fields, signal=name)
     if begun.kind == Kind.WAIT:
-        entry = await _wait(run, begun, (key, slot), f"signal {name}")
+        entry = await run.wait(operation, begun, f"signal {name}", name)
     if entry.kind == Kind.TIMEOUT:
-        raise run.caused_by(TimeoutError(f"the signal {name} has not arrived in time"), [begun.number, entry.number])
+        raise run.causes.add(TimeoutError(f"the signal {name} has not arrived in time"), [begun.number, entry.number])
     try:
-        return codec.decode(json.loads(entry.data or b"null"), kind)
+        return codec.decode_untagged(json.loads(entry.data or b"null"), kind)
     except Exception as error:  # a constructor or a validator may raise anything
-        raise run.caused_by(ValueError(f"the signal {name} has an unfit value: {error}"), [entry.number]) from error
+        raise run.causes.add(ValueError(f"the signal {name} has an unfit value: {error}"), [entry.number]) from error
 
 
 def _limit(option: str, value: Duration | datetime) -> int:
@@ -73,11 +71,3 @@ def _limit(option: str, value: Duration | datetime) -> int:
 def _left(run: Run, value: Duration | datetime) -> int:
     now_ms = run.journal.now_ms - run.journal.offset_ms if isinstance(value, datetime) else 0
     return max(_limit("", value) - now_ms, 0)
-
-
-async def _wait(run: Run, begun: JournalEntry, slots: tuple[str, ...], reason: str) -> JournalEntry:
-    want = Want(slots, reason=reason, is_step=False)
-    if begun.HasField("wait_ms"):
-        want.due_ms = begun.time_ms + begun.wait_ms
-        want.action = partial(run.journal.write, JournalEntry(kind=Kind.TIMEOUT, key=begun.key, name=begun.name))
-    return await run.receive(want)

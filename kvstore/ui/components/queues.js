@@ -46,14 +46,21 @@ export function retryAllButton(queue, reload) {
   return confirmButton(`retry ${queue}`, "Retry all", "Retry all dead letters", retry);
 }
 
-/** Retry all dead letters. Their IDs are read first, so that a task which fails again is not retried twice. */
+/**
+ * Retry all dead letters. Their IDs are read first, so that a task which fails again is not retried twice.
+ * A run that has compensated needs a confirmation of its own.
+ */
 async function retryAll(queue) {
   retrying.set(queue, 0);
+  let compensated = 0;
   try {
     const [level, ids] = [await featureLevel(), []];
     for (let page = { more: true }; page.more;) {
       page = await call("tasks/list", { queue, state: "FAILED", after: page.after, limit: SCAN });
-      ids.push(...(page.tasks ?? []).map(({ task }) => task.id));
+      for (const { task, has_compensated: hasCompensated } of page.tasks ?? []) {
+        if (hasCompensated) compensated += 1;
+        else ids.push(task.id);
+      }
     }
     for (const id of ids) {
       await write("tasks/retry", { id }, level).catch((error) => {
@@ -68,6 +75,7 @@ async function retryAll(queue) {
   } finally {
     retrying.delete(queue);
   }
+  if (compensated) throw new Error(`Skipped ${plural(compensated, "run")} with compensation. Open each to resume it.`);
 }
 
 export function pauseButton(name, paused, reload) {

@@ -190,7 +190,8 @@ function when(state, time) {
   return html`<span class="note">${state === "DELAYED" ? "due " : ""}${relativeTime(Number(time))}</span>`;
 }
 
-function details({ task, state, attempt = 0, progress, error, result, time_ms: time }) {
+function details(one) {
+  const { task, state, attempt = 0, progress, error, result, status, time_ms: time } = one;
   const id = utf8(task.id);
   const queue = queueOf(task);
   const group = groupOf(queue);
@@ -198,7 +199,9 @@ function details({ task, state, attempt = 0, progress, error, result, time_ms: t
   const leave = () => (location.hash = address("tasks", { queue }));
   const dismiss = () => perform("tasks/cancel", { id: task.id, dismiss: true }, kvctl(["task", "dismiss"], id), leave);
   const fact = (name, content) => (content ? [html`<dt>${name}</dt>`, html`<dd>${content}</dd>`] : nothing);
-  const retry = task.is_workflow ? "Resume" : "Retry";
+  const retry = one.has_compensated
+    ? confirmButton(`resume ${id}`, "Resume", "Resume without undoing the compensation", act("retry"))
+    : html`<button class="primary" @click=${act("retry")}>${task.is_workflow ? "Resume" : "Retry"}</button>`;
   const section = (name, bytes) =>
     bytes
       ? html`<h3>${name}</h3>
@@ -207,7 +210,7 @@ function details({ task, state, attempt = 0, progress, error, result, time_ms: t
   return html`
     <div class="bar">
       <h1>${nameOf(task)}</h1>
-      ${["FAILED", "CANCELLED"].includes(state) ? html`<button class="primary" @click=${act("retry")}>${retry}</button>` : nothing}
+      ${["FAILED", "CANCELLED"].includes(state) ? retry : nothing}
       ${["DONE", "FAILED", "CANCELLED"].includes(state) ? nothing : html`<button @click=${act("cancel")}>Cancel task</button>`}
       ${state === "FAILED" ? confirmButton(id, "Dismiss", "Delete this dead letter", dismiss) : nothing}
       <a class="button" href=${address("tasks", { queue })}>Back</a>
@@ -223,7 +226,10 @@ function details({ task, state, attempt = 0, progress, error, result, time_ms: t
         ${fact("Parent", task.parent && taskLink(utf8(task.parent.id)))}
         ${fact("Attempts", !task.is_workflow && `${count(attempt)} of ${count((task.retries ?? 3) + 1)}`)}
         ${fact(task.is_workflow && state === "DELAYED" ? "Waits for" : "Progress", progress && shownText(progress))}
+        ${fact("Compensated", one.has_compensated && "yes; resuming the run does not undo that")}
+        ${fact("Unread signals", one.unread_signals && count(one.unread_signals))}
       </dl>
+      ${section("Status", fromBase64(status))}
       ${section("Error", utf8(error ?? ""))}
       ${group === null ? section("Arguments", fromBase64(task.payload)) : nothing}
       ${section("Result", fromBase64(result))}

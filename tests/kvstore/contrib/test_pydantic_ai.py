@@ -12,7 +12,7 @@ from uuid import uuid4
 
 import pytest
 from pydantic import BaseModel, Field
-from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults, RunContext, UserError
+from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults, ModelRateLimitError, RunContext, UserError
 from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, durable_operation
 from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, ToolReturnPart
@@ -22,8 +22,9 @@ from pydantic_ai.toolsets import FunctionToolset
 
 from kvstore.contrib.pydantic_ai import KvstoreDurability
 from kvstore.embedded import Member
-from kvstore.tasks import App, TaskCancelled, Worker, current
+from kvstore.tasks import App, TaskCancelled, TaskFailed, Worker, current
 from kvstore.tasks import workflows as wf
+from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 
@@ -324,7 +325,7 @@ async def test_new_code_may_add_and_reorder_agent_runs(app, differs):
     assert sorted(calls) == ["ann", "bob", "new"]
 
 
-async def test_new_response_that_reuses_a_call_id_does_not_get_the_old_result(app):
+async def test_new_response_that_reuses_a_call_id_stops_the_run(app):
     async def echo(text: str) -> str:
         return text
 
@@ -341,7 +342,10 @@ async def test_new_response_that_reuses_a_call_id_does_not_get_the_old_result(ap
     async def run(is_deployed):
         return (await agent.run("Echo", model="new" if is_deployed else None)).output
 
-    assert await replayed(app, run) == ("old", "new")
+    with pytest.raises(
+        TaskFailed, match=r"astray at .*test_pydantic_ai.py.* the step clerk.*echo with other arguments"
+    ):
+        await replayed(app, run)
 
 
 @pytest.mark.parametrize(("kind", "arguments", "tries"), [(ModelHTTPError, (503, "m"), 3), (UserError, ("wrong",), 1)])
@@ -361,6 +365,24 @@ async def test_only_transient_errors_are_retried_and_all_keep_their_class(app, k
 
     assert await replayed(app, run) == (str(kind(*arguments)),) * 2
     assert numbers == list(range(1, tries + 1))
+
+
+@pytest.mark.parametrize(("header", "seconds"), [("30", 30), ("9999", 600)])
+def test_retry_waits_as_long_as_the_provider_asks_and_the_error_keeps_its_classes(header, seconds):
+    async def refuse(_messages, _info):
+        raise ModelHTTPError.for_category(
+            ModelRateLimitError, status_code=429, model_name="m", headers={"retry-after": header}
+        )
+
+    agent = agent_of(model=FunctionModel(refuse), steps={"retries": 1})
+
+    async def chat():
+        with pytest.raises(ModelRateLimitError) as raised:
+            await agent.run("Hi")
+        return isinstance(raised.value, ModelHTTPError) and raised.value.status_code
+
+    test = InlineRun(crash=True)
+    assert (test.run(App().workflow(chat)), test.elapsed) == (429, seconds)
 
 
 async def test_work_that_cannot_be_recorded_is_refused(app):

@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import pty
+import subprocess
 from datetime import datetime, timedelta
 
 import pytest
@@ -9,6 +11,7 @@ import pytest
 from kvstore.embedded import Member
 from kvstore.tasks import App, TaskCancelled, TaskFailed
 from kvstore.tasks import workflows as wf
+from tests.kvstore.client.clusters import BIN
 from tests.kvstore.kvctl.processes import run
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
@@ -173,3 +176,61 @@ async def test_schedule_starts_workflow_runs(app, kvctl):
 
     await until(runs)
     assert (await runs())[0].is_workflow
+
+
+async def test_resuming_a_compensated_run_asks_a_terminal_and_warns_a_script(app, kvctl):
+    @app.workflow(name="deliver")
+    async def deliver():
+        await wf.set_status({"stage": "shipping"})
+        try:
+            await wf.step.using(retries=0)(divmod, 1, 0)
+        except ZeroDivisionError:
+            await wf.step(echo, "refund")
+            raise
+
+    async def fail():
+        async with working(app):
+            with pytest.raises(TaskFailed):
+                await handle.result(SECONDS)
+
+    def at_terminal(answer):
+        ours, theirs = pty.openpty()
+        with open(ours, "wb", 0) as keyboard, open(theirs, "rb") as terminal:
+            keyboard.write(answer)
+            command = [BIN / "kvctl", f"--endpoints={app.endpoints}", "task", "retry", "o"]
+            return subprocess.run(command, stdin=terminal, capture_output=True, check=False, timeout=SECONDS)
+
+    handle = await app.submit(deliver.using(id="o"))
+    await fail()
+    assert 'Status: {"stage":"shipping"}\nCompensated: yes' in (await show(kvctl, "o"))[0]
+    refused = await asyncio.to_thread(at_terminal, b"n\n")
+    assert (refused.returncode, b"Resume anyway?" in refused.stderr, (await handle.info()).state) == (1, True, "failed")
+    for words in (["o"], ["--queue=default", "--all"], ["o", "--yes", "--from-step=divmod"]):
+        outcome = await kvctl("task", "retry", *words)
+        assert (outcome.code, outcome.out, "compensation" in outcome.error) == (0, b"1\n", "--yes" not in words)
+        await fail()
+
+
+async def test_replay_lists_the_runs_that_new_code_would_lead_astray(app, tmp_path):
+    code = """
+from kvstore.tasks import App, workflows as wf
+app = App()
+@app.workflow(name="order")
+async def order(number):
+    await wf.step.using(name="echo")(print, %s)
+    await wf.wait_for("approved")
+"""
+    async with working(app):
+        for number in (7, 8):
+            await suspended(await app.submit(app.functions["order"].using(id=f"o{number}"), number), "signal approved")
+    outcomes = []
+    for name, argument in (("same", "number"), ("other", "8")):
+        (tmp_path / f"{name}.py").write_text(code % argument)
+        words = ("replay", f"{name}:app", f"--endpoints={app.endpoints}")
+        outcomes.append(await asyncio.to_thread(run, "kvstore", *words, PYTHONPATH=str(tmp_path)))
+    assert outcomes[0].ok() == b"2 runs: 2 ok, 0 astray, 0 undecided\n"
+    line, total = outcomes[1].out.decode().splitlines()
+    assert line.startswith(
+        f"astray\to7\torder\tthe replay went astray at {tmp_path}/other.py:6: it calls the step echo"
+    )
+    assert (outcomes[1].code, total) == (1, "2 runs: 1 ok, 1 astray, 0 undecided")

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from kvstore.client.durations import InvalidOption
-from kvstore.tasks.codec.signature import Signature
+from kvstore.tasks.signature import Signature
 
 DAY = date(2027, 1, 31)
 

@@ -151,3 +151,29 @@ def test_long_journal_is_read_once_and_drawn_in_part(browser, client, app, steps
     assert column(browser, "Details") == [f'"{"x" * 299} … 98 KiB']
     afters = browser.wait(f"afters.includes({steps + 1}) && afters")
     assert [one for one in afters if one <= steps] == list(range(0, steps + 1, 1000))
+
+
+def test_run_that_has_compensated_is_resumed_only_after_a_confirmation(browser, client, app):
+    @app.workflow(name="refunding", queue="refunds")
+    async def refunding():
+        await wf.set_status(MARKUP)
+        try:
+            await wf.step.using(retries=0)(divmod, 1, 0)
+        except ZeroDivisionError:
+            await wf.step(echo, "refund")
+            raise
+
+    client.tasks.submit([refunding.using(id="refunded").task()])
+    work_until(app, "refunded", "failed")
+    go(browser, "#/tasks?queue=refunds")
+    browser.click("button", "Retry all")
+    browser.click("button", "Retry all dead letters")
+    browser.wait_text("Skipped 1 run with compensation", "body")
+    go(browser, "#/tasks?id=refunded")
+    browser.wait_text("resuming the run does not undo that", ".facts")
+    assert MARKUP in browser.text("main .panel")
+    browser.click("button", "Resume")
+    browser.wait_text("Resume without undoing the compensation", "main")
+    assert client.tasks.get("refunded").state == "failed"
+    browser.click("button", "Resume without undoing the compensation")
+    wait_kinds(browser, "value", "step", "step", "failed", "resume")

@@ -8,11 +8,16 @@ from tests.kvstore.state.workflows.support import Runs, assert_counters_match
 
 
 @pytest.fixture
-async def runs(tmp_path, monkeypatch):
+def level():
+    return schema.LEVEL_NEWEST
+
+
+@pytest.fixture
+async def runs(tmp_path, monkeypatch, level):
     """It requests `monkeypatch` so that the limits that a test has changed also apply to the other members."""
     made = Runs(tmp_path)
     try:
-        await made.must(FeatureLevel(level=schema.LEVEL_NEWEST))
+        await made.must(FeatureLevel(level=level))
         await made.work(100)
         yield made
         assert_counters_match(made.store)

@@ -49,7 +49,7 @@ async def test_runs_continue_after_a_restore_from_a_snapshot_file(runs, tmp_path
     load_file(tmp_path / "file", tmp_path / "restored")
     restored = State(tmp_path / "restored")
     restored.time, store = runs.state.time, restored.store
-    assert (store.format, store.task_bytes) == (schema.FORMAT_WORKFLOWS, runs.store.task_bytes)
+    assert (store.format, store.task_bytes) == (schema.FORMATS[-1], runs.store.task_bytes)
     assert await task_hash(store) == await task_hash(runs.store)
     await restored.apply(
         TaskCommand(complete={"id": "c", "token": runs.held("c").number}), KeysOp(request_txn=then(signal()))

@@ -6,6 +6,7 @@ import threading
 import time
 from contextlib import aclosing
 
+import anyio.to_thread
 import pytest
 
 from kvstore.tasks import App, InvalidOption, Retry, TaskCancelled, TaskFailed, current
@@ -75,12 +76,12 @@ async def test_suspension_runs_no_compensation_and_is_no_error_for_hooks(app, is
     assert [await counted(app, "compensated"), await counted(app, "cleaned"), errors] == [0, 1, []]
 
 
-@pytest.mark.parametrize("outside", [lambda: asyncio.sleep(0.05), lambda: asyncio.to_thread(time.sleep, 0.05)])
-async def test_run_is_not_suspended_while_a_branch_waits_for_something_else(app, outside):
+@pytest.mark.parametrize("threads", [asyncio.to_thread, anyio.to_thread.run_sync])
+async def test_run_is_not_suspended_while_a_branch_waits_for_a_thread(app, threads):
     @app.workflow
     async def ask():
         async def request():
-            await outside()
+            await threads(time.sleep, 0.05)
             await wf.step(count, "requested")
 
         async with asyncio.TaskGroup() as group:

@@ -75,6 +75,17 @@ def test_exception_is_restored_with_its_class_and_message(error):
     assert getattr(found, "errno", None) == getattr(error, "errno", None)
 
 
+def test_class_that_was_made_at_run_time_and_is_missing_becomes_one_with_all_its_bases():
+    data = dump_error(type("Mixed", (KeyError, HttpError), {})("a")).replace(b"Mixed", b"Gone")
+    found = load_error(JournalEntry(data=data))
+    assert (isinstance(found, KeyError), isinstance(found, HttpError), str(found)) == (True, True, "'a'")
+
+
+def test_exception_group_is_restored_with_its_members():
+    found = restored(ExceptionGroup("both", [KeyError("a"), ExceptionGroup("inner", [OSError("b")])]))
+    assert repr(found) == "ExceptionGroup('both', [KeyError('a'), ExceptionGroup('inner', [OSError('b')])])"
+
+
 def test_exception_of_an_unknown_class_becomes_its_nearest_known_class():
     data = dump_error(HttpError(1, 2)).replace(b"HttpError", b"Gone")
     assert type(load_error(JournalEntry(data=data))) is StepFailed

@@ -206,7 +206,7 @@ async def test_resume_does_not_retry_a_parallel_failure_that_was_handled(app):
         handle = await app.submit(job)
         await fails(handle)
         is_down = False
-        await handle.retry()
+        await handle.retry(confirmed=True)
         await handle.result(SECONDS)
     assert [await counted(app, key) for key in ("stock", "card", "invoice")] == [1, 0, 1]
 
@@ -281,14 +281,10 @@ async def test_calls_that_only_their_order_would_tell_apart_are_refused(app):
             await wf.step(connection.send)
 
     @app.workflow
-    async def values():
-        await asyncio.gather(wf.uuid("invoice"), wf.uuid("invoice"))
-
-    @app.workflow
     async def clock():
         await wf.sleep(await wf.now("start"))
 
-    for function, text in ((objects, "different functions or objects"), (values, "several branches"), (clock, "name")):
+    for function, text in ((objects, "different functions or objects"), (clock, "name")):
         with pytest.raises(TaskFailed, match=text):
             await InlineRun().arun(function)
 

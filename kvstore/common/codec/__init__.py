@@ -21,7 +21,7 @@ from types import NoneType, SimpleNamespace, UnionType
 from typing import Any, Final, Literal, NewType, TypeVar, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
-from kvstore.tasks.codec.models import encode_model, is_model
+from kvstore.common.codec.models import encode_model, is_model
 
 # The field name that marks base64-encoded bytes. Older programs pass a plain str for bytes, so the marker is needed.
 _BYTES: Final = "$base64"
@@ -87,6 +87,37 @@ def decode(data: Any, hint: Any) -> Any:
         items = _items(decode, data, hint, kind)
         return kind(*items) if hasattr(kind, "_fields") else _SETS.get(kind, tuple)(items)
     return _decode_scalar(_items(decode, data, hint, kind), kind)
+
+
+def encode_untyped(value: Any) -> Any:
+    """Like `encode`, for a value without an annotation: each part of it is converted as its own class says."""
+    data = value if isinstance(value, list | tuple | set | frozenset | dict) else encode(value, type(value))
+    if isinstance(data, dict):
+        return _dict([(_encode_key(encode_untyped(key), Any), encode_untyped(item)) for key, item in data.items()])
+    return [encode_untyped(item) for item in data] if isinstance(data, list | tuple | set | frozenset) else data
+
+
+def encode_tagged(value: Any, hint: Any) -> Any:
+    """Like `encode`, but a class in a union is always named, so that `decode_untagged` does not have to guess it."""
+    union, kind = _unwrap(hint)
+    if kind in (Union, UnionType) and type(value) in _members(union) and _is_record(type(value)):
+        return {_TYPE: _name(type(value)), _VALUE: encode(value, type(value))}
+    return encode(value, hint)
+
+
+def decode_untagged(data: Any, hint: Any) -> Any:
+    """Like `decode`, for data whose sender did not know `hint`. In a union of classes, the fields choose the class."""
+    union, kind = _unwrap(hint)
+    records = [one for one in _members(union) if _is_record(_unwrap(one)[1])] if kind in (Union, UnionType) else []
+    exact = []
+    for member in records if len(records) > 1 else ():
+        with suppress(Exception):  # the data is not of this type
+            if encode_untyped(value := decode(data, member)) == data:
+                exact.append(value)
+    if len(exact) > 1:
+        names = " and ".join([type(one).__name__ for one in exact])
+        raise ValueError(f"it fits {names}; send it with the union as kind=")
+    return exact[0] if exact else decode(data, hint)
 
 
 def check_keys(text: str) -> None:

@@ -6,10 +6,11 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from inspect import Parameter
+from types import NoneType
 from typing import Any, Final, final
 
 from kvstore.client.durations import InvalidOption
-from kvstore.tasks import codec
+from kvstore.common import codec
 
 USE_KEYWORDS: Final = "if the task's decorator supplies arguments of its own, pass yours by keyword"
 
@@ -37,6 +38,7 @@ class Signature:
             self._declared = self._called  # the wrapper's parameters are the ones that the caller must supply
         self._is_plain = all(map(codec.is_plain, self._hints.values()))
         self._is_result_plain = codec.is_plain(self._result)
+        self.returns_none = self._result is NoneType
 
     def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Return the payload of a call. Raises `InvalidOption` if a worker could not make that call."""

@@ -1,0 +1,62 @@
+"""`kvstore replay`: check an app's workflows against the runs that are in progress."""
+
+import sys
+from collections import Counter
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvstore.cli.worker import find_app
+
+if TYPE_CHECKING:
+    from kvstore.tasks import App
+
+
+def replay(
+    app: Annotated[
+        str, typer.Argument(metavar="MODULE:APP", help="The app to load: tasks:app is the variable `app` in tasks.py.")
+    ],
+    queues: Annotated[
+        str, typer.Option(help="Queues to check, comma-separated. Default: the queues of the app's workflows.")
+    ] = "",
+    endpoints: Annotated[
+        str,
+        typer.Option(
+            envvar="KVSTORE_ENDPOINTS", help="Members to connect to, comma-separated. Default: the app's endpoints."
+        ),
+    ] = "",
+) -> None:
+    """Replay the unfinished workflow runs with this code, without running any step.
+
+    [bold]kvstore replay tasks:app[/bold]
+
+    Lists the runs that would go astray after a deploy, and those for which only a real step could tell. The exit code
+    is 1 if a run would go astray, and 2 if the runs could not be read.
+    """
+    import asyncio
+
+    from kvstore.client.errors import ClientError
+
+    found = find_app(app)
+    if endpoints:
+        found.endpoints = endpoints
+    try:
+        counts = asyncio.run(_check(found, [name.strip() for name in queues.split(",") if name.strip()]))
+    except ClientError as error:
+        print(f"Error: {error.message}", file=sys.stderr)
+        raise typer.Exit(2) from None
+    print(f"{counts.total()} runs: {counts['ok']} ok, {counts['astray']} astray, {counts['undecided']} undecided")
+    raise typer.Exit(1 if counts["astray"] else 0)
+
+
+async def _check(app: "App", queues: list[str]) -> Counter[str]:
+    from kvstore.tasks.workflows.check import check_runs
+
+    counts: Counter[str] = Counter()
+    async with app:
+        async for one in check_runs(app, queues):
+            counts[one.verdict] += 1
+            if one.verdict != "ok":
+                fields = (one.verdict, one.id, one.name, one.reason)
+                print("\t".join([text if text.isprintable() else ascii(text) for text in fields]), flush=True)
+    return counts

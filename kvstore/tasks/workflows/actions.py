@@ -1,0 +1,109 @@
+"""Runs the actions of a run on the worker's event loop: its steps, and the writes of its other entries."""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from contextvars import Context, copy_context
+from heapq import heappop, heappush
+from itertools import count
+from typing import Final, final
+
+from kvstore.tasks.workflows.branches import active
+from kvstore.tasks.workflows.deliveries import Action, Want
+
+ACTIONS_MAX: Final = 100  # the steps of a run that are in progress at the same time; further ones wait
+
+
+@final
+class Actions:
+    """Steps and other writes have a limit each, so that a timer fires although the limit of steps is reached."""
+
+    def __init__(self, on_end: Callable[[BaseException | None], None]) -> None:
+        """on_end: called when an action has ended, with its exception."""
+        self._on_end = on_end
+        self.ready_steps: OrderedDict[Want, None] = OrderedDict()
+        self.ready_writes: OrderedDict[Want, None] = OrderedDict()
+        self.steps: set[asyncio.Task[object]] = set()
+        self.writes: set[asyncio.Task[object]] = set()
+        self.interrupted: set[asyncio.Task[object]] = set()  # the steps that were cancelled, and have not ended yet
+        self._timed: list[tuple[int, int, Want]] = []  # a heap of the wants whose action is not due yet
+        self._order = count()
+        self._first_context = self._context = copy_context()
+
+    def enter_attempt(self) -> None:
+        self._context = copy_context()
+
+    def add(self, want: Want) -> None:
+        if want.action is not None and want.due_ms:
+            heappush(self._timed, (want.due_ms, next(self._order), want))
+        elif want.action is not None:
+            self._queue(want)[want] = None
+
+    def remove(self, want: Want) -> None:
+        self.ready_steps.pop(want, None)
+        self.ready_writes.pop(want, None)
+
+    def _queue(self, want: Want) -> OrderedDict[Want, None]:
+        return self.ready_steps if want.operation.has_effect and not want.is_interrupted else self.ready_writes
+
+    def interrupt(self, want: Want, record: Action) -> None:
+        """Cancel a step, and call `record` once it has ended."""
+        self.remove(want)
+        want.action = record
+        if want.task is not None and want.task.cancel():
+            self.interrupted.add(want.task)
+            want.task.add_done_callback(lambda _: self._record_interruption(want))
+        else:
+            self._record_interruption(want)
+
+    def _record_interruption(self, want: Want) -> None:
+        if not want.done():
+            self.ready_writes[want] = None
+
+    @property
+    def due_ms(self) -> int:
+        """The log time at which the next action is due, or 0."""
+        while self._timed and (self._timed[0][2].done() or self._timed[0][2].is_interrupted):
+            heappop(self._timed)
+        return self._timed[0][0] if self._timed else 0
+
+    def advance_to(self, now_ms: float) -> None:
+        while 0 < self.due_ms <= now_ms:
+            want = heappop(self._timed)[2]
+            self._queue(want)[want] = None
+
+    def start_ready(self, may_start: Callable[[Want], bool]) -> None:
+        """may_start: whether a step may start."""
+        for ready, running in ((self.ready_writes, self.writes), (self.ready_steps, self.steps)):
+            chosen: list[Want] = []
+            for want in ready:
+                if len(running) + len(chosen) >= ACTIONS_MAX:
+                    break
+                if running is self.writes or may_start(want):
+                    chosen.append(want)
+            for want in chosen:
+                del ready[want]
+                if want.action is not None and not want.done():
+                    want.task = self.start(want.action, running, self._context_of(want))
+
+    def _context_of(self, want: Want) -> Context:
+        """Return the context of the current attempt, with what the function has changed since its first attempt."""
+        if self._context is self._first_context:
+            return want.context.copy()
+        context = self._context.copy()
+        for variable, value in want.context.items():
+            if variable not in self._first_context or self._first_context[variable] is not value:
+                context.run(variable.set, value)
+        return context
+
+    def start(self, action: Action, running: "set[asyncio.Task[object]]", context: Context) -> "asyncio.Task[object]":
+        def finished(task: "asyncio.Task[object]") -> None:
+            running.discard(task)
+            self.interrupted.discard(task)
+            self._on_end(None if task.cancelled() else task.exception())
+
+        context.run(active.set, None)  # an action is no part of the function
+        task = asyncio.create_task(action(), context=context)
+        task.add_done_callback(finished)
+        running.add(task)
+        return task

@@ -1,0 +1,47 @@
+"""The suspended runs that a worker keeps in memory, so that waking one does not cost a whole replay."""
+
+from collections import OrderedDict
+from typing import Final, final
+
+from kvstore.tasks.workflows.run import Run
+
+ENTRIES_MIN: Final = 50  # a shorter journal is cheap to replay
+RUNS_MAX: Final = 200
+BYTES_MAX: Final = 128 << 20
+ENTRY_BYTES: Final = 2 << 10  # the estimated memory of an entry's operation
+BRANCH_BYTES: Final = 4 << 10
+THREAD_BYTES: Final = 1 << 20  # of a branch of an ordinary function
+
+
+@final
+class RunCache:
+    """A run in the cache holds no slot. If another worker advances it, this one catches up from the journal."""
+
+    def __init__(self) -> None:
+        self._runs: OrderedDict[str, tuple[Run, int]] = OrderedDict()  # by id, with the size; the oldest first
+        self._bytes = 0
+
+    def take(self, id_: str) -> Run | None:
+        run, size = self._runs.pop(id_, (None, 0))
+        self._bytes -= size
+        return run
+
+    async def keep(self, run: Run) -> None:
+        """Keep the run or close it. Closes the runs for which there is no more room."""
+        journal, branch_bytes = run.journal, BRANCH_BYTES if run.function.is_async else THREAD_BYTES
+        size = journal.size + ENTRY_BYTES * len(journal.entries) + branch_bytes * len(run.loop.branches.live)
+        if len(journal.entries) < ENTRIES_MIN or size > BYTES_MAX or journal.store.id in self._runs:
+            await run.close()
+            return
+        self._runs[journal.store.id] = run, size
+        self._bytes += size
+        await self._shrink(RUNS_MAX)
+
+    async def close(self) -> None:
+        await self._shrink(0)
+
+    async def _shrink(self, count: int) -> None:
+        while len(self._runs) > count or self._bytes > BYTES_MAX:
+            _, (run, size) = self._runs.popitem(last=False)
+            self._bytes -= size
+            await run.close()

@@ -1,0 +1,63 @@
+"""Checks new code against the runs that are in progress, by replaying their journals without any effect."""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from typing import Final, Literal, NamedTuple
+
+from kvstore.client.errors import NotFound
+from kvstore.client.tasks import TaskInfo
+from kvstore.pb.tasks_pb2 import TaskJournalResponse
+from kvstore.tasks.app import App
+from kvstore.tasks.attempt.group_results import group_results
+from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.change import Attempt
+from kvstore.tasks.errors import FailedTask
+from kvstore.tasks.workflows.function import WorkflowFunction
+
+PAGE_TASKS: Final = 1000
+
+
+class Checked(NamedTuple):
+    id: str
+    name: str
+    verdict: Literal["ok", "astray", "undecided"]
+    reason: str = ""
+
+
+async def check_runs(app: App, queues: Sequence[str] = ()) -> AsyncIterator[Checked]:
+    """Replay each unfinished run in the queues, which are by default those of the app's workflows."""
+    own = {one.queue for one in app.functions.values() if isinstance(one, WorkflowFunction)}
+    for queue in queues or sorted(own):
+        after = ""
+        while True:  # one scan of all states, since a run changes its state meanwhile
+            page, after = await app.client.tasks.find(queue, limit=PAGE_TASKS, after=after)
+            for run in page:
+                if run.is_workflow and run.state in ("waiting", "delayed", "running"):
+                    with suppress(NotFound):  # the run has finished and was deleted
+                        yield await _check(app, run)
+            if not after:
+                break
+
+
+async def _check(app: App, run: TaskInfo) -> Checked:
+    function = app.functions.get(run.name)
+    if not isinstance(function, WorkflowFunction):
+        return Checked(run.id, run.name, "astray", "the app has no workflow with this name")
+    journal = TaskJournalResponse(more=True)
+    while journal.more:
+        after, journal.more = journal.entries[-1].number if journal.entries else 0, False
+        journal.MergeFrom(await app.client.tasks._journal_page(run.id, after))
+    task = await app.client.tasks._definition(run.id)
+    attempt = Attempt(run.id, 1, lambda _: None, app=app)
+    attempt._payload, attempt.failure = task.payload, FailedTask.of(task)
+    try:
+        results = await group_results(app.client.tasks, task) if task.waits_for else ()
+        attempt.results = [app.decode_result(*one) if isinstance(one, tuple) else one for one in results]
+        failure, is_complete, _ = await function.dry_run(attempt, journal)
+    except ValueError as error:  # the run's arguments no longer fit
+        failure, is_complete = Failure(str(error)), True
+    if failure is not None:
+        return Checked(run.id, run.name, "astray", failure.error.rstrip().rpartition("\n")[2])
+    if not is_complete:
+        return Checked(run.id, run.name, "undecided", "the rest depends on an operation that the run has not recorded")
+    return Checked(run.id, run.name, "ok")

@@ -1,0 +1,235 @@
+"""The event loop of one run. It has no clock and no sockets, so it runs alike in every replay.
+
+The run's attempt drives it from the *host*, which is the worker's event loop. When `run_ready` returns, every branch is
+blocked, and only an entry of the journal or the end of a call in `host_calls` can wake one.
+"""
+
+# asyncio types the arguments of callbacks more exactly than these overrides do.
+# mypy: disable-error-code="override"
+
+import asyncio
+import inspect
+import sys
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from contextlib import suppress
+from contextvars import Context
+from itertools import count
+from typing import Any, Final, NoReturn, Protocol, final
+
+from kvstore.client.logs import Logger
+from kvstore.tasks.attempt.outcome import leaves
+from kvstore.tasks.workflows.branches import Branch, Branches, branch_context
+from kvstore.tasks.workflows.errors import Cancelled
+from kvstore.tasks.workflows.ordering import OrderedLoop
+
+log = Logger(__name__)
+
+TURNS_MAX: Final = 1000  # after this many turns, the branches are taken to poll with `asyncio.sleep(0)`
+_IO_METHODS: Final = ("sock_", "create_", "connect_", "subprocess_", "add_", "getaddr", "getname", "start_")
+
+
+class Owner(Protocol):
+    """What the loop needs from its run."""
+
+    def timer(self, seconds: float) -> Coroutine[Any, Any, None]: ...
+    def refuse_io(self, what: str) -> BaseException: ...
+    def allow_io(self, what: str = "") -> None: ...
+    def wake(self) -> None: ...
+
+
+@final
+class _Future(asyncio.Future[Any]):
+    """A future whose place in a set does not depend on its address."""
+
+    serial = 0
+
+    def __hash__(self) -> int:
+        return self.serial
+
+
+class RunLoop(OrderedLoop):
+    def __init__(self, owner: Owner) -> None:
+        self.host = asyncio.get_running_loop()
+        self.branches = Branches(owner.refuse_io)
+        self.host_calls: deque[tuple[Callable[[], Awaitable[Any]], asyncio.Future[Any]]] = deque()
+        self.seconds = 0.0  # the loop's time, which the entries of the journal advance
+        self._owner = owner
+        self._ready: deque[asyncio.Handle] = deque()
+        self._timers: dict[int, asyncio.Task[None]] = {}  # by the id of the handle
+        self._serials = count(1)
+        self._is_closed = False
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._ready)
+
+    def run_ready(self) -> None:
+        """Run callbacks until none is left, or for TURNS_MAX turns. Call this from a task of the host."""
+        if not self._ready:
+            return
+        ready, task, hooks = self._ready, asyncio.current_task(), sys.get_asyncgen_hooks()
+        assert task is not None
+        self.branches.outer_error = sys.exception()
+        asyncio._leave_task(self.host, task)
+        asyncio._set_running_loop(self)
+        sys.set_asyncgen_hooks(None, self._finalize_generator)
+        try:
+            for _ in range(TURNS_MAX):
+                for _ in range(len(ready)):
+                    if not (handle := ready.popleft()).cancelled():
+                        with suppress(SystemExit, KeyboardInterrupt):  # the branch has it, and only this run ends
+                            handle._run()
+                if not ready:
+                    break
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
+            asyncio._set_running_loop(self.host)
+            asyncio._enter_task(self.host, task)
+            self.branches.outer_error = None
+
+    def on_host(self, call: Callable[[], Awaitable[Any]]) -> "asyncio.Future[Any]":
+        """Have the host await a call. Such calls end in their order, and nothing else happens in between."""
+        self.host_calls.append((call, future := self.create_future()))
+        return future
+
+    async def finish_host_call(self) -> None:
+        call, future = self.host_calls.popleft()
+        if not future.done():
+            try:
+                future.set_result(await call())
+            except Exception as error:
+                future.set_exception(error)
+
+    def borrow(self, make: Callable[[], object]) -> Any:
+        """Return a stand-in for an object of the host, such as a client, whose coroutine methods run on the host."""
+        asyncio._set_running_loop(self.host)
+        try:
+            return _Borrowed(self, make())
+        finally:
+            asyncio._set_running_loop(self)
+
+    def cancel_all(self) -> None:
+        for task in [*self.branches.live, *self._timers.values()]:
+            task.cancel()
+
+    def _finalize_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self.call_soon_threadsafe(lambda: self.create_task(generator.aclose()))
+
+    # The interface that asyncio calls
+
+    def time(self) -> float:
+        return self.seconds
+
+    def call_soon(self, callback: Callable[..., Any], *args: Any, context: Context | None = None) -> asyncio.Handle:
+        self._ready.append(handle := asyncio.Handle(callback, args, self, context))
+        return handle
+
+    def call_soon_threadsafe(
+        self, callback: Callable[..., Any], *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        if self._is_closed:
+            raise RuntimeError("Event loop is closed")
+        handle = self.call_soon(callback, *args, context=context)
+        self.host.call_soon_threadsafe(self._owner.wake)
+        return handle
+
+    def call_later(
+        self, delay: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        async def fire(timer: Coroutine[Any, Any, None]) -> None:
+            await timer
+            self._ready.append(handle)
+
+        def forget(_: object) -> None:
+            timer.close()  # it has not begun if it was cancelled at once
+            del self._timers[id(handle)]
+
+        handle = asyncio.TimerHandle(self.seconds + delay, callback, args, self, context)
+        if delay <= 0:
+            self._ready.append(handle)
+        else:
+            timer = self._owner.timer(delay)
+            task = self._timers[id(handle)] = asyncio.Task(fire(timer), loop=self, context=branch_context())
+            task.add_done_callback(forget)
+        return handle
+
+    def call_at(
+        self, when: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        return self.call_later(when - self.seconds, callback, *args, context=context)
+
+    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
+        if (task := self._timers.get(id(handle))) is not None:
+            task.cancel()
+
+    def create_future(self) -> "asyncio.Future[Any]":
+        future = _Future(loop=self)
+        future.serial = next(self._serials)
+        return future
+
+    def create_task(self, coro: Any, *, name: str | None = None, context: Context | None = None, **_: object) -> Branch:
+        if not asyncio.iscoroutine(coro):
+            raise TypeError(f"a coroutine was expected, got {coro!r}")
+        return Branch(coro, self, self.branches, name, context)
+
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> "asyncio.Future[Any]":
+        self._owner.allow_io()
+        started = self.host.run_in_executor(executor, func, *args)
+        return self.on_host(lambda: started)
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        error = context.get("exception")
+        if error is not None and not all(isinstance(one, Cancelled | asyncio.CancelledError) for one in leaves(error)):
+            log.error("workflow has left an exception unhandled", reason=context["message"], exc_info=error)
+
+    def get_task_factory(self) -> None:
+        return None
+
+    def get_exception_handler(self) -> None:
+        return None
+
+    def get_debug(self) -> bool:
+        return False
+
+    def is_running(self) -> bool:
+        return not self._is_closed
+
+    def is_closed(self) -> bool:
+        return self._is_closed
+
+    def close(self) -> None:
+        self._is_closed = True
+
+
+def _refusing(name: str) -> Callable[..., NoReturn]:
+    def refuse(loop: RunLoop, *_: object, **__: object) -> NoReturn:
+        raise loop._owner.refuse_io(f"uses the event loop's {name}")
+
+    return refuse
+
+
+for _name in vars(asyncio.AbstractEventLoop).keys() - vars(RunLoop).keys():
+    if _name.startswith(_IO_METHODS):
+        setattr(RunLoop, _name, _refusing(_name))
+
+
+@final
+class _Borrowed:
+    def __init__(self, loop: RunLoop, target: object) -> None:
+        self._loop = loop
+        self._target = target
+
+    def __getattr__(self, name: str) -> Any:
+        loop, found = self._loop, getattr(self._target, name)
+        if not callable(found):
+            return _Borrowed(loop, found) if type(found).__module__.startswith("kvstore.client") else found
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            loop._owner.allow_io(f"the client's {name}")
+            return await loop.on_host(lambda: found(*args, **kwargs))
+
+        if not inspect.iscoroutinefunction(found):
+            raise loop._owner.refuse_io(f"uses the client's {name}")
+        return call

@@ -1,0 +1,37 @@
+"""Removes the two ways in which asyncio itself would order the branches of a workflow differently in two replays.
+
+Both are beyond the reach of an event loop, so importing this module patches asyncio. Other loops notice nothing.
+"""
+
+import asyncio
+import sys
+from collections.abc import Awaitable, Iterable
+from functools import wraps
+from typing import Any
+
+
+class OrderedLoop(asyncio.AbstractEventLoop):
+    """The kind of event loop on which the patches take effect."""
+
+
+def _set(*items: Iterable[Any]) -> Any:
+    """`as_completed` starts its coroutines in the order of a set, which depends on their addresses."""
+    is_ordered = items and isinstance(asyncio._get_running_loop(), OrderedLoop)
+    return dict.fromkeys(items[0]).keys() if is_ordered else set(*items)
+
+
+# A global of that module, unlike a wrapper of the function, also reaches programs that have imported it by name.
+vars(asyncio.tasks)["set"] = _set
+
+if sys.version_info < (3, 12):
+    _wait_for = asyncio.tasks.wait_for
+
+    @wraps(_wait_for)
+    async def _wait_in_place(fut: Awaitable[Any], timeout: float | None) -> Any:
+        """Python 3.11 runs the awaitable in a task of its own, which later versions do not."""
+        if timeout is None or timeout <= 0 or not isinstance(asyncio.get_running_loop(), OrderedLoop):
+            return await _wait_for(fut, timeout)
+        async with asyncio.timeout(timeout):
+            return await fut
+
+    vars(asyncio)["wait_for"] = _wait_in_place

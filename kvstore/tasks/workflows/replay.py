@@ -1,0 +1,199 @@
+"""Matches the operations of a replay with the records of earlier attempts, and tells whether the replay goes astray.
+
+An operation's *identity* is a digest of its name and arguments. Its *key* is that digest and a number, which tells
+equal operations apart. An operation claims the record that its own branch has made with the same call. Records of
+workers that knew no branches are claimed in the order of their numbers.
+
+A step without a record is either one that new code has added, or one that takes the place of a recorded step and would
+repeat its effect. The difference is whether the replay still claims the records that come next.
+"""
+
+from collections import Counter, OrderedDict
+from dataclasses import dataclass
+from math import inf
+from typing import final
+
+from kvstore.pb.tasks_pb2 import JournalEntry
+from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.workflows.branches import Branch, Site
+from kvstore.tasks.workflows.identity import digest
+from kvstore.tasks.workflows.journal import EFFECTS, Journal, Kind
+
+
+@dataclass(eq=False, slots=True)
+class Operation:
+    """One call of a step, a child, a wait, a value or a timer."""
+
+    kind: str
+    name: str
+    identity: str
+    branch: Branch
+    call: int  # tells it from equal operations, whatever the order in which the branches run
+    site: Site
+    is_handling: bool = False  # it was called while an exception was being handled
+    key: str = ""
+    record: int = 0  # the number of its first entry, if an earlier attempt has written that
+    is_matched: bool = False  # its key is final
+    is_inserted: bool = False  # new code has run it before steps that were recorded earlier
+    # If it has no record: the replay's position at the call, and the first record delivered after its own entry.
+    after: int = 0
+    before: float = inf
+
+    @property
+    def has_effect(self) -> bool:
+        return self.kind in ("step", "child")
+
+
+@final
+class Replay:
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self.unclaimed: OrderedDict[str, JournalEntry] = OrderedDict()  # by key: the first entry of each record
+        self.position = 0  # the newest record that the replay has passed
+        self.delivered = journal.continued.number  # the newest entry that the replay has acted on
+        self.is_unchecked = False  # a record or an addition has come since the last `verdict`
+        self.has_unknown_results = self.matches_by_name = False  # only in a dry run: see `dry.Unknown`
+        self._effects: dict[str, JournalEntry] = {}  # the unclaimed records of steps and children
+        self._patches: dict[str, JournalEntry] = {}  # the unclaimed records of patches that were True
+        self._additions: list[Operation] = []  # steps and children without a record, before unclaimed records
+        self._open: list[Operation] = []  # the additions that have an entry, and no `before` yet
+        self._taken = set(journal.discarded)  # the keys that are in use
+        self._counts: Counter[str] = Counter()
+        self.expect_more()
+
+    def expect_more(self) -> None:
+        """Take over the records that the journal has loaded."""
+        for entry in self._journal.expected:
+            if entry.key not in self._taken:
+                self.unclaimed[entry.key], self.is_unchecked = entry, True
+                if entry.kind in EFFECTS:
+                    self._effects[entry.key] = entry
+                elif entry.kind == Kind.PATCH and entry.data == b"true":
+                    self._patches[entry.key] = entry
+        self._journal.expected.clear()
+
+    def identity(self, *values: object) -> str:
+        return digest(self._journal.continued.number, *values)
+
+    def free_key(self, identity: str) -> str:
+        """Return the next key for this identity that is neither in use, nor recorded for a certain call."""
+        while True:
+            self._counts[identity] += 1
+            key = f"{identity}.{self._counts[identity]}"
+            if key not in self._taken and not (key in self.unclaimed and self.unclaimed[key].call):
+                return key
+
+    def begin(self, operation: Operation) -> None:
+        """Give an operation its key."""
+        key = self._journal.keys.get(operation.call)
+        if (
+            key is None
+            and self.matches_by_name
+            and not any(one.startswith(operation.identity) for one in self._effects)
+        ):
+            key = next(
+                (
+                    one.key
+                    for one in self._effects.values()
+                    if one.name == operation.name and one.number > self.position
+                ),
+                None,
+            )
+        self.claim(operation, self.free_key(operation.identity) if key is None or key in self._taken else key)
+        operation.after = self.position
+
+    def note_call(self, operation: Operation) -> None:
+        """Note that a step or a child is about to be wanted."""
+        is_early = self.is_early or (operation.is_handling and _last(self.unclaimed) > operation.after)
+        if not operation.record and is_early:
+            self._additions.append(operation)
+            self.is_unchecked = True
+
+    def claim(self, operation: Operation, key: str) -> None:
+        self._taken.add(key)
+        first = self._journal.first.get(key, 0)
+        operation.key, operation.is_matched = key, bool(first)
+        operation.record = first if first <= self._journal.loaded else 0
+        if self._forget(key) and operation.kind != "timer":
+            operation.branch.position = first
+
+    def _forget(self, key: str) -> bool:
+        self._effects.pop(key, None)
+        self._patches.pop(key, None)
+        return self.unclaimed.pop(key, None) is not None
+
+    def retire_patch(self, name: str) -> None:
+        for key in [key for key, entry in self._patches.items() if entry.name == name]:
+            self._forget(key)
+
+    def note_delivery(self, operation: Operation, entry: JournalEntry) -> None:
+        operation.is_matched = True
+        operation.is_inserted |= entry.is_inserted
+        if not operation.is_inserted:
+            self.delivered = max(self.delivered, entry.number)
+            self.position = max(self.position, operation.record or (entry.number if operation.has_effect else 0))
+        if operation.record and not operation.is_inserted:
+            while self._open:
+                self._open.pop().before = operation.record
+        elif self.unclaimed:
+            self._open.append(operation)
+
+    @property
+    def is_early(self) -> bool:
+        """Whether earlier attempts have recorded a step or a child that the replay has not come to."""
+        return _last(self._effects) > self.position
+
+    @property
+    def is_exhausted(self) -> bool:
+        return _last(self.unclaimed) <= self.position
+
+    @property
+    def added(self) -> set[str]:
+        """The identities of the steps and children without a record that were called before unclaimed records."""
+        return {one.identity for one in self._additions if not one.record}
+
+    def is_behind(self, branch: Branch, limit: float = inf) -> bool:
+        """Whether earlier attempts have come further than this branch, before they wrote the entry `limit`."""
+        last = next((one.number for one in reversed(self.unclaimed.values()) if one.number < limit), 0)
+        return last > branch.position
+
+    def verdict(self, *, is_complete: bool) -> Failure | None:
+        """Return why the attempt must not go on, or None.
+
+        is_complete: the replay will claim no further records. Otherwise, only the records that are next count.
+        """
+        if not self.unclaimed:
+            return None
+        following = next((one.number for one in self.unclaimed.values() if one.number > self.position), inf)
+        for patch in self._patches.values():
+            if is_complete or patch.number <= following:
+                return Failure(
+                    f"this worker's code does not know the patch {patch.name!r}", is_released=True, is_throttled=True
+                )
+        for operation in self._additions:
+            expected = self.unclaimed if operation.is_handling and is_complete else self._effects
+            for entry in () if operation.record else expected.values():
+                is_displaced = is_complete and entry.number < operation.before
+                if entry.number > operation.after and (
+                    is_displaced or (entry.name == operation.name and entry.kind in EFFECTS)
+                ):
+                    return Failure(_astray(operation, entry), is_final=True)
+        return None
+
+
+def _last(records: dict[str, JournalEntry]) -> int:
+    return next(reversed(records.values())).number if records else 0
+
+
+def describe(entry: JournalEntry) -> str:
+    kind = "step" if entry.kind == Kind.RETRY else Kind.Kind.Name(entry.kind).lower()
+    return f"the {kind} {entry.name}".rstrip()
+
+
+def _astray(operation: Operation, entry: JournalEntry) -> str:
+    how = " with other arguments" if entry.name == operation.name else ""
+    return (
+        f"the replay went astray at {operation.site.line}: it calls the {operation.kind} {operation.name}, "
+        f"but entry {entry.number} of the journal is {describe(entry)}{how}. "
+        "Make the function deterministic, or guard the change with patched(), and then resume the run"
+    )

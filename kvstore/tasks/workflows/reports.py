@@ -1,0 +1,52 @@
+"""What a run tells people while it is in progress: its status, and log lines that a replay does not repeat."""
+
+import json
+import logging
+from typing import Any, final
+
+from kvstore.client.durations import InvalidOption
+from kvstore.common import codec
+from kvstore.common.task_rules import STATUS_BYTES_MAX
+from kvstore.tasks.workflows.branches import active
+from kvstore.tasks.workflows.deliveries import Want
+from kvstore.tasks.workflows.journal import Kind
+from kvstore.tasks.workflows.run import Run, current_run
+from kvstore.tasks.workflows.threads import awaited
+
+
+@awaited
+async def set_status(value: object) -> None:
+    """Publish a status, which `Handle.status`, kvctl and the web UI show. It takes the types of a task's arguments."""
+    run = current_run()
+    try:
+        data = json.dumps(codec.encode_untyped(value), separators=(",", ":")).encode()
+    except (TypeError, ValueError) as error:
+        raise InvalidOption(f"a status must be data: {error}") from None
+    if len(data) > STATUS_BYTES_MAX:
+        raise InvalidOption(f"a status can have {STATUS_BYTES_MAX} bytes as JSON, but this one has {len(data)}")
+    operation = run.operation("status", "status")
+
+    async def write() -> None:
+        await run.journal.write(run.entry(operation, Kind.VALUE, data=data), is_status=True)
+
+    run.status = max(run.status, (await run.receive(Want(operation, write))).number)
+
+
+def is_replaying() -> bool:
+    """Return whether the caller is a part of a workflow's function that has run before, or is being interrupted."""
+    run: Run | None = active.get()
+    return run is not None and run.is_replaying
+
+
+@final
+class _Logger(logging.LoggerAdapter[logging.Logger]):
+    def isEnabledFor(self, level: int) -> bool:
+        return not is_replaying() and super().isEnabledFor(level)
+
+    def process(self, msg: object, kwargs: Any) -> tuple[object, Any]:
+        return msg, kwargs  # the base class would drop the caller's `extra`
+
+
+def logger(name: str | None = None) -> logging.LoggerAdapter[logging.Logger]:
+    """Like `logging.getLogger`, but the logger is silent while `is_replaying()`."""
+    return _Logger(logging.getLogger(name))

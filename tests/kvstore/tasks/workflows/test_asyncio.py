@@ -1,0 +1,266 @@
+"""What asyncio's constructs, cancellation and I/O outside of steps do in a workflow. See also tests/properties."""
+
+import asyncio
+import logging
+import threading
+from asyncio import as_completed
+from contextlib import suppress
+
+import anyio
+import pytest
+
+from kvstore.tasks import App, NonRetryable, TaskCancelled, TaskFailed, current
+from kvstore.tasks import workflows as wf
+from kvstore.tasks.workflows import sync
+from kvstore.tasks.workflows.testing import InlineRun
+from tests.kvstore.tasks.workers import working
+from tests.kvstore.tasks.workflows.test_runs import SECONDS, count, counted, kinds, suspended
+from tests.support.waiting import until
+
+
+def inline(function, *, cancel_after=None, error=None, match=None):
+    """Run a function with crashes. Return its result and the run."""
+    test = InlineRun(crash=True)
+    if cancel_after is not None:
+        test.cancel(after=cancel_after)
+    if error is None:
+        return test.run(App().workflow(function)), test
+    with pytest.raises(error, match=match):
+        test.run(App().workflow(function))
+    return None, test
+
+
+def test_timers_are_durable_and_the_time_of_the_loop_follows_the_journal():
+    async def poll():
+        loop, rounds = asyncio.get_running_loop(), 0
+        deadline = loop.time() + 3 * 86_400
+        while loop.time() < deadline:
+            await asyncio.sleep(86_400)
+            rounds += 1
+        with anyio.move_on_after(60) as scope:
+            await wf.wait_for("never")
+        return [rounds, scope.cancelled_caught]
+
+    result, test = inline(poll)
+    assert (result, test.elapsed) == ([3, True], 3 * 86_400 + 60)
+
+
+def test_sleep_with_jitter_keeps_its_first_duration():
+    durations = iter(range(100, 10**6))
+
+    async def jitter():
+        await asyncio.sleep(next(durations))
+
+    test = InlineRun()
+    test.run(App().workflow(jitter))
+    assert test.elapsed == 100
+
+
+def test_as_completed_starts_its_coroutines_in_their_order_in_a_workflow_only():
+    async def fan():
+        started = []
+
+        async def one(number):
+            started.append(number)
+
+        await asyncio.gather(*as_completed(map(one, range(50))))
+        return started
+
+    assert inline(fan)[0] == list(range(50))
+    assert type(vars(asyncio.tasks)["set"]([1])) is set
+
+
+async def test_loop_of_the_worker_keeps_its_task_factory(app):
+    @app.workflow
+    async def fan():
+        await asyncio.gather(wf.step(count, "a"), wf.step(count, "b"))
+
+    async with working(app):
+        await (await app.submit(fan)).result(SECONDS)
+    assert asyncio.get_running_loop().get_task_factory() is None
+
+
+async def test_signal_that_comes_after_an_asyncio_timeout_is_late_even_if_no_worker_was_there(app):
+    @app.workflow
+    async def order():
+        try:
+            async with asyncio.timeout(0.5):
+                return await wf.wait_for("paid")
+        except TimeoutError:
+            return ["late", await wf.wait_for("paid", timeout=0)]
+
+    async def is_due():
+        return "wait" in await kinds(handle) and (await handle.info()).state == "waiting"
+
+    await app.client.tasks.set_queue("default", rate=0.001)  # lets only the first attempt start
+    handle = await app.submit(order)
+    async with working(app):
+        await until(is_due)
+        await handle.signal("paid", 1)
+        await app.client.tasks.set_queue("default", rate=0)
+        assert await handle.result(SECONDS) == ["late", 1]
+
+
+async def test_resumed_run_begins_its_asyncio_timeout_again(app):
+    seconds = 0.01
+
+    @app.workflow
+    async def order():
+        return await asyncio.wait_for(wf.wait_for("paid"), seconds)
+
+    async with working(app):
+        handle = await app.submit(order)
+        with pytest.raises(TaskFailed, match="TimeoutError"):
+            await handle.result(SECONDS)
+        seconds = 3600
+        await handle.retry()
+        await suspended(handle, "timer")
+        await handle.signal("paid", 7)
+        assert await handle.result(SECONDS) == 7
+
+
+@pytest.mark.parametrize("is_awaited", [True, False])
+async def test_compensation_begins_after_an_interrupted_thread_has_ended_and_its_writes_are_dropped(app, is_awaited):
+    events, begun = [], threading.Event()
+
+    def book():
+        current().put("booked", "1")
+        begun.set()
+        while not current().is_cancelled:
+            threading.Event().wait(0.005)
+        threading.Event().wait(0.05)
+        events.append("booked")
+
+    def refuse():
+        begun.wait(SECONDS)
+        raise NonRetryable
+
+    @app.workflow
+    async def trip():
+        booking = asyncio.create_task(wf.step(book))
+        try:
+            await wf.step(refuse)
+        except NonRetryable:
+            booking.cancel()
+            if is_awaited:
+                await asyncio.wait([booking])
+            await wf.step.using(name="undo")(events.append, "undone")
+
+    async with working(app):
+        await (await app.submit(trip)).result(SECONDS)
+    assert (events, await counted(app, "booked")) == (["booked", "undone"], 0)
+
+
+def test_each_task_of_a_cancelled_group_compensates_before_its_parent():
+    undone = []
+
+    def undo(name):
+        undone.append(name)
+        count(name)
+
+    async def leg(name, wait, seconds):
+        try:
+            await wait()
+        except wf.Cancelled:
+            await asyncio.sleep(seconds)
+            await wf.step(undo, name)
+            raise
+
+    async def trip():
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(leg("signal", lambda: wf.wait_for("never"), 1))
+                group.create_task(leg("slow", lambda: wf.sleep(999), 50))
+                group.create_task(leg("event", asyncio.Event().wait, 1))
+        except* wf.Cancelled:
+            pass
+        await wf.step(undo, "trip")
+        return "stopped"
+
+    result, test = inline(trip, cancel_after=5)
+    assert (result, undone[:4], set(test.keys.values())) == ("stopped", ["signal", "slow", "event", "trip"], {b"1"})
+
+
+@pytest.mark.parametrize("style", ["catches", "collects", "ordinary"])
+def test_loop_that_ignores_its_errors_does_not_go_on_after_a_cancellation(style):
+    async def letter(number):
+        await wf.step(count, f"printed/{number}")
+        await wf.sleep(10)
+        await wf.step(count, f"sent/{number}")
+
+    async def catches():
+        for number in range(9):
+            with suppress(Exception):
+                await letter(number)
+
+    async def collects():
+        for number in range(9):
+            await asyncio.gather(letter(number), return_exceptions=True)
+
+    def ordinary():
+        for number in range(9):
+            with suppress(Exception):
+                sync.step(count, f"printed/{number}")
+                sync.sleep(10)
+                sync.step(count, f"sent/{number}")
+
+    error = TaskCancelled if style == "collects" else None
+    _, test = inline(locals()[style], cancel_after=15, error=error)
+    assert sorted(test.keys) == ["printed/0", "printed/1", "sent/0"]
+
+
+def test_function_that_keeps_catching_its_cancellation_is_dead_lettered():
+    async def stubborn():
+        while True:
+            with suppress(Exception):
+                await wf.step(count, "round")
+                await wf.sleep(10)
+
+    inline(stubborn, cancel_after=5, error=TaskFailed, match=r"keeps catching Cancelled at .*test_asyncio.py")
+
+
+async def test_cancellation_reaches_a_function_that_polls_or_awaits_a_bare_future(app):
+    begun = set()
+
+    @app.workflow
+    async def idle(polls: bool):
+        begun.add(polls)
+        while polls:
+            await asyncio.sleep(0)
+        await asyncio.Future()
+
+    async with working(app):
+        handles = [await app.submit(idle, polls) for polls in (True, False)]
+        await until(lambda: len(begun) == 2)
+        for handle in handles:
+            await handle.cancel()
+        for handle in handles:
+            with pytest.raises(TaskCancelled):
+                await handle.result(SECONDS)
+
+
+def test_deadlock_and_sockets_fail_the_run_with_their_line_and_without_compensation():
+    async def connect():
+        await asyncio.open_connection("127.0.0.1", 1)
+
+    for wait, text in ((asyncio.Event().wait, "is blocked at"), (connect, "event loop's create_connection at")):
+
+        async def stuck(wait=wait):
+            try:
+                await wait()
+            except Exception:
+                await wf.step(count, "compensated")
+
+        assert inline(stuck, error=TaskFailed, match=rf"{text} .*test_asyncio.py:\d+")[1].keys == {}
+
+
+async def test_client_works_outside_a_step_with_a_warning(app, caplog):
+    @app.workflow
+    async def careless():
+        await app.client.put("a", "1")
+        return [(await app.client.get("a")).value.decode(), (await current().aget("a")).decode()]
+
+    async with working(app):
+        assert await (await app.submit(careless)).result(SECONDS) == ["1", "1"]
+    warnings = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+    assert len([text for text in warnings if "outside a step" in text and "test_asyncio.py" in text]) == 2

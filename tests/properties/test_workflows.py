@@ -1,0 +1,24 @@
+"""A sample of the generated programs of tests/properties/workflows. `make sim WHAT=programs` runs thousands."""
+
+import pytest
+
+from tests.properties.workflows.checks import check, check_careless, quiet_engine
+from tests.support.seed import simulated, tries_all
+
+PROGRAMS = 200 if tries_all() else 20  # for each seed
+
+
+@pytest.mark.parametrize("seed", simulated("PROGRAMS_SEED", [2, 3], in_a_row=2))
+def test_program_behaves_as_with_plain_asyncio_and_repeats_nothing(seed):
+    with quiet_engine():
+        assert sum([len(check(seed * PROGRAMS + at)) for at in range(PROGRAMS)]) > PROGRAMS
+
+
+def test_cancellation_is_not_lost_if_a_timeout_reaches_the_function_first():
+    with quiet_engine():
+        assert "cancelling" in [entry.key for entry in check(79, ["crashed"])]
+
+
+def test_program_that_is_not_deterministic_stops_before_it_repeats_a_step():
+    with quiet_engine():
+        assert {check_careless(seed)[1] for seed in range(50)} == {"stopped", "unharmed"}

@@ -1,0 +1,136 @@
+"""Runs the program of one seed in each way, and raises `Violation` if a property does not hold."""
+
+import asyncio
+import logging
+import random
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from kvstore.tasks import workflows as wf
+from tests.properties.workflows.programs import LONGEST_MS, Interpreter, Node, generate
+from tests.properties.workflows.worlds import Durable, Plain, Violation, run_virtually
+
+WAYS = ("replayed", "cached", "crashed", "handed over", "mixed")
+SOURCES = ("clock chooses a step", "clock chooses arguments", "random argument", "order of a set", "item of a set")
+
+
+@contextmanager
+def quiet_engine():
+    """The stand-in for the cluster tells the engine of new entries, so that virtual days need no polls."""
+    logging.disable()
+    try:
+        with patch("kvstore.tasks.workflows.run.POLL_SECONDS", 1e9):
+            yield
+    finally:
+        logging.disable(logging.NOTSET)
+
+
+@contextmanager
+def cache_for(way):
+    if way not in ("cached", "mixed"):
+        yield None
+        return
+    with patch("kvstore.tasks.workflows.cache.ENTRIES_MIN", 1):
+        yield wf.cache.RunCache()
+
+
+def faults(way, rng):
+    """Return the function that says whether to inject a fault at a point. It does so at most once for each."""
+    seen = set()
+    kinds = {"crashed": ("before", "after"), "handed over": ("stop",)}.get(way, ())
+
+    def fault(point):
+        is_new = point not in seen
+        seen.add(point)
+        return is_new and (point[0] in kinds or (way == "mixed" and rng.random() < 0.2))
+
+    return fault
+
+
+def signal_times(node, rng):
+    return {one.label: rng.randrange(1, 3 * LONGEST_MS) / 1000 for one in node.walk() if one.kind == "signal"}
+
+
+def check(seed, ways=WAYS):
+    """Returns the journal of the first way."""
+    rng = random.Random(seed)
+    node = generate(rng)
+    signals, cancel_at = signal_times(node, rng), rng.randrange(1, 2 * LONGEST_MS) / 1000 * (rng.random() < 0.3)
+    journals = []
+    for way in ways:
+        with cache_for(way) as cache:
+            world = Durable(node, signals, cancel_at, faults(way, rng), cache)
+            try:
+                check_run(world, node, run_virtually(world.outcome()))
+            except Violation as violation:
+                journal = "\n".join(
+                    [f"{one.time_ms} {one.Kind.Name(one.kind)} {one.name} {one.data}" for one in world.entries]
+                )
+                raise Violation(
+                    f"{violation}\nseed {seed}, {way}, cancelled at {cancel_at}:\n{node}\n{journal}"
+                ) from None
+        journals.append(world.entries)
+    return journals[0]
+
+
+def check_run(world, node, outcome):
+    if twice := [label for label, times in world.commits.items() if times > 1]:
+        raise Violation(f"committed twice: {twice}")
+    if twice := [label for label, times in world.calls.items() if times > 1 + world.excused[label]]:
+        raise Violation(f"repeated without a crash: {twice}")
+    if world.problems:
+        raise Violation(world.problems[0])
+    if any(one.kind == one.CANCELLING for one in world.entries):
+        # The function may have returned before the cancellation, which then ends the branches that it has left behind.
+        if outcome != "cancelled" and not (isinstance(outcome, list) and not world.run.is_root_cancelled):
+            raise Violation(f"not cancelled: the outcome is {outcome}")
+        if skipped := [label for label in world.owed if label not in world.ends]:
+            raise Violation(f"no compensation: {skipped}")
+    elif outcome != (expected := run_virtually(Interpreter(Plain(world.ends, world.signals)).main(node))):
+        raise Violation(f"other outcome: {outcome}, but plain asyncio gives {expected}")
+
+
+class Careless(Interpreter):
+    """Has nodes that behave differently in each replay."""
+
+    async def planted(self, node):
+        source, replay, step = SOURCES[int(node.seconds)], self.world.starts, self.world.step
+        items = [f"{node.label}s{at}" for at in range(3)]
+        turn = self.world.attempts % 3  # each process has its own order for a set of strings
+        items = items[turn:] + items[:turn]
+        if source == "clock chooses a step":
+            value = await step(f"path{replay % 2}", node.label, 9)
+        elif source == "order of a set":
+            value = [await step("step", item, 9) for item in items]
+        else:
+            value = await step("step", node.label, 9, items[0] if source == "item of a set" else replay)
+        await asyncio.sleep(99)
+        return value
+
+
+def check_careless(seed):
+    """Plant non-determinism in a program. Return its source, and how the run has ended."""
+    rng = random.Random(seed)
+    source = seed % len(SOURCES)
+
+    def planted(node, label):
+        if node.label == label:
+            return Node("planted", label, source)
+        return Node(node.kind, node.label, node.seconds, tuple(planted(child, label) for child in node.children))
+
+    while True:
+        node = generate(rng)
+        node = planted(node, rng.choice([one.label for one in node.walk() if not one.children]))
+        world = Durable(
+            node, signal_times(node, rng), 0, faults(rng.choice(["replayed", "handed over"]), rng), None, Careless
+        )
+        outcome = run_virtually(world.outcome())
+        label = next(one.label for one in node.walk() if one.kind == "planted")
+        if any(one.startswith(label) for one in world.calls):
+            break
+    is_stopped = isinstance(outcome, str) and "went astray" in outcome
+    if max(world.calls.values()) > 1 and not is_stopped:
+        raise Violation(f"repeated in silence: {world.calls}\nseed {seed}, {SOURCES[source]}:\n{node}")
+    return SOURCES[source], "stopped after a repeat" if max(
+        world.calls.values()
+    ) > 1 else "stopped" if is_stopped else "unharmed"
