@@ -380,7 +380,7 @@ class JournalEntry(_message.Message):
     is_inserted: _builtins.bool
     """New code has called the operation before others that were recorded earlier."""
     compensated_from: _builtins.int
-    """For FAILED: the first step that has compensated for the failure. 0: none has."""
+    """For FAILED and STEP: the entry with which compensation has begun. 0: none has."""
     @_builtins.property
     def numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Other entries to which this one refers. For RESUME: the request's `from_entry`."""
@@ -501,12 +501,15 @@ class Checkpoint(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     DROP_FIELD_NUMBER: _builtins.int
     IS_STATUS_FIELD_NUMBER: _builtins.int
+    RECEIVED_SIGNALS_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """Number of the last entry that a worker has written with the same key, or 0. If there is a later one, the request
     counts as repeated. So the transaction of a step commits only once.
     """
     is_status: _builtins.bool
     """The entry's data, of at most 4 KiB, becomes TaskStatus.status. Needs feature level 6."""
+    received_signals: _builtins.int
+    """With `entry`: as in Suspension."""
     @_builtins.property
     def entry(self) -> Global___JournalEntry:
         """The entry to append, atomically with the request's transaction and tasks. Unset: the request can have neither.
@@ -525,10 +528,11 @@ class Checkpoint(_message.Message):
         after: _builtins.int = ...,
         drop: _abc.Iterable[_builtins.int] | None = ...,
         is_status: _builtins.bool = ...,
+        received_signals: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "drop", b"drop", "entry", b"entry", "is_status", b"is_status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "drop", b"drop", "entry", b"entry", "is_status", b"is_status", "received_signals", b"received_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -543,22 +547,26 @@ class Suspension(_message.Message):
     SEEN_FIELD_NUMBER: _builtins.int
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    RECEIVED_SIGNALS_FIELD_NUMBER: _builtins.int
     seen: _builtins.int
     """Number of the last entry that the worker has read. If there is a later one, the run is due now."""
     until_ms: _builtins.int
     """The log time at which the run is due at the latest. 0: no limit."""
     reason: _builtins.str
     """Text for TaskStatus.progress, cut to 128 characters."""
+    received_signals: _builtins.int
+    """As in TaskCompleteRequest. It counts if the run is cancelled before its next attempt."""
     def __init__(
         self,
         *,
         seen: _builtins.int = ...,
         until_ms: _builtins.int = ...,
         reason: _builtins.str = ...,
+        received_signals: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "seen", b"seen", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "received_signals", b"received_signals", "seen", b"seen", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1463,7 +1471,7 @@ class TaskStatus(_message.Message):
     What the run has last set as its status. Only workers and clients interpret it.
     """
     unread_signals: _builtins.int
-    """Number of acknowledged signals that the run had not received when it was DONE."""
+    """Number of acknowledged signals that the run had not received when it finished."""
     has_compensated: _builtins.bool
     """The run is FAILED or CANCELLED, and it or one of its children has compensated. Retry does not undo that."""
     @_builtins.property
@@ -3027,6 +3035,7 @@ class JournalHead(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     SEEN_FIELD_NUMBER: _builtins.int
     HAS_COMPENSATED_FIELD_NUMBER: _builtins.int
+    RECEIVED_SIGNALS_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """Part of the row keys of the entries."""
     last: _builtins.int
@@ -3045,6 +3054,8 @@ class JournalHead(_message.Message):
     """As in TaskJournalResponse."""
     has_compensated: _builtins.bool
     """The run or a child has compensated since the run was started or resumed."""
+    received_signals: _builtins.int
+    """As its worker has last reported."""
     def __init__(
         self,
         *,
@@ -3058,10 +3069,11 @@ class JournalHead(_message.Message):
         status: _builtins.int = ...,
         seen: _builtins.int = ...,
         has_compensated: _builtins.bool = ...,
+        received_signals: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_compensated", b"has_compensated", "is_cancelled", b"is_cancelled", "last", b"last", "record_bytes", b"record_bytes", "records", b"records", "seen", b"seen", "serial", b"serial", "signal_bytes", b"signal_bytes", "signals", b"signals", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_compensated", b"has_compensated", "is_cancelled", b"is_cancelled", "last", b"last", "received_signals", b"received_signals", "record_bytes", b"record_bytes", "records", b"records", "seen", b"seen", "serial", b"serial", "signal_bytes", b"signal_bytes", "signals", b"signals", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

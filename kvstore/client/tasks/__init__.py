@@ -82,7 +82,7 @@ class TaskInfo:
     is_workflow: bool = False  # the task is a workflow run; while it is suspended, `progress` says what it waits for
     parent: str = ""  # the id of the workflow run that has started the task as its child
     status: bytes = b""  # what a workflow run has last passed to `set_status`, as JSON
-    unread_signals: int = 0  # the signals that a workflow run had not received when it was done
+    unread_signals: int = 0  # the signals that a workflow run had not received when it finished
     has_compensated: bool = False  # a workflow run that is failed or cancelled has compensated, or its child has
 
     @staticmethod

@@ -196,7 +196,7 @@ def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
         state = tasks.attempt_failed(delivery, error, now, is_final=wanted.is_final, delay_ms=delay_ms)
     elif head is not None:
         if tasks.has_run_status and head.seen < wanted.suspension.seen <= head.last:
-            head.seen = wanted.suspension.seen
+            head.seen, head.received_signals = wanted.suspension.seen, wanted.suspension.received_signals
             tasks.journals.write(wanted.id, head)
         state = _suspend(tasks, delivery, wanted.suspension, head.last, now)
     else:

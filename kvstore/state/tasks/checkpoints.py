@@ -56,6 +56,7 @@ async def checkpoint(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRe
         head.is_cancelled &= entry.kind != JournalEntry.CONTINUED
         if tasks.has_run_status:
             head.status = head.last + 1 if wanted.checkpoint.is_status else head.status
+            head.received_signals = wanted.checkpoint.received_signals
             head.has_compensated |= bool(entry.compensated_from)
         tasks.journals.append(wanted.id, head, entry, now)
         response.number, response.time_ms = entry.number, entry.time_ms

@@ -228,6 +228,8 @@ class Lifecycle:
         end = TaskEnd(
             state=state, token=delivery.number, attempt=delivery.attempt, worker=delivery.holder, time=now, timer=timer
         )
+        if state != DONE and self.has_run_status and (head := self.journals.head(id_)) is not None:
+            unread_signals = max(head.signals - head.received_signals, 0)
         if unread_signals:
             end.unread_signals = unread_signals
         if result or error or delivery.error_bytes:

@@ -24,9 +24,11 @@ from kvstore.tasks.workflows.deliveries import Deliveries, Want
 from kvstore.tasks.workflows.errors import Cancelled, Causes, has_cancelled
 from kvstore.tasks.workflows.journal import Journal, Kind
 from kvstore.tasks.workflows.loop import RunLoop
-from kvstore.tasks.workflows.replay import Replay
+from kvstore.tasks.workflows.replay import Operation, Replay
 
-REFUSALS_MAX: Final = 100  # a function that tries the same step this often after its cancellation would never stop
+# A function would never stop that makes the same call, or calls in the same place, this often after its cancellation.
+SAME_CALL_MAX: Final = 100
+SAME_SITE_MAX: Final = 10_000
 
 
 @final
@@ -42,8 +44,8 @@ class Cancellation:
     ) -> None:
         self._journal, self._replay, self._loop = journal, replay, loop
         self._deliveries, self._causes, self._stop = deliveries, causes, stop
-        self._work: set[tuple[int, str]] = set()  # the sites and names of the steps that were no compensation
-        self._refusals: Counter[tuple[int, str]] = Counter()
+        self._work: set[tuple[int, str]] = set()  # the sites and names of the operations that were no compensation
+        self._refusals: Counter[tuple[int, object]] = Counter()
         self._ending: dict[Branch, asyncio.Future[None]] = {}  # the branches that have raised `Cancelled`
         self._has_begun = False
 
@@ -99,25 +101,27 @@ class Cancellation:
         return self._causes.add(Cancelled(self._journal.store.id), numbers)
 
     def check(self, want: Want) -> None:
-        """Raise `Cancelled` if the operation would go on with the work that was cancelled.
-
-        A branch that has caught the exception may clean up after the `except` block, but cannot continue its loop.
-        """
+        """Raise `Cancelled` if the operation is the first of its branch since the cancellation, or repeats its work."""
         operation, branch = want.operation, want.operation.branch
-        work = (operation.site.path, operation.name)
-        if self.is_raised and not (operation.is_handling or operation.record or operation.kind == "timer"):
-            is_refused, branch.has_seen_cancel = not branch.has_seen_cancel or work in self._work, True
-        else:
-            is_refused = False
-        if operation.has_effect and not operation.is_handling and (is_refused or not self.is_raised):
+        if not (operation.is_handling or operation.kind == "timer"):
+            if self.is_raised and not (operation.record or branch.has_seen_cancel):
+                self._work.add((operation.site.path, operation.name))
+            self.check_repetition(operation)
+        want.is_compensation = self.is_raised and (operation.is_handling or not want.is_wait)
+
+    def check_repetition(self, operation: Operation) -> None:
+        """A branch that has caught the exception may clean up after the `except` block, but not resume its loop."""
+        branch, work = operation.branch, (operation.site.path, operation.name)
+        if not self.is_raised:
             self._work.add(work)
-        if is_refused:
-            self._refusals[branch.id, operation.identity] += 1
-            if self._refusals[branch.id, operation.identity] > REFUSALS_MAX:
+        elif work in self._work and not operation.record:
+            branch.has_seen_cancel = True
+            self._refusals.update([(branch.id, operation.identity), (branch.id, work)])
+            calls, sites = self._refusals[branch.id, operation.identity], self._refusals[branch.id, work]
+            if calls > SAME_CALL_MAX or sites > SAME_SITE_MAX:
                 problem = f"the run was cancelled, but its function keeps catching Cancelled at {operation.site.line}"
                 raise self._stop(Failure(problem, is_final=True))
             raise self.error()
-        want.is_compensation = self.is_raised and (operation.is_handling or not want.is_wait)
 
     def delay_end(self, branch: Branch, error: Exception) -> "asyncio.Future[None] | None":
         if not (self.is_raised and branch.depth and has_cancelled(error)):

@@ -141,6 +141,7 @@ class Deliveries:
         want = self._receiver(number, slot, inf)
         assert want is not None
         entry = self._journal.undelivered[slot].popleft()
+        self._journal.received_signals += entry.kind == Kind.SIGNAL
         self._replay.note_delivery(want.operation, entry)
         want.complete(entry)
         self.offer(slot)
@@ -175,9 +176,8 @@ class Deliveries:
             want = next((one for one in wants if one.operation.branch.id == entry.branch), None)
             if wants and wants[0].operation.kind != "timer":
                 want = want or wants[0]
-            elif (
-                wants
-            ):  # all timers are equal, so one adopts only the very next record, and none of another live branch
+            elif wants:
+                # Timers have no name, so one adopts only the very next record, and none of another live branch.
                 is_due = is_next and entry.number > self._replay.position
                 want = (want or (None if entry.branch in self._branches.live_ids else wants[0])) if is_due else None
             if want is not None:

@@ -53,7 +53,7 @@ class DryStore(Store):
 
     def __init__(self, attempt: Attempt, journal: TaskJournalResponse) -> None:
         super().__init__(attempt)
-        self.is_stopping, self.clock = bool, float
+        self.is_stopping, self.clock = bool, float  # it never stops, and its clock stands still
         self._journal = journal
         self.last_real = self._last = journal.entries[-1].number if journal.entries else 0
 
@@ -114,6 +114,7 @@ class Finding(NamedTuple):
     failure: Failure | None  # why a real attempt would stop
     is_complete: bool  # the dry run has come to the end of the journal
     added: set[str]  # as in `Replay`
+    is_exact: bool = False  # it is complete, and no unknown result was used
 
 
 async def play(run: Run) -> Finding:
@@ -139,4 +140,4 @@ async def play(run: Run) -> Finding:
             f"the replay went astray, and raised before the end of the journal:\n{Failure.of(error).error}",
             is_final=True,
         )
-    return Finding(verdict, is_complete, run.replay.added)
+    return Finding(verdict, is_complete, run.replay.added, is_complete and not run.replay.matches_by_name)

@@ -117,7 +117,10 @@ class WorkflowFunction(TaskFunction[P, R]):
             entries=journal.entries, serial=journal.serial, now_ms=journal.now_ms, offset_ms=journal.offset_ms
         )
         found = await self.dry_run(attempt, copy, journal.loaded)
-        return found.failure if added <= found.added else at_worst  # or else no two replays are alike
+        if not added <= found.added:  # the dry run has not made the same calls, so it proves nothing
+            return at_worst
+        run.replay.harmless |= found.added if found.is_exact else set()
+        return found.failure
 
     async def dry_run(self, real: Attempt, journal: TaskJournalResponse, loaded: int | None = None) -> Finding:
         """Replay a journal without any effect."""
@@ -149,9 +152,7 @@ async def _finish(run: Run, attempt: Attempt) -> Any:
     except BaseException as error:  # even `SystemExit` must end only this run
         await _close_journal(run, attempt, error)
         raise
-    attempt._received_signals = sum([one.kind == Kind.SIGNAL for one in journal.entries]) - len(
-        journal.unread_signals()
-    )
+    attempt._received_signals = journal.received_signals
     return result
 
 

@@ -44,6 +44,10 @@ class Journal:
         self.resumed: set[str] = set()  # the keys of operations whose failure was forgotten when the run was resumed
         self.discarded: set[str] = set()  # the keys of operations that a rerun from a step has replaced
         self.keys: dict[int, str] = {}  # by `JournalEntry.call`
+        self.owners: dict[str, int] = {}  # by key: the branch that has made the record, unless that was forgotten
+        self.branches: set[int] = set()  # those that have entries
+        self.resumes: list[JournalEntry] = []
+        self.received_signals = 0
         self.first: dict[str, int] = {}  # by key: the number of the operation's first entry that counts
         self.expected: list[JournalEntry] = []  # the first entries of earlier attempts that a replay should come to
         self._last: dict[str, int] = {}  # by key: the number of the last entry that a worker has written
@@ -68,9 +72,9 @@ class Journal:
         """
         self._clock_ms = float("-inf")
         entries = await self._read(0)
-        obsolete: set[int] = set()
-        forgotten: set[int] = set()
-        abandoned: set[int] = set()  # what followed a failure; the resumed run does not come to its compensation
+        obsolete: set[int] = set()  # what the run has left behind when it continued as new
+        forgotten: set[int] = set()  # failures and cancellations that no longer count, because the run was resumed
+        abandoned: set[int] = set()  # what followed a failure: it counts, but the resumed run need not come to it
         failure: JournalEntry | None = None
         for at, entry in enumerate(entries):
             if entry.kind == Kind.CONTINUED:
@@ -110,10 +114,21 @@ class Journal:
         return True
 
     def _discard(self, entries: list[JournalEntry], number: int) -> list[int]:
-        """Discard the operations that began with this entry or later. Returns the cancellations since then."""
-        first = {one.key: one.number for one in reversed(entries) if one.kind in BEGINNINGS}
-        self.discarded.update([key for key, found in first.items() if found >= number])
-        return [one.number for one in entries if one.number >= number and one.kind in (Kind.CANCEL, Kind.CANCELLING)]
+        """Discard the operations that began with this entry or later. Returns the cancellations to forget."""
+        first = {one.key: one for one in reversed(entries) if one.kind in BEGINNINGS}
+        chosen = next((one for one in first.values() if one.number == number), JournalEntry())
+        for key, one in first.items():
+            # A step has its entry when it ends. Both times are rounded.
+            began_before = one.time_ms - one.took_ms + 2 < chosen.time_ms - chosen.took_ms
+            if one.number >= number and not (began_before and one.branch != chosen.branch):
+                self.discarded.add(key)
+        kept = max([one.number for one in entries if one.kind == Kind.CANCELLING and one.number < number], default=0)
+        return [one.number for one in entries if one.number > kept and one.kind in (Kind.CANCEL, Kind.CANCELLING)]
+
+    def timeout_start_ms(self, begun: JournalEntry) -> int:
+        """A timeout that has not expired begins again when the run is resumed."""
+        expiry = next((one.number for one in self.undelivered[begun.key]), self.seen + 1)
+        return max([begun.time_ms, *[one.time_ms for one in self.resumes if one.number < expiry]])
 
     async def refresh(self, wanted: int | None = None) -> None:
         """Read the new entries, unless the entry with the number `wanted` is known by now."""
@@ -130,6 +145,7 @@ class Journal:
         If an earlier request has appended another entry with this key in the meantime, that entry counts instead.
         """
         checkpoint = Checkpoint(entry=entry, after=self._last.get(entry.key, 0), is_status=is_status)
+        checkpoint.received_signals = self.received_signals
         response = await self.store.write(checkpoint, txn, tasks)
         if response.number == self.seen + 1:
             entry.number, entry.time_ms = response.number, response.time_ms
@@ -162,7 +178,7 @@ class Journal:
     def _add(self, entry: JournalEntry, *, is_forgotten: bool = False, is_expected: bool = True) -> None:
         if entry.number <= self.seen:
             return
-        kind, key, self.seen = entry.kind, entry.key, entry.number
+        key, self.seen = entry.key, entry.number
         self.entries.append(entry)
         self.size += entry.ByteSize()
         self._note_time(entry.time_ms)
@@ -174,9 +190,16 @@ class Journal:
             return
         if entry.call:
             self.keys[entry.call] = key
+            self.branches.add(entry.branch)
         if is_forgotten:
             self.resumed.add(key)
             return
+        self._index(entry, is_expected=is_expected)
+
+    def _index(self, entry: JournalEntry, *, is_expected: bool) -> None:
+        kind, key = entry.kind, entry.key
+        if entry.call:
+            self.owners[key] = entry.branch
         if kind in BEGINNINGS and key not in self.first:
             self.first[key] = entry.number
             if is_expected and self.continued.number < entry.number <= self.loaded:
@@ -185,6 +208,8 @@ class Journal:
             self.cancel_requests.append(entry.number)
         elif kind == Kind.CANCELLING:
             self.cancelling = entry.number
+        elif kind == Kind.RESUME:
+            self.resumes.append(entry)
         elif kind == Kind.CHILD:
             self.children[key] = entry.data.decode()
         elif kind == Kind.CHILD_END:

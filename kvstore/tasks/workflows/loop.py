@@ -25,14 +25,15 @@ from kvstore.tasks.workflows.ordering import OrderedLoop
 
 log = Logger(__name__)
 
-TURNS_MAX: Final = 1000  # after this many turns, the branches are taken to poll with `asyncio.sleep(0)`
+TURNS_MAX: Final = 1000  # the host's loop gets a turn after this many
+_END_SLEEP: Final = vars(asyncio.futures)["_set_result_unless_cancelled"]  # the callback of `asyncio.sleep`
 _IO_METHODS: Final = ("sock_", "create_", "connect_", "subprocess_", "add_", "getaddr", "getname", "start_")
 
 
 class Owner(Protocol):
     """What the loop needs from its run."""
 
-    def timer(self, seconds: float) -> Coroutine[Any, Any, None]: ...
+    def timer(self, seconds: float, *, is_sleep: bool) -> Coroutine[Any, Any, None]: ...
     def refuse_io(self, what: str) -> BaseException: ...
     def allow_io(self, what: str = "") -> None: ...
     def wake(self) -> None: ...
@@ -150,7 +151,7 @@ class RunLoop(OrderedLoop):
         if delay <= 0:
             self._ready.append(handle)
         else:
-            timer = self._owner.timer(delay)
+            timer = self._owner.timer(delay, is_sleep=callback is _END_SLEEP)
             task = self._timers[id(handle)] = asyncio.Task(fire(timer), loop=self, context=branch_context())
             task.add_done_callback(forget)
         return handle

@@ -4,8 +4,9 @@ An operation's *identity* is a digest of its name and arguments. Its *key* is th
 equal operations apart. An operation claims the record that its own branch has made with the same call. Records of
 workers that knew no branches are claimed in the order of their numbers.
 
-A step without a record is either one that new code has added, or one that takes the place of a recorded step and would
-repeat its effect. The difference is whether the replay still claims the records that come next.
+A step without a record is *early* if it is called before the replay has come to all records. Either new code has added
+it, or it takes the place of a recorded step and would repeat its effect. The difference is whether the replay still
+claims the records that come next. The entry of an early step is marked as *inserted*.
 """
 
 from collections import Counter, OrderedDict
@@ -53,6 +54,7 @@ class Replay:
         self.delivered = journal.continued.number  # the newest entry that the replay has acted on
         self.is_unchecked = False  # a record or an addition has come since the last `verdict`
         self.has_unknown_results = self.matches_by_name = False  # only in a dry run: see `dry.Unknown`
+        self.harmless: set[str] = set()  # the identities of the added steps that a dry run has found to replace none
         self._effects: dict[str, JournalEntry] = {}  # the unclaimed records of steps and children
         self._patches: dict[str, JournalEntry] = {}  # the unclaimed records of patches that were True
         self._additions: list[Operation] = []  # steps and children without a record, before unclaimed records
@@ -75,13 +77,20 @@ class Replay:
     def identity(self, *values: object) -> str:
         return digest(self._journal.continued.number, *values)
 
-    def free_key(self, identity: str) -> str:
-        """Return the next key for this identity that is neither in use, nor recorded for a certain call."""
+    def free_key(self, identity: str, branch: Branch | None = None) -> str:
+        """Return the next key for this identity that is neither in use, nor recorded for another call."""
         while True:
             self._counts[identity] += 1
             key = f"{identity}.{self._counts[identity]}"
-            if key not in self._taken and not (key in self.unclaimed and self.unclaimed[key].call):
+            owner = self._journal.owners.get(key)
+            if key not in self._taken and (owner is None or self._is_successor(branch, owner, key)):
                 return key
+
+    def _is_successor(self, branch: Branch | None, owner: int, key: str) -> bool:
+        """Whether new code has put the branch in the place of one whose record is not expected, and so not adopted."""
+        if branch is None or key in self.unclaimed:
+            return False
+        return branch.id not in self._journal.branches and owner not in branch.branches.live_ids
 
     def begin(self, operation: Operation) -> None:
         """Give an operation its key."""
@@ -99,17 +108,23 @@ class Replay:
                 ),
                 None,
             )
-        self.claim(operation, self.free_key(operation.identity) if key is None or key in self._taken else key)
+        if key is None or key in self._taken:
+            key = self.free_key(operation.identity, operation.branch)
+        self.claim(operation, key)
         operation.after = self.position
 
     def note_call(self, operation: Operation) -> None:
         """Note that a step or a child is about to be wanted."""
         is_early = self.is_early or (operation.is_handling and _last(self.unclaimed) > operation.after)
-        if not operation.record and is_early:
+        if not operation.record and is_early and operation.identity not in self.harmless:
             self._additions.append(operation)
             self.is_unchecked = True
 
     def claim(self, operation: Operation, key: str) -> None:
+        if operation.key:  # the next equal operation needs this key, under which it may have run before a crash
+            self._taken.discard(operation.key)
+            identity, _, count = operation.key.rpartition(".")
+            self._counts[identity] = min(self._counts[identity], int(count) - 1)
         self._taken.add(key)
         first = self._journal.first.get(key, 0)
         operation.key, operation.is_matched = key, bool(first)
@@ -131,6 +146,8 @@ class Replay:
         operation.is_inserted |= entry.is_inserted
         if not operation.is_inserted:
             self.delivered = max(self.delivered, entry.number)
+            if operation.has_effect and entry.number > self._journal.loaded:
+                operation.branch.position = max(operation.branch.position, entry.number)
             self.position = max(self.position, operation.record or (entry.number if operation.has_effect else 0))
         if operation.record and not operation.is_inserted:
             while self._open:
@@ -173,7 +190,8 @@ class Replay:
         for operation in self._additions:
             expected = self.unclaimed if operation.is_handling and is_complete else self._effects
             for entry in () if operation.record else expected.values():
-                is_displaced = is_complete and entry.number < operation.before
+                # During a deploy, the older code does not come to the steps that the newer code has inserted.
+                is_displaced = is_complete and entry.number < operation.before and not entry.is_inserted
                 if entry.number > operation.after and (
                     is_displaced or (entry.name == operation.name and entry.kind in EFFECTS)
                 ):

@@ -11,9 +11,11 @@ writes it. Whenever all branches are blocked, the run does the first of these th
 
 import asyncio
 import math
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from itertools import islice
 from typing import Any, Final, final
 
@@ -23,7 +25,7 @@ from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
 from kvstore.tasks.workflows.actions import Actions
-from kvstore.tasks.workflows.branches import Branch, Site, active, find_site, is_handling
+from kvstore.tasks.workflows.branches import Branch, active, find_site, is_handling
 from kvstore.tasks.workflows.cancellation import Cancellation
 from kvstore.tasks.workflows.deliveries import Deliveries, Want
 from kvstore.tasks.workflows.errors import UNDECIDED, Causes, RunStopped
@@ -37,6 +39,7 @@ POLL_SECONDS: Final = 0.5  # how often to look for signals while one branch wait
 SPIN_SECONDS: Final = 0.005  # the pause of a function that polls with `asyncio.sleep(0)`
 CLOSE_SECONDS: Final = 2.0  # the time that an interrupted function has to return
 CLOSE_ROUNDS: Final = 100  # how often a function is interrupted that goes on waiting
+BUSY_ROUNDS: Final = 100  # branches that have not blocked after this many calls of `run_ready` are taken to poll
 DELIVERIES_MAX: Final = 200  # a replay lets the worker's event loop turn after this many entries
 REASONS_MAX: Final = 10
 
@@ -51,6 +54,10 @@ def current_run() -> "Run":
     if run is None:
         raise LookupError("this works only in a function with @app.workflow, and not in its steps or in other threads")
     return run
+
+
+def _is_of_another_loop(error: BaseException | None) -> bool:
+    return type(error) is RuntimeError and str(error).endswith("is bound to a different event loop")
 
 
 @final
@@ -72,6 +79,7 @@ class Run:
         self._changed = asyncio.Event()
         self._error: BaseException | None = None
         self._origin_ms: int | None = None  # the log time at which the loop's time was 0
+        self._busy_rounds = 0
         self._io_sites: set[str] = set()
         journal.on_entry = self._offer
         self.loop.branches.on_error = self._branch_raises
@@ -94,7 +102,7 @@ class Run:
         if asyncio.get_running_loop() is not self.loop:
             raise LookupError("this works only on the event loop on which the workflow's function was started")
         branch, found = self.loop.branches.current(), self.replay.identity(kind, *identity)
-        site = find_site(branch.site) if kind in ("step", "child") else Site()
+        site = find_site(branch.site)
         operation = Operation(kind, name, found, branch, branch.next_id(found, variant), site)
         self.replay.begin(operation)
         return operation
@@ -103,6 +111,8 @@ class Run:
         """Make an entry of an operation."""
         entry = JournalEntry(kind=kind, key=operation.key, name=operation.name, **fields)
         entry.branch, entry.call, entry.is_inserted = operation.branch.id, operation.call, self.replay.is_early
+        if kind == Kind.STEP and self._cancellation.is_raised:  # the run may end without a FAILED entry, by force
+            entry.compensated_from = self.journal.cancelling
         return entry
 
     async def receive(self, want: Want) -> JournalEntry:
@@ -114,6 +124,8 @@ class Run:
             raise asyncio.CancelledError
         operation = want.operation
         operation.is_handling = is_handling()
+        if operation.is_handling and _is_of_another_loop(sys.exception()):
+            raise self.refuse_io("uses a lock or a queue that runs share")  # no failure to compensate for
         self._cancellation.check(want)
         if operation.has_effect and not want.due_ms and not want.is_wait:
             self.replay.note_call(operation)
@@ -143,7 +155,7 @@ class Run:
         """Wait for the signal, or until the `wait_ms` of the entry `begun` have passed."""
         if not begun.HasField("wait_ms"):
             return await self.receive(Want(operation, signal=signal, reason=reason, is_wait=True))
-        due_ms = begun.time_ms + begun.wait_ms
+        due_ms = (self.journal.timeout_start_ms(begun) if reason == "timeout" else begun.time_ms) + begun.wait_ms
         return await self.record(
             operation, Kind.TIMEOUT, dict, signal=signal, due_ms=due_ms, reason=reason, is_wait=True
         )
@@ -167,14 +179,16 @@ class Run:
 
     # For the loop
 
-    def timer(self, seconds: float) -> Coroutine[Any, Any, None]:
+    def timer(self, seconds: float, *, is_sleep: bool) -> Coroutine[Any, Any, None]:
         """Return a coroutine that sleeps for a timer of asyncio."""
         wait_ms = math.ceil(round(1000 * seconds, 3)) if 1000 * seconds <= DURATION_MS_MAX else None
-        operation = self.operation("timer", "asyncio", variant=wait_ms or 0)
+        operation = self.operation("timer", "asyncio", is_sleep, variant=wait_ms or 0)
+        if is_sleep and not is_handling():
+            self._cancellation.check_repetition(operation)
 
         async def sleep() -> None:
             begun = await self.record(operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms}, is_wait=True)
-            ended = await self.wait(operation, begun, "timer")
+            ended = await self.wait(operation, begun, "timer" if is_sleep else "timeout")
             if not operation.is_handling:
                 operation.branch.last_timer = [begun.number, ended.number]
 
@@ -276,7 +290,10 @@ class Run:
             loop.run_ready()
             if self._error is not None:
                 raise self._error
-            if loop.host_calls:
+            self._busy_rounds = self._busy_rounds + 1 if loop.is_busy else 0
+            if 0 < self._busy_rounds < BUSY_ROUNDS:
+                await asyncio.sleep(0)
+            elif loop.host_calls:
                 await loop.finish_host_call()
             elif not cancellation.spread():
                 # A signal must not go to a branch that the function has left behind.
@@ -331,14 +348,15 @@ class Run:
             await self.journal.refresh()
 
     def _suspension(self) -> Suspension:
+        suspension = partial(Suspension, seen=self.journal.seen, received_signals=self.journal.received_signals)
         if self._actions.ready_steps and self.journal.store.is_stopping():
-            return Suspension(seen=self.journal.seen, until_ms=1, reason="another worker")
+            return suspension(until_ms=1, reason="another worker")
         if not self.deliveries.wants:
             lines = sorted({branch.blocked_at() for branch in self.loop.branches.live})
             problem = f"the workflow is blocked at {', '.join(lines[:5])}, and no step, timer or signal can wake it"
             raise RunStopped(Failure(f"{problem}; do I/O, and take locks that runs share, in a step", is_final=True))
         reason = "; ".join(islice(self.deliveries.reasons, REASONS_MAX))
-        return Suspension(seen=self.journal.seen, until_ms=self._actions.due_ms, reason=reason[:1000])
+        return suspension(until_ms=self._actions.due_ms, reason=reason[:1000])
 
     async def close(self) -> None:
         """Interrupt what is still running. From now on, each operation raises `CancelledError` and does nothing."""

@@ -162,9 +162,12 @@ class _Step:
         failures: list[int] = []  # the numbers of the RETRY entries
         want = Want(operation, partial(self._try, 1))
         while (entry := await run.receive(want)).kind == Kind.RETRY:
-            if entry.state != CANCELLED:  # otherwise earlier code has interrupted the step
+            if entry.state == CANCELLED:  # earlier code has interrupted the step, and may have done without it
+                operation.record, operation.after, due_ms = 0, run.replay.position, 0
+            else:
                 failures.append(entry.number)
-            action, due_ms = partial(self._try, len(failures) + 1), entry.time_ms + entry.wait_ms
+                due_ms = entry.time_ms + entry.wait_ms
+            action = partial(self._try, len(failures) + 1)
             want = Want(operation, action, due_ms=due_ms, reason=f"retry of {operation.name}")
         if entry.error:
             raise run.causes.add(load_error(entry), [*failures, entry.number])
