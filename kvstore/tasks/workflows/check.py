@@ -53,7 +53,7 @@ async def _check(app: App, run: TaskInfo) -> Checked:
     try:
         results = await group_results(app.client.tasks, task) if task.waits_for else ()
         attempt.results = [app.decode_result(*one) if isinstance(one, tuple) else one for one in results]
-        failure, is_complete, _ = await function.dry_run(attempt, journal)
+        failure, is_complete, *_ = await function.dry_run(attempt, journal)
     except ValueError as error:  # the run's arguments no longer fit
         failure, is_complete = Failure(str(error)), True
     if failure is not None:

@@ -192,10 +192,12 @@ def test_shipping_recovers_after_an_outage_of_the_destination(
 
     def put(bucket: Bucket, name: str, *data: object) -> None:
         if not is_up.is_set():
+            timed_out.append(name)
             is_up.wait()
             raise BucketError("timed out")
         real_put(bucket, name, *data)
 
+    timed_out = []  # a base backup may be under way beside the log
     is_up.set()
     monkeypatch.setattr(Bucket, "put", put)
     if is_long:
@@ -208,7 +210,7 @@ def test_shipping_recovers_after_an_outage_of_the_destination(
         is_up.set()
         put_shipped(client, folder, "z")
         wait_for(lambda: metric(member, "lag_seconds") == 0, "the lag ends")
-        assert metric(member, "failures_total") == 1
+        assert 1 <= metric(member, "failures_total") <= len(timed_out)
     assert len(timelines(folder)[0].bases()) == 1 + is_long
     assert len(restore(tmp_path, folder).keys()) == 42
     during = restore(tmp_path, folder, f"--at={revisions[9]}")

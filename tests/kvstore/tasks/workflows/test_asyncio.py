@@ -114,7 +114,7 @@ async def test_resumed_run_begins_its_asyncio_timeout_again(app):
             await handle.result(SECONDS)
         seconds = 3600
         await handle.retry()
-        await suspended(handle, "timer")
+        await suspended(handle, "timeout")
         await handle.signal("paid", 7)
         assert await handle.result(SECONDS) == 7
 

@@ -239,3 +239,41 @@ def test_parent_signals_and_cancels_its_child_and_limits_its_wait(is_async):
     test = InlineRun(crash=True)
     test.run(app.workflow(coroutine if is_async else ordinary))
     assert (test.keys, test.elapsed) == ({"ann": b"1"}, 60)
+
+
+@pytest.mark.parametrize("force", [False, True])
+async def test_a_cancelled_run_reports_its_unread_signals(app, force):
+    @app.workflow
+    async def reader():
+        await wf.wait_for("read")
+        await wf.wait_for("never")
+
+    unstarted, run = await app.submit(reader), await app.submit(reader)
+    for name in ("read", "unread"):
+        await unstarted.signal(name)
+        await run.signal(name)
+    await unstarted.cancel(force=force)
+    async with working(app):
+        await suspended(run)
+        await run.cancel(force=force)
+        with pytest.raises(TaskCancelled):
+            await run.result(timeout=SECONDS)
+    assert [(await one.info()).unread_signals for one in (unstarted, run)] == [2, 1]
+
+
+async def test_a_run_that_is_stopped_by_force_while_it_compensates_has_compensated(app):
+    @app.workflow
+    async def saga():
+        try:
+            await wf.wait_for("never")
+        finally:
+            await wf.step(count, "refund")
+            await wf.wait_for("receipt")
+
+    async with working(app):
+        await suspended(run := await app.submit(saga))
+        await run.cancel()
+        await until(lambda: counted(app, "refund"))
+        await suspended(run)
+        await run.cancel(force=True)
+    assert (await run.info()).has_compensated

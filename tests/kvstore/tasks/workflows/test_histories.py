@@ -1,0 +1,321 @@
+"""Runs with an eventful past: new code, resumes, reruns and cancellations, in virtual time on a stand-in cluster."""
+
+import asyncio
+import itertools
+import json
+from contextlib import suppress
+from functools import wraps
+
+import pytest
+
+from kvstore.tasks import App, NonRetryable, current
+from kvstore.tasks import workflows as wf
+from kvstore.tasks.workflows.cache import RunCache
+from kvstore.tasks.workflows.function import WorkflowFunction
+from tests.properties.workflows.worlds import Durable, Kind, run_virtually
+
+
+class History(Durable):
+    """One run, whose code may differ from attempt to attempt. `done` has its effects."""
+
+    def __init__(self):
+        super().__init__(None, {}, 0, lambda _: False)
+        self.loop, self.done = asyncio.get_running_loop(), []
+
+    def deploy(self, function):
+        self.app = App()
+        self.function = self.app.workflow(name="workflow")(function)
+
+    async def do(self, what, seconds=0):
+        self.done.append(what)
+        await asyncio.sleep(seconds)
+
+    async def until_waiting(self):
+        """Run attempts until the run waits for the signal "go"."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1000):
+                raise AssertionError(await self.outcome())
+
+    async def finish(self, function):
+        self.deploy(function)
+        self.append(Kind(kind=Kind.SIGNAL, name="go", data=json.dumps(None).encode()))
+        return await self.outcome()
+
+    async def upgrade(self, version):
+        """Begin with `version(False)`, and return the outcome of `version(True)`."""
+        self.deploy(version(is_new=False))
+        await self.until_waiting()
+        return await self.finish(version(is_new=True))
+
+
+def in_virtual_time(test):
+    @wraps(test)
+    def run(history, **arguments):
+        async def main():
+            await test(History(), **arguments)
+
+        run_virtually(main())
+
+    return run
+
+
+@pytest.fixture
+def history():
+    """`in_virtual_time` passes the real one, which needs a running loop."""
+
+
+@in_virtual_time
+async def test_a_resumed_branch_does_not_take_the_record_of_an_equal_step_of_another(history):
+    numbers, broken, slot = itertools.count(1), {"ann"}, []
+
+    async def check(customer):
+        if customer in broken:
+            raise NonRetryable
+
+    async def draw():
+        return next(numbers)
+
+    async def bill(customer):
+        async with slot[-1]:
+            await wf.step(check, customer)
+            await wf.step(history.do, [customer, await wf.step(draw)])
+
+    async def main():
+        slot.append(asyncio.Semaphore())
+        await asyncio.gather(bill("ann"), bill("bob"))
+        return "billed"
+
+    assert (await history.finish(main)).startswith("failed")
+    broken.clear()
+    history.append(Kind(kind=Kind.RESUME))
+    assert (await history.outcome(), history.done) == ("billed", [["bob", 1], ["ann", 2]])
+
+
+@in_virtual_time
+async def test_a_step_that_has_timed_out_does_not_run_after_its_fallback_when_the_timeout_is_removed(history):
+    def version(is_new):
+        async def main():
+            try:
+                async with asyncio.timeout(None if is_new else 30):
+                    await wf.step(history.do, "ship", 100)
+            except TimeoutError:
+                await wf.step(history.do, "courier")
+            await wf.wait_for("go")
+
+        return main
+
+    assert "went astray" in await history.upgrade(version)
+    assert history.done == ["ship", "courier"]
+
+
+@in_virtual_time
+async def test_an_added_timeout_does_not_take_the_record_of_a_sleep(history):
+    def version(is_new):
+        async def main():
+            if is_new:
+                async with asyncio.timeout(3600):
+                    await wf.step(history.do, "added", 1)
+            await asyncio.sleep(1)
+            await wf.wait_for("go")
+            return "finished"
+
+        return main
+
+    assert (await history.upgrade(version), history.done) == ("finished", ["added"])
+
+
+@in_virtual_time
+async def test_older_code_goes_on_after_newer_code_has_inserted_a_step(history):
+    def version(is_new):
+        async def main():
+            if is_new:
+                await wf.step(history.do, "added")
+            await wf.step(history.do, "first")
+            await wf.wait_for("go")
+            await wf.step.using(name="last")(history.do, "last")
+            return "finished"
+
+        return main
+
+    for is_new in (False, True):
+        history.deploy(version(is_new))
+        await history.until_waiting()
+    assert (await history.finish(version(False)), history.done) == ("finished", ["first", "added", "last"])
+
+
+@in_virtual_time
+async def test_a_step_that_is_added_to_a_loop_needs_one_dry_run(history, monkeypatch):
+    def version(is_new):
+        async def main():
+            for number in range(20):
+                if is_new:
+                    await wf.step.using(name="added")(history.do, -number)
+                await wf.step(history.do, number)
+            await wf.wait_for("go")
+            return "finished"
+
+        return main
+
+    dry_runs, dry_run = [], WorkflowFunction.dry_run
+    monkeypatch.setattr(WorkflowFunction, "dry_run", lambda *arguments: dry_runs.append(1) or dry_run(*arguments))
+    assert (await history.upgrade(version), len(history.done), len(dry_runs)) == ("finished", 40, 1)
+
+
+@in_virtual_time
+async def test_a_step_keeps_its_idempotency_key_when_its_branch_is_renamed_after_a_crash(history):
+    keys = []
+
+    async def charge():
+        keys.append(current().idempotency_key)
+
+    async def pay():
+        await wf.step(charge)
+        await wf.step(charge)
+
+    async def renamed():
+        await pay()
+
+    async def main():
+        return await asyncio.gather(renamed() if keys else pay())
+
+    history.fault = lambda point: point[0] == "before" and len(keys) == 2
+    await history.finish(main)
+    assert keys[0] != keys[1] == keys[2]
+
+
+@pytest.mark.parametrize("make_cache", [lambda: None, RunCache])
+@in_virtual_time
+async def test_a_cancellation_stops_a_run_whose_journal_has_unused_records(history, make_cache):
+    async def send(number):
+        history.done.append(number)
+        if number == 2:
+            history.append(Kind(kind=Kind.CANCEL))
+
+    def version(is_new):
+        async def prepare():
+            if not is_new:
+                await wf.step(asyncio.sleep, 0)
+            await wf.wait_for("go")
+
+        async def main():
+            await asyncio.gather(prepare())
+            for number in range(60):
+                await wf.step(send, number)
+
+        return main
+
+    history.cache = make_cache()
+    assert (await history.upgrade(version), history.done) == ("cancelled", [0, 1, 2])
+
+
+@pytest.mark.parametrize("pause", [wf.sleep, asyncio.sleep, lambda _: wf.wait_for("never")])
+@in_virtual_time
+async def test_a_loop_that_catches_errors_does_no_work_after_a_cancellation_in_its_first_pause(history, pause):
+    async def main():
+        for number in range(60):
+            with suppress(Exception):
+                await pause(10)
+                await wf.step(history.do, number)
+        return "finished"
+
+    history.cancel_at = 5
+    assert (await history.finish(main), history.done) == ("finished", [])
+
+
+@in_virtual_time
+async def test_an_endless_loop_of_distinct_steps_ends_after_a_cancellation(history, monkeypatch):
+    async def main():
+        for number in itertools.count():
+            with suppress(Exception):
+                await wf.step(history.do, number, 1)
+
+    monkeypatch.setattr("kvstore.tasks.workflows.cancellation.SAME_SITE_MAX", 200)
+    history.cancel_at = 2.5
+    assert "keeps catching Cancelled" in await history.finish(main)
+
+
+@in_virtual_time
+async def test_a_timeout_begins_again_when_its_run_is_resumed(history):
+    async def pay():
+        await history.do("pay", 1)
+        if len(history.done) == 1:
+            raise NonRetryable
+
+    async def main():
+        async with asyncio.timeout(60):
+            await wf.step(pay)
+        return "paid"
+
+    assert (await history.finish(main)).startswith("failed")
+    await asyncio.sleep(3600)
+    history.append(Kind(kind=Kind.RESUME))
+    assert await history.outcome() == "paid"
+
+
+@in_virtual_time
+async def test_a_branch_that_computes_for_long_wins_against_a_step_in_every_replay(history):
+    async def main():
+        order = []
+
+        async def compute():
+            for _ in range(3000):
+                await asyncio.sleep(0)
+            order.append("computed")
+
+        async def work():
+            await wf.step(history.do, "step", 5)
+            order.append("step")
+
+        await asyncio.gather(compute(), work())
+        await wf.step(history.do, order)
+        await wf.wait_for("go")
+        return order
+
+    assert await history.upgrade(lambda is_new: main) == ["computed", "step"]
+
+
+@in_virtual_time
+async def test_a_rerun_leaves_alone_a_parallel_step_that_began_earlier(history):
+    async def mail():
+        await asyncio.sleep(1)
+        await wf.step.using(name="mail")(history.do, "mail", 1)
+
+    async def main():
+        return await asyncio.gather(wf.step(history.do, "charge", 10), mail())
+
+    await history.finish(main)
+    history.append(Kind(kind=Kind.RESUME, numbers=[one.number for one in history.entries if one.name == "mail"]))
+    await history.outcome()
+    assert history.done == ["charge", "mail", "mail"]
+
+
+@in_virtual_time
+async def test_a_rerun_forgets_a_cancellation_that_came_during_its_step(history):
+    async def main():
+        with suppress(wf.Cancelled):
+            await wf.step(history.do, "first", 5)
+            await wf.step(history.do, "second")
+        return "finished"
+
+    history.cancel_at = 2
+    await history.finish(main)
+    history.cancel_at = 0
+    history.append(Kind(kind=Kind.RESUME, numbers=[one.number for one in history.entries if one.kind == Kind.STEP]))
+    assert (await history.outcome(), history.done) == ("finished", ["first", "first", "second"])
+
+
+@in_virtual_time
+async def test_a_lock_that_runs_share_stops_them_without_compensation(history):
+    lock, others = asyncio.Lock(), [History(), History()]
+
+    async def main():
+        try:
+            async with lock:
+                await wf.step(history.do, "work", 1)
+        except Exception:
+            await wf.step(history.do, "refund")
+        return "finished"
+
+    first, *later = await asyncio.gather(*[one.finish(main) for one in (history, *others)])
+    assert (first, history.done) == ("finished", ["work"])
+    assert all("runs share" in outcome for outcome in later)
