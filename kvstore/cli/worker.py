@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from kvstore.cli.options import duration_option
+from kvstore.common.client_urls import URL_VARIABLE
 from kvstore.common.sizes import parse_bytes
 
 if TYPE_CHECKING:
@@ -94,6 +95,8 @@ def worker(
     found.around_worker(worker_log.enable)  # runs after the app's hooks, which may disable kvstore's loggers
     if endpoints:
         found.endpoints = endpoints
+    elif os.environ.get(URL_VARIABLE) not in (None, "", found.endpoints):
+        print(f"warning: {URL_VARIABLE} has no effect, because the app names its own endpoints", file=sys.stderr)
     made = Worker(
         found,
         queues,

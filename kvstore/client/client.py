@@ -15,7 +15,7 @@ that it is still applied only once (calls/keyed_write.py). A watch resumes after
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Final, Self
 
 from kvstore import rpc
 from kvstore.client.auth import AuthCalls
@@ -23,6 +23,7 @@ from kvstore.client.blocking.direct_gets import DirectGets
 from kvstore.client.calls import Calls
 from kvstore.client.calls.credentials import Credentials
 from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.membership import Membership
 from kvstore.client.cluster import ClusterCalls
 from kvstore.client.history import HistoryCalls
 from kvstore.client.history.erasure import ErasureCalls
@@ -34,6 +35,9 @@ from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics import TopicCalls
 from kvstore.client.topics.subscribing import SubscriptionCalls
 from kvstore.client.watch import WatchHub
+from kvstore.common.client_urls import default_endpoints, parse_endpoints
+
+PROBE_MS: Final = 1000  # so that a connection that was dropped is replaced well within the 10 s of a lock's lease
 
 
 class Client(
@@ -52,12 +56,13 @@ class Client(
     `kvstore.client.errors` if the request is rejected.
 
     endpoints: the members' addresses ("host:port", "http://host:port", "https://host:port" or "unix://PATH"), as a list
-        or a comma-separated string. A malformed address raises `ValueError` on first use.
+        or a comma-separated string. A malformed address raises `ValueError` on first use. Or one URL, such as
+        "kvstore://USER:PASSWORD@HOST:PORT,HOST:PORT". The default is the variable KVSTORE_URL, or "127.0.0.1:2379".
     timeout: the deadline of a call in seconds, including all retries. A method's own `timeout` overrides it.
     dial_timeout: the seconds after which a call that has not been sent fails if it cannot connect to any member.
     tls: the CA to trust and the client certificate to present. It applies to https:// endpoints and to endpoints
         without a scheme.
-    user, password: the credentials, if the cluster has authentication enabled.
+    user, password: the credentials, if the cluster has authentication enabled. They override those of a URL.
     make_channel: a function that returns a channel with the `grpc.aio` interface for an endpoint. `tls` does not apply
         to such channels.
     retry_writes: give each write an idempotency key and retry it until the deadline, if the cluster supports that. If
@@ -66,7 +71,7 @@ class Client(
 
     def __init__(
         self,
-        endpoints: str | Sequence[str] = ("127.0.0.1:2379",),
+        endpoints: str | Sequence[str] | None = None,
         *,
         timeout: float = TIMEOUT_SECONDS,
         dial_timeout: float = DIAL_TIMEOUT_SECONDS,
@@ -76,17 +81,32 @@ class Client(
         make_channel: Callable[[str], Any] | None = None,
         retry_writes: bool = True,
     ) -> None:
+        url = parse_endpoints(default_endpoints() if endpoints is None else endpoints)
+        endpoints, user, password = (
+            url.endpoints,
+            user or url.user,
+            password or (url.password if user in ("", url.user) else ""),
+        )
+        if url.files and tls is None:
+            tls = rpc.ChannelTls(
+                ca_file=url.files.get("cacert"), cert_file=url.files.get("cert"), key_file=url.files.get("key")
+            )
         self._connect_again = None  # stays None if `make_channel` is given: its channels may be tied to one loop
         if make_channel is None:
             self._connect_again = partial(Client, endpoints, tls=tls, user=user, password=password)
             # Only the native transport can skip certificate verification; grpcio cannot.
             transport = "native" if tls is not None and not tls.verify else None
-            make_channel = partial(rpc.make_channel, options=rpc.ChannelOptions(tls=tls), front=transport)
+            make_channel = partial(
+                rpc.make_channel, options=rpc.ChannelOptions(tls=tls, probe_ms=PROBE_MS), front=transport
+            )
         self._pool = EndpointPool(endpoints, make_channel, Credentials(user, password) if user else None)
         self._calls = Calls(self._pool, timeout, dial_timeout, retry_writes)
         # Lets the blocking client send gets without the event loop. Disabled if the caller supplies `make_channel`,
         # because these gets would not use its channels.
         self._direct_gets = None if self._connect_again is None else DirectGets(self._pool)
+        self._membership = Membership(self._pool)
+        if self._connect_again is not None:
+            self._pool.connect_hooks.append(self._membership.wake)
         self._watches = WatchHub(self._pool, dial_timeout)
         self._leases = LeaseHub(self._pool, dial_timeout)
 
@@ -101,6 +121,7 @@ class Client(
     async def close(self) -> None:
         """Close all watches and connections, and stop renewing leases. `async with` calls this on exit."""
         self._pool.is_closed = True
+        self._membership.close()
         await self._watches.close()
         await self._leases.close()
         await self._pool.close()

@@ -20,7 +20,8 @@ import grpc.aio
 
 from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.errors import ClientError, LeaseNotFound, NotFound, Overloaded, Unavailable
+from kvstore.client.calls.resumption import Resumption
+from kvstore.client.errors import ClientError, LeaseNotFound, NotFound, Unavailable
 from kvstore.client.types import Header, LeaseGrant, LeaseKept, LeaseList, LeaseRevoked, LeaseTtl
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
@@ -110,6 +111,7 @@ class KeepAlive:
         self.last: LeaseKept | None = None  # the most recent renewal
         self._hub = hub
         self._timeout = timeout
+        self._is_entered = self._is_closed = False
         self._expires_locally = True  # whether a full TTL without a response counts as losing the lease
         self._sent_at: float | None = None  # when the pending renewal was sent
         self._renewed = asyncio.Event()  # cleared by the iterator when it waits for the next renewal
@@ -119,13 +121,15 @@ class KeepAlive:
         self._expiry: asyncio.TimerHandle | None = None
 
     async def __aenter__(self) -> Self:
+        self._is_entered, self._is_closed = True, False
+        self._renewed.clear()
         self._hub.add(self)
         try:
             async with asyncio.timeout(self._timeout):
                 await self._renewed.wait()
         except TimeoutError:
             self.close()
-            reason = self._hub.last_failure
+            reason = self._hub.resumption.last_failure
             raise Unavailable(
                 f"no member renewed the lease within {self._timeout:.1f} s" + (f": {reason}" if reason else "")
             ) from None
@@ -148,22 +152,30 @@ class KeepAlive:
 
     async def lost(self) -> None:
         """Wait until `is_lost` is True."""
+        self._check_entered()
         await self._lost.wait()
+
+    def _check_entered(self) -> None:
+        if not self._is_entered:
+            raise RuntimeError("the lease is not being kept alive; use `lease_keep_alive` in a `with` block")
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> LeaseKept:
+        self._check_entered()
         self._renewed.clear()
-        if not self.is_lost:
+        if not (self.is_lost or self._is_closed):
             await self._renewed.wait()
-        if self.is_lost or self.last is None:
+        if self.is_lost or self._is_closed or self.last is None:
             raise StopAsyncIteration
         return self.last
 
     def close(self) -> None:
         """Stop renewing the lease. It lasts for the rest of its TTL."""
         self._hub.remove(self)
+        self._is_closed = True
+        self._renewed.set()
         for timer in (self._next, self._expiry):
             if timer is not None:
                 timer.cancel()
@@ -217,13 +229,14 @@ class LeaseHub:
         self._kept: dict[int, list[KeepAlive]] = defaultdict(list)
         self._outbox: asyncio.Queue[int] | None = None
         self._task: asyncio.Task[None] | None = None
-        self.last_failure: ClientError | None = None
+        self.resumption = Resumption(pool, is_urgent=True)
 
     def add(self, kept: KeepAlive) -> None:
         self._kept[kept.lease].append(kept)
         if self._outbox is not None:
             kept.ask()
         if self._task is None:
+            self.resumption = Resumption(self._pool, is_urgent=True)
             self._task = asyncio.create_task(self._run(), name="lease stream")
             self._task.add_done_callback(self._ended)
 
@@ -262,20 +275,7 @@ class LeaseHub:
             kept.lose(error)
 
     async def _run(self) -> None:
-        while True:
-            endpoint = self._pool.pick()
-            try:
-                await endpoint.connect(self._dial_timeout)
-                await self._follow(endpoint)
-            except (Unavailable, Overloaded) as error:
-                self.last_failure = error
-                self._pool.failed(endpoint)
-            except ClientError as error:
-                if not endpoint.wants_login(error):
-                    self._fail_all(error)
-                    return
-                self._pool.failed(endpoint)
-            await asyncio.sleep(self._pool.wait_seconds())
+        self._fail_all(await self.resumption.run(self._follow, self._dial_timeout))
 
     async def _follow(self, endpoint: Endpoint) -> None:
         """Keep all leases alive on one stream until it ends."""
@@ -300,7 +300,7 @@ class LeaseHub:
                 message, read, waited = read.result(), None, 0.0
                 if message is EOF:
                     raise Unavailable(f"{endpoint.url} closed the lease stream")
-                self._pool.succeeded(endpoint)
+                self.resumption.succeeded()
                 for kept in list(self._kept.get(message.ID, ())):
                     kept.answered(message)
         except grpc.aio.AioRpcError as failure:

@@ -43,6 +43,7 @@ from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.types import Bytes, Change, Event, GetResult, Header, KeyValue, LeaseKept, Message, WatchResponse
 from kvstore.client.watch import Watch
+from kvstore.common.client_urls import default_endpoints
 from kvstore.rpc import ChannelTls
 
 T = TypeVar("T")
@@ -348,7 +349,7 @@ class SyncClient(Blocking[Client]):
 
     def __init__(
         self,
-        endpoints: str | Sequence[str] = ("127.0.0.1:2379",),
+        endpoints: str | Sequence[str] | None = None,
         *,
         timeout: float = TIMEOUT_SECONDS,
         dial_timeout: float = DIAL_TIMEOUT_SECONDS,
@@ -360,7 +361,7 @@ class SyncClient(Blocking[Client]):
     ) -> None:
         make = partial(
             Client,
-            endpoints,
+            default_endpoints() if endpoints is None else endpoints,
             timeout=timeout,
             dial_timeout=dial_timeout,
             tls=tls,

@@ -24,8 +24,9 @@ from typing import Final, Literal, Self, TypedDict
 import grpc.aio
 
 from kvstore.client.calls.credentials import LOG_IN_AGAIN
-from kvstore.client.calls.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
-from kvstore.client.errors import ClientError, Compacted, RateLimited, Unavailable, WatchCanceled
+from kvstore.client.calls.endpoints import Endpoint, EndpointPool, to_client_error
+from kvstore.client.calls.resumption import Resumption
+from kvstore.client.errors import ClientError, Compacted, Unavailable, WatchCanceled
 from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
 from kvstore.errors import Code, KvError
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -84,17 +85,21 @@ class Watch:
         self._fragments: list[kv_pb2.Event] = []
         self._buffered = 0  # events in the buffer; a response without events counts as one
         self._paused = False
+        self._is_entered = False
         self._closed = False
         self._error: ClientError | None = None
         self.next_revision = request.start_revision  # the first undelivered revision, or 0 until the server reports it
 
     async def __aenter__(self) -> Self:
+        if self._is_entered:
+            raise RuntimeError("a watch can be entered only once; call `watch` again")
+        self._is_entered = True
         self._hub.add(self)
         try:
             async with asyncio.timeout(self._timeout):
                 await self._created.wait()
         except TimeoutError:
-            reason = self._hub.last_failure
+            reason = self._hub.resumption.last_failure
             self.close()
             raise Unavailable(
                 f"no member created the watch within {self._timeout:.1f} s" + (f": {reason}" if reason else "")
@@ -125,6 +130,8 @@ class Watch:
                 raise self._error
             if self._closed:
                 raise StopAsyncIteration
+            if not self._is_entered:
+                raise RuntimeError("the watch has not been entered; use it in a `with` block")
             self._arrived.clear()
             await self._arrived.wait()
         response = self._buffer.popleft()
@@ -216,13 +223,14 @@ class WatchHub:
         self._watches: list[Watch] = []
         self._stream: _Stream | None = None
         self._task: asyncio.Task[None] | None = None
-        self.last_failure: ClientError | None = None
+        self.resumption = Resumption(pool)
 
     def add(self, watch: Watch) -> None:
         self._watches.append(watch)
         if self._stream is not None:
             self._stream.create(watch)
         if self._task is None:
+            self.resumption = Resumption(self._pool)
             self._task = asyncio.create_task(self._run(), name="watch stream")
             self._task.add_done_callback(self._ended)
 
@@ -253,24 +261,7 @@ class WatchHub:
             self._fail_all(ClientError(f"watch stream: {error}"))
 
     async def _run(self) -> None:
-        while True:
-            endpoint = self._pool.pick()
-            try:
-                await endpoint.connect(self._dial_timeout)
-                await self._follow(endpoint)
-                raise Unavailable(f"{endpoint.url} closed the watch stream")
-            except RateLimited as error:
-                self.last_failure = error
-                await asyncio.sleep(with_jitter(error.retry_after))
-            except Unavailable as error:
-                self.last_failure = error
-                self._pool.failed(endpoint)
-            except ClientError as error:
-                if not endpoint.wants_login(error):
-                    self._fail_all(error)
-                    return
-                self._pool.failed(endpoint)
-            await asyncio.sleep(self._pool.wait_seconds())
+        self._fail_all(await self.resumption.run(self._follow, self._dial_timeout))
 
     async def _follow(self, endpoint: Endpoint) -> None:
         """Run all watches on one stream until it ends."""
@@ -281,7 +272,7 @@ class WatchHub:
         call = endpoint.watch.Watch(stream.requests(), metadata=(("hasleader", "true"),))
         try:
             async for message in call:
-                self._pool.succeeded(endpoint)
+                self.resumption.succeeded()
                 self._received(stream, message)
         except grpc.aio.AioRpcError as failure:
             raise to_client_error(failure, endpoint, mutation=False) from None

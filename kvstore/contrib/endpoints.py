@@ -1,12 +1,13 @@
 """Validates a framework's connection settings at start-up. A client would report a mistake only on first use."""
 
+from kvstore.common.client_urls import parse_endpoints
 from kvstore.rpc.address import host_port
 from kvstore.rpc.tls import ChannelTls
 
 
 def check_endpoints(endpoints: str) -> None:
-    """Raise `ValueError` unless the text is a comma-separated list of addresses."""
-    addresses = [address.strip() for address in endpoints.split(",") if address.strip()]
+    """Raise `ValueError` unless the text is a URL or a comma-separated list of addresses."""
+    addresses = parse_endpoints(endpoints).endpoints
     if not addresses:
         raise ValueError("at least one endpoint is needed, as HOST:PORT")
     for address in addresses:

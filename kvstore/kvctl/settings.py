@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from kvstore.common.client_urls import URL_VARIABLE, parse_endpoints
 from kvstore.settings.values import Found, Setting, SettingsError, Values, check_known, variables
 
 
@@ -27,7 +28,7 @@ OPTIONS: Final = {
             "endpoints",
             "host:port,...",
             "127.0.0.1:2379",
-            "The members to connect to. Prefix an endpoint with https:// to use TLS.",
+            "The members to connect to, or a URL as in KVSTORE_URL. Prefix an endpoint with https:// to use TLS.",
         ),
         _option(
             "discovery-srv",
@@ -76,7 +77,14 @@ def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Setting
     for prefix in ENVIRONMENT_PREFIXES:
         found |= variables(prefix, environment)
     found |= {flag: (text, f"--{flag}") for flag, text in given.items() if text}
-    values = Values(OPTIONS, _config_file(Values(OPTIONS, found), environment) | found)
+    if environment.get(URL_VARIABLE) and not found.keys() & {"endpoints", "discovery-srv"}:
+        found["endpoints"] = (environment[URL_VARIABLE], URL_VARIABLE)
+    in_file = _config_file(Values(OPTIONS, found), environment)
+    # The parts of a URL override the file, but not the flags and variables.
+    in_url = _url_parts((in_file | found).get("endpoints"), has_user="user" in found)
+    if "user" in in_url:
+        in_file.pop("password", None)
+    values = Values(OPTIONS, in_file | in_url | found | {flag: in_url[flag] for flag in in_url.keys() & {"endpoints"}})
     endpoints = _discovered(values) if values.text("discovery-srv") else values.listed("endpoints")
     if not endpoints:
         raise values.error("endpoints", "the list is empty; use host:port,host:port,...")
@@ -100,6 +108,22 @@ def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Setting
         user=user,
         password=password,
     )
+
+
+def _url_parts(endpoints: tuple[str, str] | None, *, has_user: bool) -> Found:
+    """Return the options that the text of --endpoints stands for."""
+    if endpoints is None:
+        return {}
+    text, origin = endpoints
+    try:
+        url = parse_endpoints(text)
+    except ValueError as error:
+        raise SettingsError(f"{origin}: {error}") from None
+    parts = {flag: str(path) for flag, path in url.files.items()}
+    parts |= {} if has_user else {"user": url.user, "password": url.password}
+    return {flag: (part, origin) for flag, part in parts.items() if part} | {
+        "endpoints": (",".join(url.endpoints), origin)
+    }
 
 
 def _discovered(values: Values) -> tuple[str, ...]:

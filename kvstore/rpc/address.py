@@ -4,7 +4,10 @@ Addresses use gRPC's notation: "host:port" or "unix:PATH".
 """
 
 import asyncio
-from collections.abc import Callable
+import ipaddress
+import socket
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -12,6 +15,8 @@ from urllib.parse import urlsplit
 from kvstore.common.urls import unix_path
 
 UNIX: Final = "unix:"
+HEAD_START_SECONDS: Final = 0.25
+RACE_SECONDS: Final = 0.5  # all addresses are tried within this time, which is half of a connection attempt
 
 
 def host_port(target: str) -> str:
@@ -49,10 +54,62 @@ def host_of(address: str) -> str:
     return Path(address.removeprefix(UNIX)).name.partition(":")[0] if is_unix(address) else split(address)[0]
 
 
-async def connect(address: str, protocol: Callable[[], asyncio.BaseProtocol], **options: Any) -> None:
-    """Open a connection. `options` are passed to `loop.create_connection`."""
+async def connect(address: str, protocol: Callable[[], asyncio.BaseProtocol], skipped: int = 0, **options: Any) -> None:
+    """Open a connection. `options` are passed to `loop.create_connection`.
+
+    skipped: how many of the host's addresses to move to the end.
+    """
     loop = asyncio.get_running_loop()
     if is_unix(address):
         await loop.create_unix_connection(protocol, address.removeprefix(UNIX), **options)
+        return
+    host, port = split(address)
+    if options.get("ssl"):
+        options["server_hostname"] = options.get("server_hostname") or host
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        # Python's threads resolve the name, because those of uvloop make a forked child crash at exit.
+        found = await loop.run_in_executor(None, partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM))
+        first = skipped % len(found)
+        await loop.create_connection(protocol, sock=await _race(found[first:] + found[:first]), **options)
     else:
-        await loop.create_connection(protocol, *split(address), **options)
+        await loop.create_connection(protocol, host, port, **options)
+
+
+async def _race(found: Sequence[Any]) -> socket.socket:
+    """Return the first socket to connect. An address gets a head start, unless it fails earlier (RFC 8305)."""
+
+    async def attempt(family: int, kind: int, protocol: int, _name: str, address: Any) -> socket.socket:
+        sockets.append(made := socket.socket(family, kind, protocol))
+        made.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(made, address)
+        return made
+
+    sockets: list[socket.socket] = []
+    left, head_start, winner = list(found), min(HEAD_START_SECONDS, RACE_SECONDS / len(found)), None
+    running: set[asyncio.Task[socket.socket]] = set()
+    errors: list[BaseException] = []
+    try:
+        while winner is None and (left or running):
+            running |= {asyncio.create_task(attempt(*left.pop(0)))} if left else set()
+            done, running = await asyncio.wait(
+                running, timeout=head_start if left else None, return_when=asyncio.FIRST_COMPLETED
+            )
+            errors += filter(None, [task.exception() for task in done])
+            winner = next((task.result() for task in done if task.exception() is None), None)
+    finally:
+        for task in running:
+            task.cancel()
+        try:
+            await asyncio.gather(*running, return_exceptions=True)  # the loop must forget a socket before it is closed
+        except asyncio.CancelledError:
+            winner = None
+            raise
+        finally:
+            for one in sockets:
+                if one is not winner:
+                    one.close()
+    if winner is None:
+        raise errors[-1]
+    return winner

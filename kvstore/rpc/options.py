@@ -93,6 +93,9 @@ class ChannelOptions:
     keepalive_time_ms: int = 10_000  # an unreachable member is detected after this time plus the timeout
     keepalive_timeout_ms: int = 5_000
     keepalive_without_calls: bool = False  # also ping while no call is in progress
+    # If nothing arrives for this long after a call has begun, the server is pinged. If that gets no response either,
+    # although a new connection does, the new one replaces it. 0: never. Only the native implementation does this.
+    probe_ms: int = 0
     connect_timeout_ms: int = 1_000  # per attempt, including the TLS handshake
     reconnect_backoff_ms_min: int = 100
     reconnect_backoff_ms_max: int = 1_000  # a restarted member is found within a second

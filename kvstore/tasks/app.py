@@ -13,6 +13,7 @@ from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import NotFound
 from kvstore.client.task_ids import is_chosen, is_generated
 from kvstore.client.tasks.groups import PART_TASKS
+from kvstore.common.client_urls import default_endpoints
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.change import Transaction
 from kvstore.tasks.connections import Connections
@@ -79,7 +80,7 @@ class App:
 
     def __init__(
         self,
-        endpoints: str | Sequence[str] = "127.0.0.1:2379",
+        endpoints: str | Sequence[str] | None = None,
         *,
         name: str = "",
         task_defaults: TaskOptions | None = None,
@@ -91,7 +92,7 @@ class App:
         self.task_defaults: TaskOptions = {**(task_defaults or {})}  # a change applies to functions registered later
         task_template("", self.task_defaults)  # validates the defaults now, instead of at the first `@app.task`
         self._schedules: dict[str, tuple[Task, ScheduleOptions]] = {}
-        self.endpoints = endpoints
+        self.endpoints = default_endpoints() if endpoints is None else endpoints
         if isinstance(timeout := options.get("timeout"), timedelta):
             options["timeout"] = timeout.total_seconds()
         if unknown := options.keys() - inspect.signature(Client).parameters.keys():

@@ -12,8 +12,8 @@ from kvstore.errors import Code
 
 
 def is_outage(error: ClientError) -> bool:
-    """Return whether to retry a read: no member is available, or the member is overloaded or stopped mid-call."""
-    return isinstance(error, Unavailable) or error.code in (Code.RESOURCE_EXHAUSTED, Code.CANCELLED)
+    """Return whether to retry a read: no member is available, or the member is overloaded."""
+    return isinstance(error, Unavailable) or error.code is Code.RESOURCE_EXHAUSTED
 
 
 class Connected(Protocol):

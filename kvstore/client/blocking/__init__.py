@@ -87,6 +87,11 @@ class LoopThread:
         if sys.is_finalizing():  # the loop's thread no longer runs
             call.close()
             raise RuntimeError("cannot use a kvstore client while Python is shutting down")
+        if threading.get_ident() == self._thread.ident:
+            call.close()
+            raise RuntimeError(
+                "a blocking call would deadlock the client's own event loop; use the asyncio client there"
+            )
         if self._parking.parked_by == threading.get_ident():
             with self._parking.lifted():
                 return self.run(call)

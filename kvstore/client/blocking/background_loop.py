@@ -1,12 +1,11 @@
 """Creates the event loop behind the blocking client. With uvloop, a call takes about a quarter less CPU time."""
 
 import asyncio
-import socket
-import ssl
+import selectors
 import sys
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, ParamSpec, TypeVar, final
+from typing import ParamSpec, TypeVar, final
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -36,6 +35,38 @@ def has_greenlets() -> bool:
     return "gevent" in sys.modules or "eventlet" in sys.modules
 
 
+@final
+class _GreenLoop(asyncio.SelectorEventLoop):
+    """A loop in a greenlet. It shares its thread with the program, which must not see it as the running loop.
+
+    Django, for one, refuses SQL queries while an event loop is running. So the loop steps aside wherever it lets other
+    greenlets run: when it waits, and when it starts a thread.
+    """
+
+    def __init__(self) -> None:
+        selector = selectors.DefaultSelector()
+        selector.select = self._aside(selector.select)  # type: ignore[method-assign]
+        super().__init__(selector)
+        self.run_in_executor = self._aside(self.run_in_executor)  # type: ignore[method-assign]
+        self._hosts_loop: asyncio.AbstractEventLoop | None = None  # the running loop of another greenlet
+
+    def _aside(self, function: Callable[P, R]) -> Callable[P, R]:
+        def call(*args: P.args, **kwargs: P.kwargs) -> R:
+            asyncio._set_running_loop(self._hosts_loop)
+            try:
+                return function(*args, **kwargs)
+            finally:
+                self._hosts_loop = asyncio._get_running_loop()
+                asyncio._set_running_loop(self)
+
+        return call
+
+    def run_forever(self) -> None:
+        self._hosts_loop = asyncio._get_running_loop()
+        asyncio._set_running_loop(None)
+        super().run_forever()
+
+
 def new_loop() -> asyncio.AbstractEventLoop:
     loop = _fastest_loop()
     loop.set_default_executor(_LastingExecutor(thread_name_prefix="kvstore lookup"))
@@ -43,40 +74,10 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
 
 def _fastest_loop() -> asyncio.AbstractEventLoop:
-    if has_greenlets():  # with greenlets, use asyncio's loop, because uvloop would block the other greenlets
-        return asyncio.new_event_loop()
+    if has_greenlets():  # uvloop would block the other greenlets
+        return _GreenLoop()
     try:
         import uvloop
     except ImportError:  # uvloop is not available on Windows, for example
         return asyncio.new_event_loop()
-
-    class ForkSafeLoop(uvloop.Loop):
-        """Resolves host names in Python's threads, because libuv's threads make a forked child crash at exit."""
-
-        async def create_connection(  # type: ignore[override]
-            self, protocol: Any, host: Any = None, port: Any = None, **options: Any
-        ) -> Any:
-            if host is None:  # the caller passed a socket instead of a host
-                return await super().create_connection(protocol, **options)
-            if options.get("ssl"):
-                options.setdefault("server_hostname", host)
-            *others, last = await _addresses(host, port)
-            for address in others:
-                try:
-                    return await super().create_connection(protocol, address, port, **options)
-                except ssl.SSLError:
-                    raise  # the host was reached, and trying the next address would hide the TLS error
-                except OSError:
-                    continue
-            return await super().create_connection(protocol, last, port, **options)
-
-    return ForkSafeLoop()
-
-
-async def _addresses(host: str, port: int) -> list[str]:
-    """Return the IP addresses of a host. Raises `socket.gaierror`."""
-    try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    except socket.gaierror:
-        found = await asyncio.to_thread(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
-    return [socket.getnameinfo(address, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for *_, address in found]
+    return uvloop.new_event_loop()

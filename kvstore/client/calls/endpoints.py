@@ -8,6 +8,7 @@ import asyncio
 import logging
 import os
 import random
+import re
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import cached_property
@@ -18,8 +19,10 @@ import grpc.aio
 
 from kvstore.client.calls.credentials import Credentials, TokenChannel, error_of
 from kvstore.client.errors import ClientError, NotConnected, Unavailable, from_status
+from kvstore.common.client_urls import parse_endpoints
 from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
+from kvstore.pb.rpc_pb2 import StatusRequest
 from kvstore.rpc.wire.deadlines import Deadlines
 
 T = TypeVar("T")
@@ -35,13 +38,26 @@ QUOTA_RETRY_SECONDS: Final = 2.0
 
 # The error text with which grpc-core reports that a call found no connection, and so was never sent.
 _NEVER_LEFT: Final = "failed to connect to all addresses"
+_REASON: Final = re.compile(r"(?:last error: )(?:[A-Z_]+: )?(?:\S+: )?(.*)", re.DOTALL)
+# The texts with which a channel, native or grpcio, reports a stream that has ended without a status from a server.
+_INTERRUPTED: Final = re.compile(
+    r"Received RST_STREAM|Stream removed|No status received|Received http2 header with status: (5\d\d|408|499)"
+    r"|server closed the stream without sending trailers|the server ended the call within a message"
+)
 
 
 class Endpoint:
     """One member: its channel, which is made on first use, and its recent failures."""
 
-    def __init__(self, url: str, make_channel: Callable[[str], Any], credentials: Credentials | None = None) -> None:
+    def __init__(
+        self,
+        url: str,
+        make_channel: Callable[[str], Any],
+        credentials: Credentials | None = None,
+        on_connect: Callable[[], object] = bool,
+    ) -> None:
         self.url = url
+        self._on_connect = on_connect
         self._credentials = credentials
         self.failures = 0  # consecutive failures
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
@@ -106,7 +122,17 @@ class Endpoint:
     def is_connected(self) -> bool:
         return self.channel.get_state() is _READY
 
+    @property
+    def is_open(self) -> bool:
+        """Like `is_connected`, but it does not make the channel."""
+        return "channel" in self.__dict__ and self.is_connected
+
     async def connect(self, timeout: float, login_timeout: float = LOGIN_SECONDS) -> None:
+        """Like `open`, on behalf of the program."""
+        self._on_connect()
+        await self.open(timeout, login_timeout)
+
+    async def open(self, timeout: float, login_timeout: float = LOGIN_SECONDS) -> None:
         """Connect, and log in if there are credentials.
 
         Raises NotConnected if that fails or takes too long, and another ClientError if the login is refused.
@@ -164,7 +190,17 @@ class Endpoint:
                         return
         except TimeoutError:
             raise NotConnected(f"no connection to {self.url} within {timeout:.1f} s") from None
-        raise NotConnected(f"cannot connect to {self.url}")
+        raise await self._refusal(state)
+
+    async def _refusal(self, state: grpc.ChannelConnectivity) -> NotConnected:
+        """A channel tells why it is failing only in the error of a call, which it does not send."""
+        if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            try:
+                await self.maintenance.Status(StatusRequest(), timeout=BACKOFF_SECONDS_MIN)
+            except grpc.aio.AioRpcError as failure:
+                if failure.code() is grpc.StatusCode.UNAVAILABLE:
+                    return _not_connected(self, failure.details() or "")
+        return NotConnected(f"cannot connect to {self.url}")
 
     async def close(self) -> None:
         if "channel" in self.__dict__:
@@ -175,17 +211,21 @@ class EndpointPool:
     def __init__(
         self, urls: str | Sequence[str], make_channel: Callable[[str], Any], credentials: Credentials | None = None
     ) -> None:
-        if isinstance(urls, str):  # a str is also a sequence, and each letter would become an endpoint
-            urls = [part.strip() for part in urls.split(",") if part.strip()]
+        urls = parse_endpoints(urls).endpoints
         if not urls:
             raise ValueError("a client needs at least one endpoint")
         self._make_channel = make_channel
         self.credentials = credentials
-        self._by_url = {url: Endpoint(url, make_channel, credentials) for url in urls}
+        self.connect_hooks: list[Callable[[], None]] = []
+        self._by_url = {url: self._new_endpoint(url) for url in urls}
         self.endpoints = list(self._by_url.values())
-        self._given = list(self._by_url)
+        self.given = list(self._by_url)
         self._preferred = 0
         self.is_closed = False  # True once the client is closed; calls then stop waiting for a connection
+
+    def _new_endpoint(self, url: str) -> Endpoint:
+        hooks = self.connect_hooks  # an endpoint must not refer to its pool: see `close_when_dropped`
+        return Endpoint(url, self._make_channel, self.credentials, lambda: [hook() for hook in hooks])
 
     @cached_property
     def timers(self) -> Deadlines:
@@ -197,13 +237,16 @@ class EndpointPool:
         task = asyncio.current_task()
         return self.is_closed and task is not None and not task.cancelling()
 
-    def learn(self, urls: Sequence[str]) -> None:
+    def learn(self, urls: Sequence[str], gone: Collection[str] = ()) -> None:
         """Add discovered endpoints to the configured ones, replacing those that were discovered earlier.
 
         If a configured endpoint uses https, only https endpoints are added.
+
+        gone: the configured endpoints that are no longer members.
         """
-        known = {url.removeprefix("http://") for url in self._given}
-        is_secure = any(url.startswith("https://") for url in self._given)
+        given = [url for url in self.given if url not in gone]
+        known = {url.removeprefix("http://") for url in given}
+        is_secure = any(url.startswith("https://") for url in self.given)
         new = [
             url
             for url in dict.fromkeys(urls)
@@ -211,8 +254,8 @@ class EndpointPool:
         ]
         preferred = self.endpoints[self._preferred]
         for url in new:
-            self._by_url.setdefault(url, Endpoint(url, self._make_channel, self.credentials))
-        self.endpoints = [self._by_url[url] for url in (*self._given, *new)]
+            self._by_url.setdefault(url, self._new_endpoint(url))
+        self.endpoints = [self._by_url[url] for url in (*given, *new)]
         self._preferred = self._index(preferred)
 
     def _index(self, endpoint: Endpoint) -> int:
@@ -222,7 +265,7 @@ class EndpointPool:
     def only(self, url: str) -> "EndpointPool":
         """Return a pool with only this endpoint, sharing its connection. The endpoint need not be in this pool."""
         pool = EndpointPool([url], self._make_channel, self.credentials)
-        pool.endpoints = [self._by_url.setdefault(url, pool.endpoints[0])]
+        pool.endpoints = [self._by_url.setdefault(pool.given[0], self._new_endpoint(pool.given[0]))]
         return pool
 
     @property
@@ -273,17 +316,29 @@ class EndpointPool:
 
 
 async def _close(endpoints: dict[str, Endpoint]) -> None:
-    for endpoint in endpoints.values():
+    for endpoint in list(endpoints.values()):
         await endpoint.close()
 
 
 def to_client_error(error: grpc.aio.AioRpcError, endpoint: Endpoint, *, mutation: bool) -> ClientError:
-    """Convert the failure of a call that was passed to the endpoint's channel."""
+    """Convert the failure of a call that was passed to the endpoint's channel.
+
+    This decides whether an error comes from the cluster or from the way to it. The latter is always `Unavailable`,
+    whatever code gRPC gives it, so every call and stream treats it as it treats a broken connection.
+    """
     details = error.details() or ""
     code = Code(error.code().value[0])
     if code is Code.UNAVAILABLE and details.startswith(_NEVER_LEFT):
-        return NotConnected(f"cannot connect to {endpoint.url}: {details}")
+        return _not_connected(endpoint, details)
+    # The program's own cancellation is no status, so this one is a proxy's, or that of a member which is stopping.
+    if code is Code.CANCELLED or _INTERRUPTED.match(details):
+        return Unavailable(f"the call to {endpoint.url} was interrupted: {details}", outcome_unknown=mutation)
     return from_status(code, details, mutation=mutation)
+
+
+def _not_connected(endpoint: Endpoint, details: str) -> NotConnected:
+    found = _REASON.search(details)
+    return NotConnected(f"cannot connect to {endpoint.url}: {found[1] if found else details}")
 
 
 def with_jitter(seconds: float) -> float:

@@ -26,7 +26,7 @@ from kvstore.client.errors import (
     Unimplemented,
 )
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
-from kvstore.errors import Code, KvError
+from kvstore.errors import KvError
 
 RETRY_SECONDS_MAX: Final = 0.25  # maximum retry delay; short, so that writes resume soon after an election
 # Maximum timeout for a write with a caller-supplied idempotency key. Such a key has no timestamp, so the cluster cannot
@@ -146,7 +146,7 @@ class KeyedWrite(Write[Q, R]):
         """Return whether the error is temporary, in which case a retry may still reveal the write's outcome."""
         if isinstance(error, Unavailable | Overloaded):
             return not isinstance(error, NoSpace)
-        return error.code is Code.CANCELLED or status in (table.RESPONSE_DROPPED, table.NOT_SUPPORTED_FOR_LEARNER)
+        return status in (table.RESPONSE_DROPPED, table.NOT_SUPPORTED_FOR_LEARNER)
 
     def _final(self, error: ClientError) -> ClientError:
         return error if self._key is not None and self.is_outcome(error) else super()._final(error)

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, final
 
-from kvstore.client.calls import Calls, Stream
+from kvstore.client.calls import FRUITLESS_MAX, Calls, Stream
 from kvstore.client.calls.endpoints import Endpoint, wait_for_quota
 from kvstore.client.errors import QuotaExceeded, Unavailable, Unimplemented
 from kvstore.client.former_names import client_alias
@@ -115,6 +115,7 @@ class Past(Generic[T]):
         return self._stream.message
 
     async def __aiter__(self) -> AsyncIterator[T]:
+        fruitless = 0
         while True:
             assert self._stream is not None, "iterated over twice"
             stream, self._stream = self._stream, None
@@ -129,8 +130,11 @@ class Past(Generic[T]):
                             yield item
                 return
             except Unavailable:
-                if not last:
+                if (fruitless := 0 if last else fruitless + 1) >= FRUITLESS_MAX:
                     raise
+                if not last:
+                    await self.open()
+                    continue
                 if not self._request.range_end:
                     return
                 if self._request.limit and not self._left:
@@ -228,7 +232,7 @@ class HistoryCalls:
     ) -> AsyncIterator[Change]:
         """Yield the changes. `has_filters` means that the request has fields that older members would ignore."""
         # `yielded` counts all changes so far. `at_revision` counts those that belong to the latest `revision`.
-        yielded = at_revision = revision = 0
+        yielded = at_revision = revision = fruitless = 0
         while True:
             # A resumed stream restarts at the beginning of a revision. Raise the limit to allow for the repeated
             # changes, which are skipped.
@@ -252,11 +256,13 @@ class HistoryCalls:
                             yield change
                 return
             except Unavailable:
-                if yielded == before:
+                if limit and yielded == limit:
+                    return
+                if (fruitless := fruitless + 1 if yielded == before else 0) >= FRUITLESS_MAX:
                     raise
-                if request.backwards:
+                if revision and request.backwards:
                     request.to_revision = revision
-                else:
+                elif revision:
                     request.from_revision = revision
 
     async def state_at(

@@ -7,8 +7,9 @@ from typing import Any, Final, final
 
 import grpc.aio
 
-from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error, wait_for_quota, with_jitter
-from kvstore.client.errors import ClientError, QuotaExceeded, RateLimited, Unavailable
+from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error
+from kvstore.client.calls.resumption import Resumption
+from kvstore.client.errors import ClientError, Unavailable
 from kvstore.common.task_rules import needs_start
 from kvstore.pb import tasks_pb2 as pb
 
@@ -32,7 +33,7 @@ class WorkStream:
     def __init__(
         self, pool: EndpointPool, worker: int, queues: Sequence[str], capacity: int, *, reports_starts: bool = False
     ) -> None:
-        self._pool = pool
+        self.resumption = Resumption(pool, waits_for_room=True)
         self._hello = pb.TaskWorkRequest(worker=worker, queues=queues, capacity=capacity, reports_starts=reports_starts)
         self._outbox: asyncio.Queue[pb.TaskWorkRequest] = asyncio.Queue()
         self._starts: dict[int, asyncio.Future[bool]] = {}  # starts that await confirmation, by fencing token
@@ -85,26 +86,18 @@ class WorkStream:
         """Yield assignments. Raises `ClientError` if the worker cannot continue, or `NotFound` if its lease expired."""
         try:
             while True:
-                endpoint = self._pool.pick()
+                endpoint = self.resumption.pick()
                 try:
                     await endpoint.connect(CONNECT_SECONDS)
                     async for message in self._follow(endpoint):
                         self._resolve(message.cancelled, False)
                         self._resolve(message.started, True)
                         yield message
-                except RateLimited as error:
-                    await asyncio.sleep(with_jitter(error.retry_after))
-                except QuotaExceeded as error:
-                    await wait_for_quota(error)
-                except Unavailable:
-                    self._pool.failed(endpoint)
                 except ClientError as error:
-                    if not endpoint.wants_login(error):
+                    if not await self.resumption.may_resume(error):
                         raise
-                    self._pool.failed(endpoint)
                 if not self.reconnects:
                     return
-                await asyncio.sleep(self._pool.wait_seconds())
         finally:
             self._has_ended = True
             self._resolve(list(self._starts), False)
@@ -115,7 +108,7 @@ class WorkStream:
         call: Any = endpoint.tasks.Work(_requests(outbox), metadata=(("hasleader", "true"),))
         try:
             while (message := await call.read()) is not EOF:
-                self._pool.succeeded(endpoint)
+                self.resumption.succeeded()
                 yield message
             raise Unavailable(f"{endpoint.url} closed the worker's stream")
         except grpc.aio.AioRpcError as failure:

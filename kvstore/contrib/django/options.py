@@ -8,6 +8,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from kvstore.client.client import Client
 from kvstore.client.durations import duration_ms
+from kvstore.common.client_urls import default_endpoints
 from kvstore.contrib.endpoints import check_endpoints, check_tls
 from kvstore.tasks.app import App, ClientOptions
 from kvstore.tasks.options import TaskOptions, task_template
@@ -29,7 +30,7 @@ class Options:
         if unknown := [name for name in options if name not in OPTIONS]:
             raise ImproperlyConfigured(f"{where} has the unknown key {unknown[0]!r}; the keys are {', '.join(OPTIONS)}")
         given = {name: value for name, value in options.items() if value is not None}
-        endpoints = given.get("endpoints", os.environ.get("KVSTORE_ENDPOINTS") or "127.0.0.1:2379")
+        endpoints = given.get("endpoints", os.environ.get("KVSTORE_ENDPOINTS") or default_endpoints())
         self.prefix = str(given.get("prefix", "django/tasks/"))
         self.task = cast(TaskOptions, {name: given[name] for name in TASK_OPTIONS if name in given})
         self._client = {name: given[name] for name in CLIENT_OPTIONS if name in given}

@@ -8,6 +8,8 @@
 
 Calls wait for the first attempt. In TRANSIENT_FAILURE they fail immediately with the error of the last attempt, unless
 they were made with `wait_for_ready`. A draining connection stays open until its last call finishes.
+
+A connection that does not respond is replaced only if a new one does. So a server that is merely busy loses no calls.
 """
 
 import asyncio
@@ -38,6 +40,7 @@ BACKOFF_JITTER: Final = 0.2
 # How long to wait for the server's TLS close_notify when closing. A short wait is enough: our GOAWAY has already been
 # sent, and gRPC servers never send close_notify.
 TLS_END_SECONDS: Final = 1.0
+LAST_CHANCE_SECONDS: Final = 0.1  # a server that was paused responds on both connections at about the same time
 USER_AGENT: Final = b"grpc-python-kvstore/1"
 
 State = grpc.ChannelConnectivity
@@ -64,6 +67,8 @@ class Connector:
         self._dialing: asyncio.Task[None] | None = None
         self._retry: asyncio.TimerHandle | None = None
         self._failures = 0  # consecutive failed attempts
+        self._skipped = 0  # how many of the name's addresses to try last, because they may accept and not respond
+        self._replacing: asyncio.Task[None] | None = None
         self._reason = ""  # why the last attempt failed
 
     # For calls
@@ -153,8 +158,9 @@ class Connector:
         for timer in (self._retry, self._reload_timer):
             if timer is not None:
                 timer.cancel()
-        if self._dialing is not None:
-            self._dialing.cancel()
+        for task in (self._dialing, self._replacing):
+            if task is not None:
+                task.cancel()
         for session in list(self._sessions):
             session.flush()  # sends the resets of the cancelled calls
             session.close("Channel closed!")
@@ -204,6 +210,27 @@ class Connector:
             self._dialing = None
         self._succeeded(session)
 
+    def _on_silent(self, old: ClientSession) -> None:
+        if self._replacing is None and old is self._session:
+            self._replacing = self._loop.create_task(self._replace(old))
+
+    async def _replace(self, old: ClientSession) -> None:
+        new: ClientSession | None = None
+        self._skipped += 1
+        try:
+            with suppress(OSError, ValueError):
+                async with asyncio.timeout(self._options.connect_timeout_ms / 1000):
+                    new = await self._connected()
+                    await new.ready
+                await asyncio.sleep(LAST_CHANCE_SECONDS)
+                if old is self._session and old.is_silent and not new.is_draining:
+                    self._succeeded(new)
+                    old.abort("the connection has gone silent, and a new one works")
+        finally:
+            self._replacing = None
+            if new is not None and new not in self._sessions:
+                new.abort("the connection is not needed")
+
     async def _connected(self) -> ClientSession:
         tls = self._tls
         live = None if tls is None else self._load(tls)
@@ -212,12 +239,14 @@ class Connector:
 
         def make() -> ClientSession:
             made.append(ClientSession(self._flusher, self._options, self._keepalive_seconds, self._retired))
+            made[-1].on_silent = self._on_silent
             return made[-1]
 
         try:
             await connect(
                 self._address,
                 make,
+                skipped=self._skipped,
                 ssl=None if live is None else live.context.current,
                 server_hostname=name,
                 ssl_shutdown_timeout=None if tls is None else TLS_END_SECONDS,
@@ -246,7 +275,11 @@ class Connector:
     def _load(self, tls: ChannelTls) -> LiveTls:
         """Read the TLS files for a connection attempt. If they have become unusable, keep the last good ones."""
         if self._live is None:
-            self._live = LiveTls(tls)
+            try:
+                self._live = LiveTls(tls)
+            except (OSError, ValueError) as error:
+                files = ", ".join([str(one) for one in (tls.ca_file, tls.cert_file, tls.key_file, tls.crl_file) if one])
+                raise ConnectionError(f"cannot load the TLS files {files}: {error}") from None
         else:
             with suppress(OSError, ValueError):
                 self._live.load()  # reload even if no file has changed, since the system's CAs may have changed
@@ -277,6 +310,9 @@ class Connector:
         if session is not None:
             session.abort(str(error))
         self._reason = f"failed to connect to all addresses; last error: UNKNOWN: {self._address}: {_text(error)}"
+        if self._tls is None and session is not None and not isinstance(error, TimeoutError):
+            self._reason += "; if the port serves TLS, use https://"
+        self._skipped += 1
         options = self._options
         backoff = min(
             options.reconnect_backoff_ms_min / 1000 * BACKOFF_FACTOR**self._failures,
@@ -297,7 +333,8 @@ def _text(error: Exception) -> str:
     if isinstance(error, socket.gaierror):
         return f"DNS resolution failed: {error.strerror}"
     if isinstance(error, ssl.SSLError):
-        return f"Ssl handshake failed: {error}"
+        is_plain = "WRONG_VERSION_NUMBER" in str(error) or "RECORD_LAYER_FAILURE" in str(error)
+        return f"Ssl handshake failed: {error}" + "; if the port serves no TLS, use http://" * is_plain
     if isinstance(error, OSError) and error.errno:
         return f"Failed to connect to remote host: {os.strerror(error.errno)} ({error.errno})"
     return f"Failed to connect to remote host: {error}"

@@ -38,6 +38,10 @@ HEADER_BYTES_MAX: Final = 1024 * 1024  # larger headers would close the connecti
 WRITE_BYTES: Final = 256 * 1024  # maximum number of bytes taken from the Connection per write
 # libnghttp2 reports only complete frames, so a partial frame may use this much of the window without our knowledge.
 FRAME_BYTES: Final = 16 * 1024
+PROBE: Final = b"kvstore?"  # the payload of a ping that tests a silent connection
+PROBE_BYTES_MAX: Final = 64 * 1024  # a ping behind more bytes than these may only be waiting for a slow link
+# etcd and kvstore close a connection at the third ping in a row that comes sooner than this, with no data between.
+PING_SECONDS_MIN: Final = 5.5
 
 
 @final
@@ -58,6 +62,12 @@ class ClientSession(ClientSending[Stream]):
         # The keepalive interval for the connection that replaces this one
         self.next_keepalive_seconds = keepalive_seconds
         self.on_retire: Callable[[], None] | None = None  # shuts down this session's direct connection (direct.py)
+        self.on_silent: Callable[[ClientSession], None] | None = None  # called while a ping gets no response
+        self._probe_timer: asyncio.TimerHandle | None = None
+        self._has_new_call = False  # a call has begun since the probe's timer was set
+        self._probed_at = 0.0  # when the ping was sent to which the server has not responded yet, or 0
+        self._pinged_at = 0.0
+        self._pings = 0  # since the server has last sent data
         self._retired = retired
         self._options = options
         self._window_min = options.connection_window_bytes // 2 - FRAME_BYTES
@@ -102,7 +112,34 @@ class ClientSession(ClientSending[Stream]):
             nghttp2.end(self.connection, stream_id)
         if not self.is_touched:
             self.flusher.touch(self)
+        self._has_new_call = True
+        if self._probe_timer is None and self._options.probe_ms:
+            self._set_probe()
         return True
+
+    @property
+    def is_silent(self) -> bool:
+        return not self.is_closed and self._heard < self._probed_at
+
+    def _set_probe(self) -> None:
+        self._has_new_call = False
+        self._probe_timer = self._loop.call_later(
+            self._options.probe_ms / 1000, self._probe, self._heard, self.sent_bytes
+        )
+
+    def _probe(self, heard: float, sent_bytes: int) -> None:
+        """`heard` and `sent_bytes` are from the time at which the timer was set."""
+        self._probe_timer, now = None, self._loop.time()
+        is_uploading = self.sent_bytes - sent_bytes > PROBE_BYTES_MAX or self.is_paused
+        if self.is_closed or is_uploading or (self._heard != heard and not self._has_new_call):
+            return
+        if self._heard == heard and self.is_silent and self.on_silent is not None:
+            self.on_silent(self)
+        elif self._heard == heard and (self._pings < 2 or now >= self._pinged_at + PING_SECONDS_MIN):
+            self._probed_at = now
+            self.ping(PROBE)
+            self.touch()
+        self._set_probe()
 
     def drain(self) -> None:
         """Accept no new calls, and close the connection when the last call has finished."""
@@ -149,6 +186,7 @@ class ClientSession(ClientSending[Stream]):
     def ping(self, opaque: bytes) -> None:
         with suppress(nghttp2.NGH2Error):  # the connection is closing
             self.connection.ping(opaque)
+        self._pings, self._pinged_at = self._pings + 1, self._loop.time()
 
     def fail(self, reason: str) -> None:
         """Handle a protocol error of the peer: try to send what is queued, which may include a GOAWAY, and close."""
@@ -187,6 +225,8 @@ class ClientSession(ClientSending[Stream]):
         if not self.ready.done():
             self.ready.set_exception(ConnectionError(reason))
             self.ready.exception()  # marks the exception as retrieved, since nobody may be waiting any more
+        if self._probe_timer is not None:
+            self._probe_timer.cancel()
         streams, self.streams = self.streams, {}
         self.blocked.clear()
         text = f"Socket closed: {self._goaway_text or reason}"
@@ -233,6 +273,7 @@ class ClientSession(ClientSending[Stream]):
         size = len(data)
         stream = self.streams.get(event.stream_id)
         self.outstanding += size
+        self._pings = 0
         if stream is None:
             self.give_back(size, event.stream_id)
             return
@@ -245,6 +286,8 @@ class ClientSession(ClientSending[Stream]):
         if free:
             self.outstanding -= free
             nghttp2.acknowledge(self.connection, event.stream_id, free)
+        if event.end_stream and event.stream_id in self.streams:
+            self._finish(stream, NO_TRAILERS, ())
 
     def _on_trailers(self, event: TrailersReceived) -> None:
         stream = self.streams.get(event.stream_id)

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, final
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
-from kvstore.client.errors import NoSpace, NotFound, Overloaded, QuotaExceeded, SessionExpired, Unavailable
+from kvstore.client.errors import ClientError, NoSpace, NotFound, Overloaded, QuotaExceeded, SessionExpired, Unavailable
 from kvstore.client.logs import Logger
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream, must_confirm
@@ -98,6 +98,7 @@ class Worker:
         self._jobs: dict[int, Job] = {}  # by fencing token
         self._tasks: set[asyncio.Task[None]] = set()  # one for each job
         self._beaten_at = 0.0  # the monotonic time of the last heartbeat
+        self._outage_since: float | None = None
         task_log = TaskLog(task_logger)
         children = Children(app, max_tasks_per_child, max_memory_per_child, child_initializer)
         self._keeper = Keeper(app, self._queues)
@@ -147,8 +148,17 @@ class Worker:
         except (SessionExpired, NotFound):
             log.warning("worker lease expired; its tasks were reassigned")
         except (Unavailable, Overloaded) as error:
-            log.warning("cluster is unreachable; retrying", reason=error.message)
+            self._note_outage(error)
             await asyncio.sleep(RETRY_SECONDS)
+
+    def _note_outage(self, error: ClientError | None) -> None:
+        """Log the start of an outage, or with None its end, once each."""
+        if error is not None and self._outage_since is None:
+            self._outage_since = time.monotonic()
+            log.warning("cluster is unreachable; retrying", reason=error.message)
+        elif error is None and self._outage_since is not None:
+            log.warning("cluster is reachable again", seconds=round(time.monotonic() - self._outage_since, 1))
+            self._outage_since = None
 
     async def _sync_schedules(self) -> None:
         try:
@@ -162,6 +172,7 @@ class Worker:
         self._keeper.lease = session.lease
         stream = self._app.client.tasks.work(session.lease, self._queues, self._capacity(), reports_starts=True)
         stream.set_prefetch(self._prefetch)
+        stream.resumption.on_outage = self._note_outage
         duties = [self._send_heartbeats(stream), self._read(session, stream), self._drain(stream), _expire(session)]
         tasks = [asyncio.create_task(duty) for duty in duties]
         try:
