@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Any, NoReturn, final
+from typing import Any, Final, NoReturn, final
 
 import structlog
 
@@ -25,6 +25,8 @@ from kvstore.rpc.server.counts import Counts, MethodCounts
 from kvstore.rpc.server.gate import Gate, deliver
 
 log = structlog.get_logger(__name__)
+
+GATEWAY_ACCEPT: Final = "grpcgateway-accept"  # the metadata by which etcd recognises a call from its JSON gateway
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +151,7 @@ class LocalStream(_FromOrigin, Stream):
                     message = self._queue.popleft()
                     yield message
                     self._backlog.add(-len(message))
+                    del message  # an idle stream must not keep a response that the budget no longer counts
                     if not self._queue and not self._is_ended:
                         self._guarded(self._handler.drained)
                 if self._is_ended:
@@ -297,6 +300,7 @@ class _Generated(_Method):
         async with aclosing(answers):
             async for answer in answers:
                 yield answer
+                del answer  # an idle stream must not keep its last response
 
 
 @final
@@ -349,6 +353,7 @@ class LocalMethods:
                 if answer is None:
                     return
                 yield answer
+                del answer  # an idle stream must not keep its last response
 
     def _found(self, path: str) -> _Method:
         method = self._methods.get(path)

@@ -21,6 +21,7 @@ from kvstore.errors import PERMISSION_DENIED, TOO_MANY_REQUESTS, KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
 from kvstore.rpc.server.base import Stream
+from kvstore.rpc.server.local import GATEWAY_ACCEPT
 from kvstore.server.auth import LOGGED_OUT, Login
 from kvstore.server.members.features import TASKS
 from kvstore.server.requests.proposal import Proposal
@@ -403,7 +404,12 @@ class WorkerStream:
             self._send_unsent()
 
     def half_closed(self) -> None:
-        """The worker is leaving: close the stream once its pending responses are sent."""
+        """The worker is leaving: close the stream once its pending responses are sent.
+
+        A plain HTTP client ends its request before it reads, so a worker of the JSON gateway leaves by disconnecting.
+        """
+        if self._worker and GATEWAY_ACCEPT in self.stream.metadata:
+            return
         self._is_leaving = True
         if self._is_told or not self._worker:
             self._send_unsent()
