@@ -7,6 +7,9 @@
 The kernel always assigns the lowest free number. So a listener needs no count of what the process has open: it closes a
 new connection whose descriptor is not below the listener's ceiling, and the numbers above stay free for the others.
 
+HTTP/1.1 needs a connection for each watch. Such connections leave the last eighth of the clients' share to gRPC and to
+health checks (`http1_ceiling`).
+
 A store that may keep more than 512 files open extends the part that only storage uses, at the clients' expense.
 
 grpcio accepts connections by itself and can only limit their count. It therefore gets a fixed part of the clients'
@@ -57,6 +60,11 @@ def ceiling(callers: Callers) -> int:
     """Return the exclusive upper bound on descriptor numbers for connections from this kind of caller."""
     share = _clients_share()
     return share - (share // 3 if _uses_grpcio else 0) + _reserve() * callers.value // 16
+
+
+def http1_ceiling() -> int:
+    """Return the exclusive upper bound on descriptor numbers for HTTP/1.1 connections that may stay open."""
+    return ceiling(Callers.CLIENTS) * 7 // 8
 
 
 def lend_to_grpcio(callers: Callers) -> int:

@@ -49,14 +49,16 @@ class Handovers:
         """Call this on the event loop. local: the RPC methods, for the JSON gateway."""
         pages = Pages(server, local.counts)
         bytes_max = config.max_request_bytes + REQUEST_OVERHEAD_BYTES
+        gateway = Gateway(local, bytes_max)
         self.clients = Http1Handover(
             Access(
                 make_app(pages, with_ui=config.enable_ui and config.enable_grpc_gateway),  # the web UI needs /v3/
-                Gateway(local, bytes_max) if config.enable_grpc_gateway else None,
+                gateway if config.enable_grpc_gateway else None,
                 hosts=config.host_whitelist,
                 origins=config.cors,
             ),
             uploads=local.counts.uploads,
+            close_streams=gateway.close_streams,
         )
         self.metrics = Http1Handover(make_app(pages, metrics_only=True))
 

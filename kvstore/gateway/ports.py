@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger(__name__)
 
-WAITING_MAX: Final = 1_000  # maximum number of connections waiting for app.py to load, as in Http1Limits
+WAITING_MAX: Final = 20_000  # maximum number of connections waiting for app.py to load, as in Http1Limits
 
 
 @final

@@ -1,10 +1,12 @@
 """Tests that a member keeps serving when file descriptors are scarce, and repairs a corrupt store in one start."""
 
+import json
 import resource
 import socket
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
+from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -70,6 +72,30 @@ def test_idle_connections_leave_descriptors_for_storage_and_probes(make_cluster:
     with grpc.insecure_channel(member.target, [("grpc.use_local_subchannel_pool", 1)]) as channel:
         grpc.channel_ready_future(channel).result(30)
     assert "refusing connections" in member.log()
+
+
+def json_watch(stack: ExitStack, member: Member) -> HTTPResponse:
+    connection = stack.enter_context(closing(HTTPConnection("127.0.0.1", member.client_port, timeout=30)))
+    connection.request("POST", "/v3/watch", b'{"create_request": {"key": "YQ=="}}')
+    return stack.enter_context(connection.getresponse())
+
+
+@pytest.mark.parametrize("flag", ["--relays=0", pytest.param("--relays=1", marks=pytest.mark.long)])
+def test_json_watches_leave_descriptors_for_health_checks_and_grpc(make_cluster: MakeCluster, flag: str) -> None:
+    cluster = make_cluster(1, flags=[flag])
+    [member] = cluster.members
+    start_limited(member)
+    with ExitStack() as stack:
+        watches = [json_watch(stack, member) for _ in range(LIMIT)]
+        assert (watches[LIMIT // 4].status, watches[-1].status) == (200, 503)
+        for path in ("health", "livez", "readyz", "metrics"):
+            with urlopen(f"http://127.0.0.1:{member.client_port}/{path}") as response:
+                assert response.status == 200
+        put(cluster, b"a", b"over gRPC")
+        assert member.stop() == 0
+        _, event, last = map(json.loads, watches[0].read().splitlines())
+    assert (len(event["result"]["events"]), last["error"]["grpc_code"]) == (1, 14)
+    assert "HTTP/1.1 connections are open" in member.log()
 
 
 def test_connections_without_a_tls_handshake_count_towards_the_limit(make_cluster: MakeCluster, tmp_path: Path) -> None:

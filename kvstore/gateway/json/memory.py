@@ -12,14 +12,15 @@ from kvstore.common.memory_budget import SMALL_BYTES, Backlog, Reservation, Resp
 from kvstore.errors import RESPONSE_DROPPED, UPLOAD_DROPPED, KvError
 from kvstore.gateway.json.mapping import IN_PLACE_BYTES, json_of
 from kvstore.mvcc.slices import in_thread
+from kvstore.rpc.server.http1 import PIECE_BYTES
 
-PIECE_BYTES: Final = 128 << 10  # send bodies in pieces, since the HTTP server's buffer cannot be freed
 _COPIES: Final = 6  # peak memory as a multiple of response size: parsed message, base64, JSON text and bytes
 _ITEM_BYTES: Final = 1024  # memory for the dictionary and the strings of one key or event
 # Conversions run one at a time, so one that needs at most 1/8 of the budget can skip reserving memory.
 _UNRESERVED_FRACTION: Final = 8
 
 Send = Callable[[dict[str, Any]], Awaitable[None]]
+WriteChunk = Callable[[bytes], Awaitable[None]]
 
 
 class Dropped(Exception):
@@ -68,8 +69,13 @@ def _count_items(message: Message) -> int:
     return count
 
 
-async def send_counted(budget: ResponseBudget, send: Send, message: dict[str, Any]) -> None:
-    """Send an ASGI message, whose size counts against the budget until the client has read it. Raises Dropped."""
+async def send_counted(
+    budget: ResponseBudget, send: Send, write_chunk: WriteChunk | None, message: dict[str, Any]
+) -> None:
+    """Send an ASGI message, whose size counts against the budget until the client has read it. Raises Dropped.
+
+    With `write_chunk`, a line of a stream becomes one HTTP chunk.
+    """
     body = message.get("body", b"")
     size = len(body or message.get("text", ""))
     if size <= SMALL_BYTES:
@@ -81,6 +87,9 @@ async def send_counted(budget: ResponseBudget, send: Send, message: dict[str, An
             try:
                 backlog.add(size)
                 budget.enforce_ceiling()
+                if write_chunk is not None and message.get("more_body"):
+                    await write_chunk(body)
+                    return
                 at = 0
                 while len(body) - at > PIECE_BYTES:
                     await send(message | {"body": body[at : at + PIECE_BYTES], "more_body": True})

@@ -21,12 +21,13 @@ from typing import Any, Final, final
 
 from kvstore.common.idempotency import BAD_KEY, IDEMPOTENCY_KEY
 from kvstore.common.memory_budget import ResponseBudget
-from kvstore.errors import UPLOAD_DROPPED, Code, KvError, retry_after
+from kvstore.errors import STOPPED, UPLOAD_DROPPED, Code, KvError, retry_after
 from kvstore.gateway.json.documents import Documents
 from kvstore.gateway.json.mapping import MappingError, message_of
 from kvstore.gateway.json.memory import Converter, Dropped, next_chunk, send_counted
 from kvstore.gateway.json.routes import ROUTES, Route
-from kvstore.rpc.server.local import LocalMethods, Origin
+from kvstore.rpc.server.http1 import WRITE_CHUNK
+from kvstore.rpc.server.local import GATEWAY_ACCEPT, LocalMethods, Origin
 from kvstore.rpc.wire.framing import PART_BYTES, too_large
 from kvstore.rpc.wire.metadata import decode_timeout
 
@@ -38,7 +39,6 @@ Send = Any
 BODY_FACTOR: Final = 2
 METADATA_PREFIX: Final = "grpc-metadata-"
 TRACE_HEADERS: Final = ("traceparent", "tracestate")  # W3C Trace Context; gRPC metadata has the same names
-ACCEPT: Final = "grpcgateway-accept"  # the metadata by which etcd recognises a call from its JSON gateway
 
 HTTP_STATUS: Final = {
     Code.OK: 200,
@@ -80,10 +80,32 @@ class Gateway:
         self._budget = methods.counts.responses
         self._uploads = methods.counts.uploads
         self._converter = Converter(self._budget)
+        self._waits: set[asyncio.Timeout] = set()  # of the streams that are waiting for a message
+        self._is_stopping = False
+
+    def close_streams(self) -> None:
+        """Fail all streams with STOPPED, as etcd does when it stops. A line that is being sent is finished first."""
+        self._is_stopping = True
+        while self._waits:
+            self._waits.pop().reschedule(0)
+
+    async def next_message(self, messages: AsyncIterator[bytes]) -> bytes | None:
+        """Return the next message, or None at the end. Raises KvError, also when the member stops."""
+        if not self._is_stopping:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None) as wait:
+                    self._waits.add(wait)
+                    try:
+                        return await anext(messages, None)
+                    finally:
+                        self._waits.discard(wait)
+        raise STOPPED.fresh()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        # Only HTTP/1.1 has chunks. A proxy such as nginx may speak HTTP/1.0.
+        write_chunk = scope.get("state", {}).get(WRITE_CHUNK) if scope.get("http_version") == "1.1" else None
         try:
-            await self._serve(scope, receive, partial(send_counted, self._budget, send))
+            await self._serve(scope, receive, partial(send_counted, self._budget, send, write_chunk))
         except Dropped as error:  # the response stays incomplete, so the HTTP server closes the connection
             _free_frames(error)
 
@@ -116,7 +138,7 @@ class Gateway:
 
     async def _stream(self, route: Route, body: "_Body", origin: Origin, send: Send) -> None:
         requests = self.requests(route, body.chunks())
-        first = await anext(requests, None)
+        first = await self.next_message(requests)
         has_begun = False
         try:
             async with aclosing(self.call_stream(route, first, requests, origin)) as responses:
@@ -124,7 +146,10 @@ class Gateway:
                     if not has_begun:
                         has_begun = True
                         await send({"type": "http.response.start", "status": 200, "headers": [JSON, FROM_GRPC]})
-                    await send({"type": "http.response.body", "body": document + b"\n", "more_body": True})
+                    line = document + b"\n"
+                    del document
+                    await send({"type": "http.response.body", "body": line, "more_body": True})
+                    del line  # an idle stream must not keep its last response, which no budget counts
         except KvError as error:
             last, status, more = stream_error_document(error), HTTP_STATUS[error.code], _retry_headers(error)
         else:
@@ -145,13 +170,15 @@ class Gateway:
     ) -> AsyncGenerator[bytes, None]:
         """Call a streaming RPC and yield each response as a line of JSON, without the newline. Raises KvError."""
         async with aclosing(self._methods.stream(route.method, _joined(first, requests), origin)) as responses:
-            async for encoded in responses:
+            while (encoded := await self.next_message(responses)) is not None:
                 yield await self._converter.document(route.response, encoded, "result")
+                del encoded  # an idle stream must not keep its last response
 
     async def requests(self, route: Route, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """Yield the encoded requests of a stream. For an RPC with a single request, an empty body is an empty request.
 
-        Raises KvError if the first request is invalid. A later invalid request only closes the input, as in etcd.
+        Raises KvError if a request is invalid. On etcd's routes, only the first one does so, and a later one closes the
+        input, as in etcd.
         """
         documents = Documents(BODY_FACTOR * self._message_bytes_max)
         count = 0
@@ -168,7 +195,7 @@ class Gateway:
             if rest or not (route.client_streaming or count):
                 yield await self._encoded(route, rest)
         except KvError as error:
-            if count and error != UPLOAD_DROPPED:
+            if count and error != UPLOAD_DROPPED and route.method.startswith("/etcdserverpb."):
                 return
             if route.client_streaming and error.code == Code.INVALID_ARGUMENT:
                 raise KvError(Code.UNKNOWN, error.message) from None  # the code that etcd sends
@@ -296,11 +323,12 @@ class _WebSocket:
 
     async def _forward(self, route: Route, chunks: AsyncIterator[bytes], origin: Origin) -> None:
         requests = self._gateway.requests(route, chunks)
-        first = await anext(requests, None)
+        first = await self._gateway.next_message(requests)
         try:
             async with aclosing(self._gateway.call_stream(route, first, requests, origin)) as responses:
                 async for document in responses:
                     await self._send_text(document)
+                    del document  # an idle stream must not keep its last response
         except KvError as error:
             await self._send_text(stream_error_document(error))
 
@@ -336,7 +364,7 @@ def origin_of(scope: Scope, token: str = "") -> Origin:
     token = token or headers.get("authorization", "").removeprefix("Bearer ")
     if token:
         metadata["authorization"] = metadata["token"] = token
-    metadata[ACCEPT] = headers.get("accept", "")
+    metadata[GATEWAY_ACCEPT] = headers.get("accept", "")
     metadata |= {name: headers[name] for name in (*TRACE_HEADERS, IDEMPOTENCY_KEY) if name in headers}
     if metadata.get(IDEMPOTENCY_KEY) == "":  # ignoring an empty key would let retries apply twice
         raise BAD_KEY.fresh()

@@ -17,9 +17,34 @@ from kvstore.rpc.tls import LiveTls
 
 log = structlog.get_logger(__name__)
 
+BACKLOG: Final = 4096  # connections the kernel holds while the loop is busy
 ACCEPTS_MAX: Final = 16  # maximum number of connections accepted per event loop iteration
 PAUSE_SECONDS: Final = 0.1  # accepting pauses this long when the kernel lacks descriptors or memory
 WARNING_SECONDS: Final = 60.0  # minimum interval between log messages about refused connections
+
+
+@final
+class Refusals:
+    """Counts the connections that one kind of listener has refused, and logs the count at intervals."""
+
+    def __init__(self, listener: str) -> None:
+        self._listener = listener
+        self._count = 0
+        self._warn_at = 0.0
+
+    def add(self, reason: str) -> None:
+        self._count += 1
+        now = asyncio.get_running_loop().time()
+        if now >= self._warn_at:
+            self._warn_at = now + WARNING_SECONDS
+            log.warning(
+                "refusing connections",
+                reason=reason,
+                listener=self._listener,
+                refused=self._count,
+                open_files_limit=descriptors.limit(),
+                what_to_do="find the client that leaks connections, or raise the limit on open files (ulimit -n)",
+            )
 
 
 @final
@@ -31,7 +56,7 @@ class Listener:
         listening: socket.socket,
         protocol: Callable[[], asyncio.BaseProtocol],
         callers: Callers = Callers.CLIENTS,
-        backlog: int = 100,
+        backlog: int = BACKLOG,
         *,
         tls: LiveTls | None = None,
         handshake_seconds: float | None = None,
@@ -42,8 +67,7 @@ class Listener:
         self._tls: dict[str, Any] = {"ssl": tls.context, "ssl_handshake_timeout": handshake_seconds} if tls else {}
         self._loop = asyncio.get_running_loop()
         self._opening: set[asyncio.Task[None]] = set()
-        self._refused = 0
-        self._warn_at = 0.0
+        self._refusals = Refusals(callers.name.lower())
         listening.listen(backlog)
         listening.setblocking(False)
         self._resume()
@@ -71,11 +95,11 @@ class Listener:
             except OSError as error:
                 self._loop.remove_reader(self.socket.fileno())
                 self._loop.call_later(PAUSE_SECONDS, self._resume)
-                self._count_refusal(error.strerror or str(error))
+                self._refusals.add(error.strerror or str(error))
                 return
             if connection.fileno() >= ceiling:
                 connection.close()
-                self._count_refusal("the remaining file descriptors are reserved")
+                self._refusals.add("the remaining file descriptors are reserved")
             else:
                 task = self._loop.create_task(self._open(connection))
                 self._opening.add(task)
@@ -92,16 +116,3 @@ class Listener:
             await self._loop.connect_accepted_socket(self._protocol, connection, **self._tls)
         except (OSError, RuntimeError) as error:  # the transport has closed the socket
             log.debug("a connection failed during its handshake", reason=str(error))
-
-    def _count_refusal(self, reason: str) -> None:
-        self._refused += 1
-        if self._loop.time() >= self._warn_at:
-            self._warn_at = self._loop.time() + WARNING_SECONDS
-            log.warning(
-                "refusing connections",
-                reason=reason,
-                listener=self._callers.name.lower(),
-                refused=self._refused,
-                open_files_limit=descriptors.limit(),
-                what_to_do="find the client that leaks connections, or raise the limit on open files (ulimit -n)",
-            )

@@ -9,10 +9,15 @@ application. Uvicorn's server, signal handlers and access log are not used.
 This module adds the limits that uvicorn lacks. Every second it checks for stalled connections: a request is incomplete,
 a response is not being read, or a close is not acknowledged. As in etcd, a stall is no error, since the output may go
 to a pager. A stalled connection is closed only when a new connection needs its slot.
+
+A connection beyond the limit is a spare one. It serves a single GET, so that health checks and metrics still work while
+watches hold all slots. Any other request on it gets a 503.
 """
 
 import asyncio
+import json
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from email.utils import formatdate
 from functools import partial
@@ -20,23 +25,33 @@ from typing import Any, Final, final
 
 from h11 import IDLE, SEND_BODY, SEND_RESPONSE, Request
 from uvicorn.config import Config
+from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
 from uvicorn.server import ServerState
 
-from kvstore.common.descriptors import Callers
+from kvstore.common.descriptors import Callers, http1_ceiling
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.common.urls import is_secure
+from kvstore.errors import Code
 from kvstore.rpc.address import host_port
 from kvstore.rpc.certificate_policy import Admission
-from kvstore.rpc.server.accepting import Listener
+from kvstore.rpc.server.accepting import Listener, Refusals
 from kvstore.rpc.server.sockets import bound_url, can_listen, listen, port_of, remove_file
 from kvstore.rpc.server.tcp_liveness import TcpLiveness
 from kvstore.rpc.tls import LiveTls, ServerTls
 
 POLL_SECONDS: Final = 1.0
 SMALL_BYTES: Final = 16 * 1024  # larger writes are sent separately, because joining would copy them
-BUSY: Final = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
+PIECE_BYTES: Final = 128 << 10  # large bodies are written in pieces, since a transport's buffer cannot be freed
+WRITE_CHUNK: Final = "write_chunk"  # the key of `_write_chunk` in the `state` of an ASGI scope
+UNAVAILABLE: Final = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
+TOO_MANY: Final = "kvstore: this member has too many HTTP connections"
+_BUSY_BODY: Final = json.dumps({"error": TOO_MANY, "code": int(Code.UNAVAILABLE), "message": TOO_MANY, "details": []})
+BUSY: Final = (
+    "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nconnection: close\r\n"
+    f"content-length: {len(_BUSY_BODY)}\r\n\r\n{_BUSY_BODY}"
+).encode()
 INVALID: Final = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain; charset=utf-8\r\nconnection: close\r\n\r\n"
     b"Invalid HTTP request received."
@@ -45,7 +60,10 @@ INVALID: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Http1Limits:
-    connections_max: int = 1_000  # at this limit, a new connection evicts a stalled one or gets a 503
+    # At this limit, or at `http1_ceiling`, a new connection evicts a stalled one or is a spare one.
+    connections_max: int = 20_000
+    spare_max: int = 1_000  # spare connections beyond `connections_max`; further ones get a 503 at once
+    spare_seconds: float = 10.0  # a spare connection is closed after this long; a health check times out after 7 s
     head_bytes_max: int = 64 * 1024  # for the request line and headers; the same limit as for gRPC's metadata
     still_seconds: float = 10.0  # a connection counts as stalled after this long without progress
     handshake_seconds: float = 10.0  # the timeout of the TLS handshake
@@ -57,13 +75,23 @@ class Http1Limits:
 class Http1Handover:
     """Serves HTTP/1.1 connections with an ASGI 3 application that has no lifespan. Create it on the event loop."""
 
-    def __init__(self, app: Any, limits: Http1Limits | None = None, uploads: ResponseBudget | None = None) -> None:
-        """`uploads` is charged for incomplete WebSocket messages, which the application cannot see."""
+    def __init__(
+        self,
+        app: Any,
+        limits: Http1Limits | None = None,
+        uploads: ResponseBudget | None = None,
+        close_streams: Callable[[], None] | None = None,
+    ) -> None:
+        """`uploads` is charged for incomplete WebSocket messages, which the application cannot see.
+
+        `stop` calls `close_streams`, since the application's streams would otherwise use up the grace period.
+        """
         self.app = app
+        self._close_streams = close_streams
         self.uploads = uploads or ResponseBudget.unlimited()
         self.limits = limits or Http1Limits()
         self._config = Config(
-            app,
+            self._serve,
             http=H11Protocol,
             ws=partial(_WebSocket, self),  # type: ignore[arg-type]  # uvicorn calls it like a class
             ws_max_size=self.limits.websocket_bytes_max,
@@ -82,6 +110,9 @@ class Http1Handover:
         self._state = ServerState()
         self._loop = asyncio.get_running_loop()
         self._open: set[_Connection | _WebSocket] = set()
+        self._spare: dict[_Connection | _WebSocket, asyncio.TimerHandle] = {}  # with the timers that close them
+        self._stalled: list[_Connection | _WebSocket] = []  # as of the last poll; the longest stall is last
+        self._refusals = Refusals("http/1.1")
         self._poll: asyncio.TimerHandle | None = None
         self._empty = asyncio.Event()
         self._stopping = False
@@ -89,6 +120,13 @@ class Http1Handover:
     @property
     def connections(self) -> int:
         return len(self._open)
+
+    async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        try:
+            await self.app(scope, receive, send)
+        except asyncio.CancelledError:
+            if not self._stopping:  # uvicorn would log a traceback for each request that `stop` cancels
+                raise
 
     def protocol(self, admission: Admission | None = None) -> asyncio.Protocol:
         """Create the protocol for a new connection. `admission` checks client certificates."""
@@ -105,6 +143,8 @@ class Http1Handover:
     async def stop(self, grace: float) -> None:
         """Refuse new requests, give those in progress `grace` seconds, and then close the connections."""
         self._stopping = True
+        if self._close_streams is not None:
+            self._close_streams()
         for connection in list(self._open):
             connection.shutdown()
         try:
@@ -123,34 +163,67 @@ class Http1Handover:
             self._poll.cancel()
 
     def opened(self, connection: "_Connection | _WebSocket") -> bool:
-        """Register a new connection and return whether it is admitted."""
-        if self._stopping or (len(self._open) >= self.limits.connections_max and not self._evict_stalled()):
+        """Register a new connection, or refuse it. Return whether it is admitted."""
+        if self._stopping:
+            connection.transport.write(UNAVAILABLE)
+            connection.transport.close()
             return False
+        if not self._has_slot(connection.transport):
+            self._evict_stalled()
+        if not self._has_slot(connection.transport):  # an eviction does not lower the new connection's descriptor
+            if isinstance(connection, _WebSocket) or len(self._spare) >= self.limits.spare_max:
+                self.refuse(connection.transport)
+                connection.transport.close()
+                return False
+            self._spare[connection] = self._loop.call_later(self.limits.spare_seconds, connection.transport.abort)
         self._open.add(connection)
         if self._poll is None:
             self._poll_connections()
         return True
 
-    def _evict_stalled(self) -> bool:
-        longest = max(self._open, key=lambda connection: connection.stall.seconds, default=None)
-        if longest is None or longest.stall.seconds < self.limits.still_seconds:
-            return False
-        longest.transport.abort()
-        self._open.discard(longest)
-        return True
+    def is_spare(self, connection: "_Connection") -> bool:
+        return connection in self._spare
+
+    def refuse(self, transport: asyncio.Transport) -> None:
+        """Respond with 503, and log that. The caller closes the connection."""
+        self._refusals.add(f"{len(self._open) - len(self._spare)} HTTP/1.1 connections are open")
+        transport.write(BUSY)
+
+    def _has_slot(self, transport: asyncio.Transport) -> bool:
+        count = len(self._open) - len(self._spare)
+        found = transport.get_extra_info("socket")
+        # A relay owns the socket in a process with the same limit, where the count approximates the descriptor.
+        descriptor = count if found is None else found.fileno()
+        return count < self.limits.connections_max and descriptor < http1_ceiling()
+
+    def _evict_stalled(self) -> None:
+        while self._stalled:
+            longest = self._stalled.pop()
+            if longest in self._open and longest not in self._spare:
+                longest.transport.abort()
+                self._open.discard(longest)
+                return
 
     def closed(self, connection: "_Connection | _WebSocket") -> None:
         self._open.discard(connection)
+        if connection in self._spare:
+            self._spare.pop(connection).cancel()
         if not self._open:
             self._empty.set()
 
     def _poll_connections(self) -> None:
         now = self._loop.time()
         self._state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
+        self._stalled = []
         for connection in list(self._open):
-            connection.stall.poll(connection.waits_for(), now)
-            if connection.liveness.is_unreachable(connection.transport, now):
+            sign, liveness = connection.waits_for(), connection.liveness
+            connection.stall.poll(sign, now)
+            if connection.stall.seconds >= self.limits.still_seconds:
+                self._stalled.append(connection)
+            # TCP keepalive covers idle connections, which saves a system call for each of thousands of watches.
+            if (liveness.is_owed or sign is not None) and liveness.is_unreachable(connection.transport, now):
                 connection.transport.abort()
+        self._stalled.sort(key=lambda connection: connection.stall.seconds)
         self._poll = self._loop.call_later(POLL_SECONDS, self._poll_connections) if self._open else None
 
 
@@ -182,6 +255,8 @@ class _CoalescingTransport:
         self._transport = transport
         self._loop = loop
         self._small: list[bytes] = []
+        self.liveness = TcpLiveness()
+        self.is_closing = transport.is_closing  # each poll calls it, and `__getattr__` is slow
 
     def write(self, data: bytes) -> None:
         if len(data) > SMALL_BYTES:
@@ -197,12 +272,27 @@ class _CoalescingTransport:
         self._transport.close()
 
     def _send(self) -> None:
+        self.liveness.is_owed = True
         small, self._small = b"".join(self._small), []
         if small and not self._transport.is_closing():
             self._transport.write(small)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._transport, name)
+
+
+async def _write_chunk(transport: asyncio.Transport, flow: FlowControl, data: bytes) -> None:
+    """Write `data` as one chunk of a chunked response, as fast as the client reads.
+
+    Clients such as etcd3gw parse each chunk as one message. uvicorn would make a chunk of each piece.
+    """
+    transport.write(b"%x\r\n" % len(data))
+    for at in range(0, len(data), PIECE_BYTES):
+        await flow.drain()
+        if transport.is_closing():
+            return
+        transport.write(data[at : at + PIECE_BYTES])
+    transport.write(b"\r\n")
 
 
 @final
@@ -219,20 +309,36 @@ class _Connection(H11Protocol):
         self._handover = handover
         self._admission = admission
         self.stall = _Stall()
-        self.liveness = TcpLiveness()
+        self.liveness: TcpLiveness
         self._received = 0  # bytes received on this connection
         self._checking: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
-        super().connection_made(_CoalescingTransport(transport, self.loop))  # type: ignore[arg-type]  # it has all methods of a transport
+        coalescing = _CoalescingTransport(transport, self.loop)
+        self.liveness = coalescing.liveness
+        super().connection_made(coalescing)  # type: ignore[arg-type]  # it has all methods of a transport
+        self.app_state[WRITE_CHUNK] = partial(_write_chunk, self.transport, self.flow)
         if self._admission is not None and not self._admission.admits(transport):
             transport.abort()
-        elif not self._handover.opened(self):
-            transport.write(BUSY)
-            transport.close()
-        elif self._admission is not None and self._admission.of_its_address:
-            transport.pause_reading()
-            self._checking = self.loop.create_task(self._check_address(self._admission))
+        elif self._handover.opened(self):
+            if self._handover.is_spare(self):
+                self.app = self._serve_spare
+            if self._admission is not None and self._admission.of_its_address:
+                transport.pause_reading()
+                self._checking = self.loop.create_task(self._check_address(self._admission))
+
+    async def _serve_spare(self, scope: Any, receive: Any, send: Any) -> None:
+        if scope["method"] == "GET":
+            self.cycle.default_headers = [*self.cycle.default_headers, (b"connection", b"close")]
+            await self.config.loaded_app(scope, receive, send)
+        else:
+            self._handover.refuse(self.transport)
+            # Read the body before closing. Otherwise, the client would get a broken pipe instead of the response.
+            self.cycle.waiting_for_100_continue = False
+            while (await receive()).get("more_body"):
+                pass
+            self.cycle.disconnected = True
+            self.transport.close()
 
     async def _check_address(self, admission: Admission) -> None:
         if not await admission.admits_address(self.transport):
@@ -288,16 +394,33 @@ class _WebSocket(WSProtocol):
         super().__init__(config, server_state, app_state)
         self._handover = handover
         self._upload = Backlog(handover.uploads, self._drop_upload)
+        self._is_stopping = False
+        self._is_finished = False  # whether the application has closed the WebSocket
         self.stall = _Stall()
-        self.liveness = TcpLiveness()
+        self.liveness: TcpLiveness
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
+    def connection_made(self, transport: Any) -> None:
+        """`transport` is the _CoalescingTransport of the connection that was upgraded."""
+        self.liveness = transport.liveness
         super().connection_made(transport)
         # uvicorn sets the protocol only after a successful handshake. Set it early, so that a failure frees the slot.
         transport.set_protocol(self)
-        if not self._handover.opened(self):
-            transport.write(BUSY)
-            transport.close()
+        self._handover.opened(self)
+
+    def shutdown(self) -> None:
+        """Leave an open WebSocket to the application, which sends the reason before it closes."""
+        self._is_stopping = True
+        if self._is_finished:
+            self.transport.close()
+        elif not self.handshake_complete:
+            super().shutdown()
+
+    async def send(self, message: Any) -> None:
+        await super().send(message)
+        if message["type"] == "websocket.close":
+            self._is_finished = True
+            if self._is_stopping:  # uvicorn would wait for the client to confirm the close
+                self.transport.close()
 
     def data_received(self, data: bytes) -> None:
         if not self.transport.is_closing():

@@ -15,7 +15,7 @@ import grpc
 from kvstore.common.descriptors import Callers
 from kvstore.errors import STOPPED
 from kvstore.rpc.options import ServerOptions
-from kvstore.rpc.server.accepting import Listener
+from kvstore.rpc.server.accepting import BACKLOG, Listener
 from kvstore.rpc.server.acceptor import Acceptor
 from kvstore.rpc.server.handlers import HandlerMethod
 from kvstore.rpc.server.relay.pool import Port, Relays
@@ -25,7 +25,6 @@ from kvstore.rpc.server.tcp_liveness import POLL_SECONDS
 from kvstore.rpc.tls import LiveTls, ServerTls
 
 PATHS_MAX: Final = 1_000  # maximum size of the method cache, since clients can request arbitrary paths
-BACKLOG: Final = 4096  # connections the kernel holds while the loop is busy
 
 
 @final
@@ -106,10 +105,10 @@ class Server:
             transport.abort()
         for session in list(shared.sessions):
             session.drain()
+        if shared.http1 is not None:  # this comes first, because it also closes the gateway's streams over HTTP/2
+            await shared.http1.stop(grace or 0)
         if grace:
             await shared.wait_idle(grace)
-        if shared.http1 is not None:
-            await shared.http1.stop(grace or 0)
         for session in list(shared.sessions):
             for stream in list(session.streams.values()):
                 stream.stop(STOPPED)

@@ -8,7 +8,7 @@ from kvstore.common.urls import is_secure
 from kvstore.errors import STOPPED
 from kvstore.rpc.address import host_port
 from kvstore.rpc.options import ServerOptions
-from kvstore.rpc.server.asgi import AsgiMethod, AsgiStream
+from kvstore.rpc.server.asgi import AsgiMethod
 from kvstore.rpc.server.base import CallHandler, StreamHandlerFactory
 from kvstore.rpc.server.counts import Counts
 from kvstore.rpc.server.fast_path import CallsMethod, FastPathStream, StreamMethod
@@ -77,6 +77,6 @@ class NativeServer(RpcServer):
         # Streams do not close by themselves, so waiting for them would always use up the grace period.
         for session in list(self._shared.sessions):
             for stream in list(session.streams.values()):
-                if isinstance(stream, (FastPathStream, AsgiStream)):
+                if isinstance(stream, FastPathStream):
                     stream.stop(STOPPED)
         await self._server.stop(grace)

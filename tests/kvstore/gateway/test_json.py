@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import json
+import tracemalloc
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from kvstore.common.memory_budget import ResponseBudget
-from kvstore.errors import COMPACTED, Code, KvError
+from kvstore.errors import COMPACTED, STOPPED, Code, KvError
 from kvstore.gateway.access import Access
 from kvstore.gateway.json.documents import Documents
 from kvstore.gateway.json.mapping import MappingError, parse
@@ -92,9 +93,13 @@ def methods() -> Methods:
 
 
 @pytest.fixture
-async def port(methods: Methods) -> AsyncIterator[int]:
-    app = Access(None, Gateway(methods.local, LIMIT))
-    handover = Http1Handover(app, Http1Limits(still_seconds=5))
+async def handover(methods: Methods) -> Http1Handover:
+    gateway = Gateway(methods.local, LIMIT)
+    return Http1Handover(Access(None, gateway), Http1Limits(still_seconds=5), close_streams=gateway.close_streams)
+
+
+@pytest.fixture
+async def port(handover: Http1Handover) -> AsyncIterator[int]:
     listener = Http1Listener(handover)
     [url] = await listener.start(["http://127.0.0.1:0"])
     yield int(url.rpartition(":")[2])
@@ -324,6 +329,94 @@ async def test_stream_error_is_sent_as_the_last_line(port: int, methods: Methods
     assert (error["code"], error["message"]) == (11, COMPACTED.message)
     assert methods.streams[0].is_closed
     writer.close()
+
+
+async def watching(port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Open a watch, and read up to the end of its first response."""
+    reader, writer = await begin(port, "/v3/watch", b'{"create_request":{}}')
+    await reader.readuntil(b"\r\n\r\n")
+    await line(reader)
+    return reader, writer
+
+
+def response_of(size: int) -> bytes:
+    return pb.WatchResponse(cancel_reason="x" * size).SerializeToString()
+
+
+async def test_response_of_any_size_is_one_chunk(port: int, methods: Methods) -> None:
+    """etcd3gw parses each chunk as one response."""
+    sizes = [1, 40_000, 128 << 10, 1_000_000, 2]
+    async with asyncio.timeout(SECONDS):
+        reader, writer = await watching(port)
+        methods.streams[0].stream.send([response_of(size) for size in sizes])
+        assert [len((await line(reader))["result"]["cancel_reason"]) for _ in sizes] == sizes
+    writer.close()
+
+
+async def test_http_1_0_stream_has_no_chunks(port: int, methods: Methods) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1 << 20)
+    writer.write(b'POST /v3/watch HTTP/1.0\r\ncontent-length: 21\r\n\r\n{"create_request":{}}')
+    async with asyncio.timeout(SECONDS):
+        await reader.readuntil(b"\r\n\r\n")
+        await reader.readline()
+        methods.streams[0].stream.send([response_of(300_000)])
+        assert len(json.loads(await reader.readline())["result"]["cancel_reason"]) == 300_000
+    writer.close()
+
+
+async def test_unread_chunk_stays_within_the_memory_budget(
+    port: int, methods: Methods, handover: Http1Handover
+) -> None:
+    budget = methods.local.counts.responses
+    async with asyncio.timeout(SECONDS):
+        reader, writer = await watching(port)
+        methods.streams[0].stream.send([response_of(20_000_000)])
+        [connection] = handover._open
+        await until(lambda: connection.waits_for() is not None)
+        assert connection.transport.get_write_buffer_size() < 512 << 10
+        budget.make_room(budget.limit)
+        assert len(await reader.read()) < 20_000_000
+    assert (methods.streams[0].is_closed, budget.used) == (True, 0)
+    writer.close()
+
+
+async def test_idle_stream_does_not_keep_its_last_response(port: int, methods: Methods) -> None:
+    async with asyncio.timeout(SECONDS):
+        watches = [await watching(port) for _ in range(8)]
+        tracemalloc.start()
+        try:
+            for echo, (reader, _) in zip(methods.streams, watches, strict=True):
+                echo.stream.send([response_of(1_000_000)])
+                await line(reader)
+            assert tracemalloc.get_traced_memory()[0] < 4_000_000
+        finally:
+            tracemalloc.stop()
+    for _, writer in watches:
+        writer.close()
+
+
+async def test_stop_closes_streams_with_an_error_after_the_current_line(
+    port: int, methods: Methods, handover: Http1Handover
+) -> None:
+    """As in etcd, the last line says UNAVAILABLE, and the response is complete."""
+    async with asyncio.timeout(SECONDS):
+        (idle, idle_writer), (busy, busy_writer) = await watching(port), await watching(port)
+        spoken = await asyncio.to_thread(WebSocket, "127.0.0.1", port, "/v3/watch")
+        spoken.send('{"create_request":{}}')
+        await asyncio.to_thread(spoken.receive)
+        methods.streams[1].stream.send([response_of(10_000_000)])
+        await until(lambda: any(connection.waits_for() for connection in handover._open))
+        stopping = asyncio.create_task(handover.stop(2 * SECONDS))
+        assert "result" in await line(busy)
+        errors = [json.loads(await asyncio.to_thread(spoken.receive) or "")]
+        for reader in (idle, busy):
+            errors.append(json.loads(await reader.readexactly(int(await reader.readline(), 16))))
+            assert await reader.read() == b"\r\n0\r\n\r\n"
+        await stopping
+    assert {(one["error"]["grpc_code"], one["error"]["message"]) for one in errors} == {(14, STOPPED.message)}
+    await asyncio.to_thread(spoken.close)
+    idle_writer.close()
+    busy_writer.close()
 
 
 async def test_stream_closes_if_the_client_disconnects_in_the_middle_of_its_body(port: int, methods: Methods) -> None:

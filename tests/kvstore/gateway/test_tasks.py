@@ -15,6 +15,7 @@ from kvstore.gateway.metrics.tasks import task_metrics
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from tests.kvstore.gateway.test_json import SECONDS, begin, line, post
 from tests.kvstore.services.member import RunningMember
+from tests.support.waiting import until
 
 PAYLOAD = base64.b64encode(b'[["cat.png"],{}]').decode()
 
@@ -85,6 +86,47 @@ async def test_task_lifecycle_works_over_json_and_updates_the_metrics(port: int,
     found = metrics(member)
     assert found["kvstore_tasks_completed_total", "images"] == 1
     assert found["kvstore_task_attempts_failed_total", "images"] == 1
+
+
+@pytest.mark.parametrize("queue", ["default", "kvstore/subscription/billing"], ids=["worker", "consumer"])
+@pytest.mark.parametrize("is_chunked", [False, True], ids=["with a length", "chunked"])
+async def test_plain_post_receives_attempts_until_it_disconnects(
+    port: int, member: RunningMember, queue: str, is_chunked: bool
+) -> None:
+    async def ask(route: str, **document: Any) -> Any:
+        status, answer = await post(port, f"/v3/{route}", json.dumps(document).encode())
+        assert status == 200, answer
+        return answer
+
+    await ask("subscriptions/set", subscription={"name": "billing", "pattern": "orders"})
+    lease = (await ask("lease/grant", TTL=60))["ID"]
+    hello = json.dumps({"worker": lease, "queues": [queue], "capacity": 1}).encode()
+    if is_chunked:
+        body = b"%x\r\n%b\r\n0\r\n\r\n" % (len(hello), hello)
+        reader, writer = await begin(port, "/v3/tasks/work", body, transfer_encoding="chunked")
+    else:
+        reader, writer = await begin(port, "/v3/tasks/work", hello)
+    async with asyncio.timeout(SECONDS):
+        await reader.readuntil(b"\r\n\r\n")
+        await line(reader)
+        for _ in range(2):
+            if queue == "default":
+                await ask("tasks/submit", tasks=[{"name": "resize"}])
+            else:
+                await ask("kv/put", key=base64.b64encode(b"kvstore/topics/orders/").decode(), value="Nw==")
+            [attempt] = (await line(reader))["result"]["attempts"]
+            assert queue == "default" or attempt["change"]["event"]["kv"]["value"] == "Nw=="
+            assert (await ask("tasks/complete", id=attempt["task"]["id"], token=attempt["token"]))["completed"]
+    writer.close()
+    await until(lambda: not member.server.tasks.ledger.workers[int(lease)].row.capacity)
+
+
+async def test_invalid_later_request_of_a_worker_fails_its_stream(port: int) -> None:
+    _, lease = await post(port, "/v3/lease/grant", b'{"TTL": 60}')
+    reader, writer = await begin(port, "/v3/tasks/work", b'{"worker": %b} {"beats": 7}' % lease["ID"].encode())
+    async with asyncio.timeout(SECONDS):
+        await reader.readuntil(b'{"error":')
+    writer.close()
 
 
 async def test_task_errors_map_to_http_statuses(port: int) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
@@ -14,9 +15,15 @@ import uvloop
 from kvstore.rpc.server.http1 import Http1Handover, Http1Limits, Http1Listener
 from kvstore.rpc.tls import ServerTls, client_context
 from tests.support.certificates import Certificates
+from tests.support.waiting import until
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 GET = b"GET /x HTTP/1.1\r\nhost: a\r\n\r\n"
+POST = b"POST /x HTTP/1.1\r\nhost: a\r\n\r\n"
+WEBSOCKET = (
+    b"GET /x HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n"
+    b"sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+)
 WAIT_SECONDS = 20.0  # a test that takes longer is considered hung
 NARROW = Http1Limits(connections_max=1, still_seconds=0.1)
 BIG = 8 * 1024 * 1024
@@ -261,23 +268,60 @@ def test_oversized_request_head_is_rejected(run: Callable[[Awaitable[None]], Non
     run(test())
 
 
-def test_connection_beyond_the_limit_gets_503(run: Callable[[Awaitable[None]], None]) -> None:
+def test_connection_beyond_the_limit_serves_one_get_and_refuses_the_rest(
+    run: Callable[[Awaitable[None]], None],
+) -> None:
     async def test() -> None:
         async with port(limits=Http1Limits(connections_max=2)) as opened:
             kept = [await opened.connect() for _ in range(2)]
             for reader, writer in kept:
-                assert (await ask(reader, writer, GET))[0] == 200
-            reader, writer = await opened.connect()
-            writer.write(GET)
-            assert (await reader.read()).startswith(b"HTTP/1.1 503 ")
-            writer.close()
+                assert (await ask(reader, writer, POST))[0] == 200
+            for request, wanted in ((GET, 200), (POST, 503), (WEBSOCKET, 503)):
+                reader, writer = await opened.connect()
+                status, body = await ask(reader, writer, request)
+                assert status == wanted
+                assert status == 200 or "too many HTTP connections" in json.loads(body)["message"]
+                await gone(reader)
+                writer.close()
             kept[0][1].close()
-            while opened.handover.connections == 2:
-                await asyncio.sleep(0.01)
+            await until(lambda: opened.handover.connections == 1)
             reader, writer = await opened.connect()
-            assert (await ask(reader, writer, GET))[0] == 200
+            assert (await ask(reader, writer, POST))[0] == 200
             for _, open_writer in (*kept, (reader, writer)):
                 open_writer.close()
+
+    run(test())
+
+
+def test_refused_client_can_finish_sending_its_body(run: Callable[[Awaitable[None]], None]) -> None:
+    async def test() -> None:
+        async with port(limits=Http1Limits(connections_max=0)) as opened:
+            reader, writer = await opened.connect()
+            head = b"POST /x HTTP/1.1\r\nhost: a\r\ncontent-length: %d\r\n\r\n" % BIG
+            assert (await ask(reader, writer, head))[0] == 503
+            writer.write(bytes(BIG))
+            await writer.drain()
+            assert await reader.read() == b""
+            writer.close()
+
+    run(test())
+
+
+def test_spare_connections_are_limited_in_number_and_time(run: Callable[[Awaitable[None]], None]) -> None:
+    async def test() -> None:
+        async with port(limits=Http1Limits(connections_max=0, spare_max=1, spare_seconds=60)) as opened:
+            _, spare = await opened.connect()
+            spare.write(b"GET /wait HTTP/1.1\r\nhost: a\r\n\r\n")
+            await opened.app.waiting.wait()
+            reader, writer = await opened.connect()
+            assert (await ask(reader, writer, GET))[0] == 503
+            spare.close()
+            writer.close()
+        async with port(limits=Http1Limits(connections_max=0, spare_seconds=0.01)) as opened:
+            reader, writer = await opened.connect()
+            writer.write(b"GET")
+            await gone(reader)
+            writer.close()
 
     run(test())
 
@@ -287,7 +331,7 @@ async def takes_a_place(opened: Port) -> None:
     answer = b""
     while not answer.startswith(b"HTTP/1.1 200 "):
         reader, writer = await opened.connect()
-        writer.write(b"GET /x HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
+        writer.write(b"POST /x HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
         with contextlib.suppress(ConnectionError):
             answer = await reader.read()
         writer.close()
@@ -397,7 +441,9 @@ def test_stop_lets_a_request_finish_and_closes_idle_connections(run: Callable[[A
     run(test())
 
 
-def test_stop_cancels_requests_when_the_grace_period_expires(run: Callable[[Awaitable[None]], None]) -> None:
+def test_stop_cancels_requests_when_the_grace_period_expires(
+    run: Callable[[Awaitable[None]], None], caplog: pytest.LogCaptureFixture
+) -> None:
     async def test() -> None:
         async with port() as opened:
             reader, writer = await opened.connect()
@@ -409,6 +455,7 @@ def test_stop_cancels_requests_when_the_grace_period_expires(run: Callable[[Awai
             writer.close()
 
     run(test())
+    assert caplog.text == ""
 
 
 def test_separate_https_port_serves_a_renewed_certificate(

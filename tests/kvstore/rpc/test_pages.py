@@ -119,7 +119,8 @@ class Port:
         self.rpc = make_server(ServerOptions(tls=ServerTls(cert_file=pair.cert, key_file=pair.key)), "native")
         self.rpc.add_calls("/etcdserverpb.KV/Put", self.put)
         self.rpc.add_stream("/etcdserverpb.Watch/Watch", self.watch)
-        self.rpc.http1 = Http1Handover(Access(pages, Gateway(self.rpc.local, 1 << 20)))
+        gateway = Gateway(self.rpc.local, 1 << 20)
+        self.rpc.http1 = Http1Handover(Access(pages, gateway), close_streams=gateway.close_streams)
 
     def put(self, calls: list[Call]) -> None:
         for call in calls:
@@ -248,13 +249,15 @@ async def test_request_timeout_is_extended_while_data_keeps_arriving(certificate
         client.transport.close()
 
 
-async def test_stop_does_not_wait_for_streaming_responses(certificates: Certificates) -> None:
+async def test_stop_closes_streams_at_once_with_an_error_line(certificates: Certificates) -> None:
     async with served(certificates) as port:
         client = await port.connect()
         watch = client.ask("POST", "/v3/watch", b'{"create_request":{}}')
         await client.until(lambda: client.bodies.get(watch))
         await asyncio.wait_for(port.rpc.stop(60), SECONDS)
         assert port.streams[0].is_closed.is_set()
+        await client.until(lambda: watch in client.ended)
+        assert json.loads(client.bodies[watch].splitlines()[-1])["error"]["grpc_code"] == 14
 
 
 async def test_plaintext_http2_serves_only_grpc(certificates: Certificates) -> None:
