@@ -11,10 +11,12 @@ from kvstore.auth import manage
 from kvstore.backup.complete import codec
 from kvstore.backup.etcd import save
 from kvstore.client import topics as client_topics
-from kvstore.common import durations, idempotency, memory_budget, task_rules, topics, transactions
+from kvstore.common import descriptors, durations, idempotency, memory_budget, task_rules, topics, transactions
 from kvstore.mvcc import entry_cost, store, ttls
 from kvstore.mvcc.watch.limits import WatchLimits
+from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server import rate_limits
+from kvstore.rpc.server.http1 import Http1Limits
 from kvstore.server import passwords, user_quotas
 from kvstore.server.data import backups
 from kvstore.server.maintenance import alarms, history_retention, space_quota
@@ -191,6 +193,12 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "operations read | {} keys and {} | {} keys and {}": [*SHARE, *ENTRY],
     "count twice | {} keys and {} | {} keys and {}": [*SHARE, *ENTRY],
     "copies | {} | {}": [size(entry_cost.SHARE_COPIED_BYTES), size(entry_cost.ENTRY_COPIED_BYTES)],
+    # Connections
+    "half of that limit, at most {}": [descriptors.RESERVE_MAX],
+    "| gRPC and other HTTP/2 | {}": [ServerOptions().connections_max],
+    "| HTTP/1.1 and WebSocket | {}": [Http1Limits().connections_max],
+    "has stalled for {} s": [Http1Limits().still_seconds],
+    "| spare HTTP/1.1 connections | {}, each for {} s": [Http1Limits().spare_max, Http1Limits().spare_seconds],
     # Streams
     "(each method by itself) | {} | {}": [*user_quotas.SLOTS],
     "| `Diff` | {} | {}": [*user_quotas.SLOTS_BY_METHOD["/kvstore.v1.History/Diff"]],
