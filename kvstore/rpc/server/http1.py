@@ -192,8 +192,8 @@ class Http1Handover:
     def _has_slot(self, transport: asyncio.Transport) -> bool:
         count = len(self._open) - len(self._spare)
         found = transport.get_extra_info("socket")
-        # A relay owns the socket in a process with the same limit, where the count approximates the descriptor.
-        descriptor = count if found is None else found.fileno()
+        # A relay reports the descriptor in its own process, which has the same limit.
+        descriptor: int = (transport.get_extra_info("descriptor") or 0) if found is None else found.fileno()
         return count < self.limits.connections_max and descriptor < http1_ceiling()
 
     def _evict_stalled(self) -> None:

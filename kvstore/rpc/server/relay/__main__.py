@@ -39,6 +39,7 @@ class Client(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         known = {name: transport.get_extra_info(name) for name in ("peername", "sockname", "peercert")}
+        known["descriptor"] = transport.get_extra_info("socket").fileno()
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             known["alpn"] = tls.selected_alpn_protocol()
         self._member.clients[self._number] = self
