@@ -11,10 +11,15 @@ from typing import Any, Final, final
 
 from kvstore.client.durations import InvalidOption
 from kvstore.common import codec
+from kvstore.tasks.errors import NonRetryable
 
 USE_KEYWORDS: Final = "if the task's decorator supplies arguments of its own, pass yours by keyword"
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
+
+
+class InvalidPayload(NonRetryable, ValueError):
+    """A task's payload is not a list of arguments, so no version of its function could be called with it."""
 
 
 @final
@@ -74,9 +79,7 @@ class Signature:
                 warnings.warn(f"an argument of the task {self._name} {change}; {USE_KEYWORDS}", stacklevel=4)
 
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
-        call = json.loads(payload or b"[[], {}]")
-        # A third element holds the ids of a group's tasks (group_ids.py).
-        args, kwargs = call[:2] if len(call) == 3 and isinstance(call[2], dict) else call
+        args, kwargs = _load_arguments(self._name, payload)
         return (args, kwargs) if self._is_plain else self._convert(codec.decode, args, kwargs)
 
     def normalise(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
@@ -129,6 +132,24 @@ class Signature:
 def dump_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
     """Return the payload for arguments that are JSON data."""
     return _dump(f"the arguments of the task {name}", [args, kwargs])
+
+
+def _load_arguments(name: str, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
+    reason = ""
+    try:
+        call = json.loads(payload or b"[[], {}]")
+    except (ValueError, RecursionError) as error:  # deeply nested JSON raises RecursionError
+        call, reason = None, f" ({error})"
+    # A third element holds the ids of a group's tasks (group_ids.py).
+    if isinstance(call, list) and len(call) in (2, 3) and all(isinstance(one, dict) for one in call[1:]):
+        if isinstance(call[0], list):
+            return call[0], call[1]
+        if call[0] in ({}, ""):  # unambiguous, and some encoders, such as Lua's, write an empty list as {}
+            return [], call[1]
+    raise InvalidPayload(
+        f"the payload of the task {name} must be JSON of the form [[positional arguments], {{keyword arguments}}], "
+        f"not {payload[:200]!r}{reason}"
+    )
 
 
 def _dump(what: str, data: object) -> bytes:
