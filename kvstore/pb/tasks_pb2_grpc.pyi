@@ -9,6 +9,7 @@ Conventions for all services of kvstore.v1:
 - `header` is etcd's response header, with the ids of the cluster and of the member, and the store's revision.
 - `key` and `range_end` select keys as in etcd's RangeRequest. If both are "\\0", they select every key.
 - Permissions apply only while authentication is enabled.
+- docs/reference/wire-conventions.md has the formats of payloads, results and messages, and how to generate code.
 
 Errors that the RPCs have in common, and that their comments do not repeat:
 - INVALID_ARGUMENT: a field breaks a rule in its comment, or the request is too large. As in etcd, it is also
