@@ -1,0 +1,217 @@
+// A consumer and a worker in Go, on one connection with etcd's client. docs/reference/wire-conventions.md says how to
+// run it.
+//
+// For each message of the topic "signups", it submits the task greet(name), runs that task as a worker, and signals the
+// greeting to the workflow run that the message's header "run" names.
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"os"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "example/kvstore/v1"
+)
+
+const pause = 200 * time.Millisecond
+
+// A handler returns what to commit for an attempt.
+type handler func(*pb.TaskAttempt) (*pb.TaskCompleteRequest, error)
+
+var (
+	etcd  *clientv3.Client
+	tasks pb.TasksClient
+
+	errInvalid = errors.New("invalid input") // No retry can cure it.
+)
+
+func main() {
+	var err error
+	etcd, err = clientv3.New(clientv3.Config{
+		Endpoints:            os.Args[1:],
+		DialKeepAliveTime:    10 * time.Second,
+		DialKeepAliveTimeout: 5 * time.Second,
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	tasks = pb.NewTasksClient(etcd.ActiveConnection())
+
+	group := &pb.Subscription{Name: "greeter", Pattern: "signups"}
+	if _, err := call(tasks.SetSubscription, &pb.TaskSetSubscriptionRequest{Subscription: group, Keep: true}); err != nil {
+		log.Fatal(err)
+	}
+	go serve("kvstore/subscription/greeter", consume)
+	serve("greetings", greet)
+}
+
+// greet runs the task greet(name).
+func greet(attempt *pb.TaskAttempt) (*pb.TaskCompleteRequest, error) {
+	var args []string
+	var kwargs map[string]any
+	err := json.Unmarshal(attempt.Task.Payload, &[]any{&args, &kwargs})
+	if err != nil || attempt.Task.Name != "greet" || len(args) != 1 || len(kwargs) != 0 {
+		return nil, fmt.Errorf(`%w: expected the task greet with the payload [["name"], {}]`, errInvalid)
+	}
+	result, err := json.Marshal("Hello, " + args[0])
+	return &pb.TaskCompleteRequest{Result: result}, err
+}
+
+// consume handles a message of the topic.
+func consume(attempt *pb.TaskAttempt) (*pb.TaskCompleteRequest, error) {
+	if attempt.Change == nil {
+		return nil, fmt.Errorf("%w: messages were pruned before they were read", errInvalid)
+	}
+	name, headers := openEnvelope(attempt.Change.Event.Kv.Value)
+	if headers["run"] == "" {
+		return nil, fmt.Errorf(`%w: the message has no header "run"`, errInvalid)
+	}
+	payload, err := json.Marshal([]any{[]any{string(name)}, map[string]any{}})
+	if err != nil {
+		return nil, err
+	}
+	// The id comes from the message, so a repeated attempt finds the task of the first one.
+	result, err := submitAndWait(&pb.Task{Id: "greet/" + attempt.Task.Id, Queue: "greetings", Name: "greet", Payload: payload})
+	if err != nil {
+		return nil, err
+	}
+	// The signal commits with the acknowledgement, so it is sent exactly once.
+	signal := &pb.KeysOp_RequestSignal{RequestSignal: &pb.SignalRequest{Id: headers["run"], Name: "greeted", Data: result}}
+	return &pb.TaskCompleteRequest{KeysTxn: &pb.KeysTxnRequest{Success: []*pb.KeysOp{{Request: signal}}}}, nil
+}
+
+// openEnvelope splits the stored value of a message into its body and its headers.
+func openEnvelope(value []byte) ([]byte, map[string]string) {
+	var headers map[string]string
+	head, body, found := bytes.Cut(value, []byte("\n"))
+	if found && bytes.HasPrefix(head, []byte("\x00{")) && json.Unmarshal(head[1:], &headers) == nil {
+		return body, headers
+	}
+	return value, nil
+}
+
+// submitAndWait submits a task and returns its result.
+func submitAndWait(task *pb.Task) ([]byte, error) {
+	submitted, err := call(tasks.Submit, &pb.TaskSubmitRequest{Tasks: []*pb.Task{task}})
+	if err != nil {
+		return nil, err
+	}
+	for {
+		found, err := call(tasks.Get, &pb.TaskGetRequest{Id: submitted.Ids[0], Wait: true})
+		if err != nil {
+			return nil, err
+		}
+		switch found.Status.State {
+		case pb.TaskState_DONE:
+			return found.Status.Result, nil
+		case pb.TaskState_FAILED, pb.TaskState_CANCELLED:
+			return nil, fmt.Errorf("the task is %v: %s", found.Status.State, found.Status.Error)
+		}
+	}
+}
+
+// serve works on a queue for ever. It keeps its lease across connections, and takes a new one if that has expired.
+func serve(queue string, handle handler) {
+	for {
+		lease, err := call(func(ctx context.Context, ttl int64, _ ...grpc.CallOption) (*clientv3.LeaseGrantResponse, error) {
+			return etcd.Grant(ctx, ttl)
+		}, 10)
+		if err != nil {
+			log.Fatal(err)
+		}
+		renewals, err := etcd.KeepAlive(context.Background(), lease.ID)
+		if err != nil {
+			log.Fatal(err)
+		}
+		go func() {
+			for range renewals { // etcd's client logs warnings unless they are read.
+			}
+		}()
+		for {
+			err = work(&pb.TaskWorkRequest{Worker: int64(lease.ID), Queues: []string{queue}, Capacity: 1}, handle)
+			if !isTransient(err) {
+				break
+			}
+			time.Sleep(pause)
+		}
+		if status.Code(err) != codes.NotFound {
+			log.Fatal(err)
+		}
+	}
+}
+
+// work handles the attempts of one stream, and returns the reason why the stream has closed.
+func work(registration *pb.TaskWorkRequest, handle handler) error {
+	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(context.Background()))
+	defer cancel()
+	stream, err := tasks.Work(ctx)
+	if err != nil {
+		return err
+	}
+	_ = stream.Send(registration) // If this fails, Recv returns the reason.
+	for {
+		response, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		for _, attempt := range response.Attempts {
+			run(attempt, handle)
+		}
+	}
+}
+
+// run completes or fails an attempt.
+func run(attempt *pb.TaskAttempt, handle handler) {
+	completion, err := handle(attempt)
+	if err == nil {
+		completion.Id, completion.Token = attempt.Task.Id, attempt.Token
+		_, err = call(tasks.Complete, completion)
+	}
+	if err == nil {
+		log.Print("completed ", attempt.Task.Id)
+		return
+	}
+	log.Print("failed ", attempt.Task.Id, ": ", err)
+	failure := &pb.TaskFailRequest{Id: attempt.Task.Id, Token: attempt.Token, Error: err.Error(), IsFinal: errors.Is(err, errInvalid)}
+	// FailedPrecondition means that the attempt is already over.
+	if _, err := call(tasks.Fail, failure); err != nil && status.Code(err) != codes.FailedPrecondition {
+		log.Fatal(err)
+	}
+}
+
+// call repeats a request until the cluster has accepted or refused it. The request must be idempotent.
+func call[Request, Response any](method func(context.Context, Request, ...grpc.CallOption) (Response, error), request Request) (Response, error) {
+	for {
+		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
+		response, err := method(ctx, request)
+		cancel()
+		if !isTransient(err) {
+			return response, err
+		}
+		time.Sleep(pause)
+	}
+}
+
+func isTransient(err error) bool {
+	code := status.Code(err)
+	var wrapped interface{ Code() codes.Code } // etcd's client wraps the errors of its own methods.
+	if errors.As(err, &wrapped) {
+		code = wrapped.Code()
+	}
+	switch code {
+	case codes.Unavailable, codes.DeadlineExceeded, codes.ResourceExhausted, codes.Internal, codes.Canceled:
+		return true
+	}
+	return err == io.EOF || errors.Is(err, context.DeadlineExceeded)
+}
