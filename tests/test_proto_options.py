@@ -51,4 +51,4 @@ def test_java_accessors_do_not_collide(files: list[FileDescriptorProto]) -> None
         for field in message.field
         if field.name in taken
     ]
-    assert colliding == ["TaskEnd.error_bytes"]  # a row of the store; the manual says to delete its classes
+    assert colliding == []

@@ -3267,7 +3267,7 @@ class TaskEnd(_message.Message):
     TIME_FIELD_NUMBER: _builtins.int
     TIMER_FIELD_NUMBER: _builtins.int
     UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
-    ERROR_BYTES_FIELD_NUMBER: _builtins.int
+    ERROR_SIZE_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     token: _builtins.int
     """Fencing token of the attempt that finished the task."""
@@ -3279,7 +3279,7 @@ class TaskEnd(_message.Message):
     timer: _builtins.int
     """Number of the timer that deletes the task."""
     unread_signals: _builtins.int
-    error_bytes: _builtins.int
+    error_size: _builtins.int
     """Bytes of `error` that count towards the storage quota."""
     def __init__(
         self,
@@ -3293,11 +3293,11 @@ class TaskEnd(_message.Message):
         time: _builtins.int = ...,
         timer: _builtins.int = ...,
         unread_signals: _builtins.int = ...,
-        error_bytes: _builtins.int = ...,
+        error_size: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "error_bytes", b"error_bytes", "result", b"result", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "error_size", b"error_size", "result", b"result", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

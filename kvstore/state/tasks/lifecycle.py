@@ -234,8 +234,8 @@ class Lifecycle:
             end.unread_signals = unread_signals
         if result or error or delivery.error_bytes:
             end.result, end.error = result, error
-            end.error_bytes = len(error.encode()) if self.counts_errors else 0
-            self.ledger.totals.bytes += len(result) + end.error_bytes - delivery.error_bytes
+            end.error_size = len(error.encode()) if self.counts_errors else 0
+            self.ledger.totals.bytes += len(result) + end.error_size - delivery.error_bytes
         self.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         if state == FAILED:
             self.ledger.touch(delivery.queue).dead += 1
@@ -334,7 +334,7 @@ class Lifecycle:
 
     def delete_end(self, task: Task, end: TaskEnd) -> None:
         self.rows.delete_large(ENDS + task.id.encode(), end.ByteSize())
-        self.ledger.totals.bytes -= len(end.result) + end.error_bytes
+        self.ledger.totals.bytes -= len(end.result) + end.error_size
         if end.state == FAILED:
             self.ledger.touch(task.queue).dead -= 1
         if end.state != DONE:

@@ -22,7 +22,7 @@ def count_totals(rows: TaskRows, number: int) -> LedgerTotals:
     size = sum(schedules)
     size += sum(len(task) + TASK_BYTES for task in _values(rows, TASKS))
     size += sum(len(part) + TASK_BYTES * len(TaskSubmitRequest.FromString(part).tasks) for part in _values(rows, PARTS))
-    size += sum(len(end.result) + end.error_bytes for end in map(TaskEnd.FromString, _values(rows, ENDS)))
+    size += sum(len(end.result) + end.error_size for end in map(TaskEnd.FromString, _values(rows, ENDS)))
     size += sum(Delivery.FromString(delivery).error_bytes for _, delivery in all_rows(rows, DELIVERIES))
     size += sum(len(entry) + ENTRY_BYTES for entry in _values(rows, ENTRIES))
     return LedgerTotals(number=number, bytes=size, schedules=len(schedules))

@@ -139,7 +139,6 @@ def test_generated_java_works_beside_jetcd(tmp_path: Path) -> None:
         chmod +x lib/*.exe
         lib/protoc-3*.exe --fatal_warnings --plugin=protoc-gen-grpc-java=$(echo lib/protoc-gen-grpc-java-*.exe) \\
             -I proto --java_out=. --grpc-java_out=. proto/kvstore/v1/{{history,keys,quota,tasks}}.proto
-        rm kvstore/v1/TaskEnd*.java
         javac -cp 'lib/*' -d classes BesideJetcd.java kvstore/v1/*.java
         """,
         tmp_path,
