@@ -45,7 +45,7 @@ PYTHON ?= $(shell for p in /usr/bin/python3 python3.11 python3.12 python3.13 pyt
 
 # The licences allowed in an install (RUN) and in development (DEV). Tools that are not shipped may also be under the MPL.
 LICENSES_RUN := MIT;BSD;Apache;ISC;PSF;Python Software Foundation;0BSD
-LICENSES_DEV := $(LICENSES_RUN);MPL-2.0;Mozilla Public License 2.0
+LICENSES_DEV := $(LICENSES_RUN);MPL-2.0;Mozilla Public License 2.0;ZPL-2.1
 
 # `make help` shows each target that has a `## text`, under the last `##@ heading`. A target with `## FAMILY: text` is
 # listed by `make FAMILY WHAT=list` instead, and runs as `make FAMILY WHAT=name`. Its name is the target without "FAMILY-".
@@ -235,6 +235,8 @@ chart: $(DEV_READY) build/kubernetes/.ready ## suite: the Helm chart on a real c
 alerts: MINUTES = 10
 alerts: $(DEV_READY) build/prometheus/bin/prometheus ## suite: a real Prometheus watches members under load for MINUTES; no alert may fire (micromamba)
 	$(BIN)/python -m tests.live_alerts build/prometheus/bin/prometheus $(MINUTES)
+proxies: $(DEV_READY) build/proxies/.ready ## suite: a worker, a lock, a watch and a consumer behind nginx, HAProxy and Traefik (micromamba, apt)
+	$(BIN)/python -m tests.live_proxies build/proxies $(ARGS)
 windows: build/windows/.ready ## suite: the client on a Windows build of Python from conda-forge (Wine, micromamba)
 	WINDOWS_PYTHON="env WINEDEBUG=-all WINEPREFIX=$(CURDIR)/build/windows/wine WINEPATH=$(CURDIR)/build/windows/Library/bin \
 		PYTHONPATH=$(CURDIR) wine $(CURDIR)/build/windows/python.exe" $(PYTEST) -rA tests/compat/platforms -m long $(ARGS)
@@ -384,6 +386,15 @@ build/kubernetes/.ready:
 	rm -rf build/kubernetes
 	micromamba create -q -y -p $(CURDIR)/build/kubernetes --override-channels -c conda-forge \
 		kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4 bubblewrap
+	@touch $@
+
+# conda-forge has no HAProxy. Debian's is only unpacked, because installing it would start a service.
+build/proxies/.ready:
+	rm -rf $(@D)
+	micromamba create -q -y -p $(CURDIR)/$(@D) --override-channels -c conda-forge nginx traefik
+	cd $(@D) && apt-get download -qq haproxy liblua5.3-0 libopentracing-c-wrapper0 libopentracing1 && \
+		for one in *.deb; do dpkg -x $$one debian; done && \
+		ln -s ../debian/usr/sbin/haproxy bin && ln -s debian/usr/lib/*-linux-gnu haproxy-libraries
 	@touch $@
 
 build/prometheus/bin/prometheus:

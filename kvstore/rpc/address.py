@@ -5,8 +5,10 @@ Addresses use gRPC's notation: "host:port" or "unix:PATH".
 
 import asyncio
 import ipaddress
+import os
 import socket
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -83,7 +85,7 @@ async def _race(found: Sequence[Any]) -> socket.socket:
     async def attempt(family: int, kind: int, protocol: int, _name: str, address: Any) -> socket.socket:
         sockets.append(made := socket.socket(family, kind, protocol))
         made.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(made, address)
+        await _connect_socket(made, address)
         return made
 
     sockets: list[socket.socket] = []
@@ -113,3 +115,20 @@ async def _race(found: Sequence[Any]) -> socket.socket:
     if winner is None:
         raise errors[-1]
     return winner
+
+
+async def _connect_socket(made: socket.socket, address: Any) -> None:
+    loop = asyncio.get_running_loop()
+    if isinstance(loop, asyncio.BaseEventLoop):
+        await loop.sock_connect(made, address)
+        return
+    # uvloop's `sock_connect` would start its threads, even for a numeric address.
+    with suppress(BlockingIOError):
+        made.connect(address)
+    loop.add_writer(made.fileno(), (writable := asyncio.Event()).set)
+    try:
+        await writable.wait()
+    finally:
+        loop.remove_writer(made.fileno())
+    if number := made.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        raise OSError(number, os.strerror(number))

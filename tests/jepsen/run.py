@@ -12,6 +12,7 @@ import sys
 import sysconfig
 import time
 from collections.abc import Iterable
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,7 @@ from tests.jepsen.checkers.votes import Voter, check_votes
 from tests.jepsen.disk import Disk
 from tests.jepsen.engine import image_build
 from tests.jepsen.faults import FAULTS, NEMESES, Fault, System, Told
+from tests.jepsen.faults.connections import CONNECTIONS, Relays
 from tests.jepsen.faults.versions import OLDER, bootstrapped_by_older
 from tests.jepsen.guard import ROOT
 from tests.jepsen.network import Network
@@ -224,7 +226,9 @@ class Run:
                 network, self.options.members, self.path, disks=needs_disks(able), ours=ours, more=flags_of(able)
             )
             change(system, self.options)
-            with bootstrapped_by_older(system) if "upgrade" in able else system:
+            with bootstrapped_by_older(system) if "upgrade" in able else system, ExitStack() as stack:
+                if CONNECTIONS.keys() & able:
+                    system.relays = stack.enter_context(Relays(system).running())
                 system.cluster.wait_leader()
                 self.build = logged_build(system.cluster.members[0])
                 before = self._prepare(system) if ours else {}
@@ -296,9 +300,10 @@ class Run:
 
     def _start_worker(self, system: System) -> subprocess.Popen[bytes]:
         options = self.options
+        members = {member.name: member.target for member in system.cluster.members}
         spec = {
             "workload": options.workload,
-            "members": {member.name: member.target for member in system.cluster.members},
+            "members": {name: relay.at for name, relay in system.relays.by_name.items()} if system.relays else members,
             "seed": options.seed,
             "clients": options.clients,
             "rate": options.rate,

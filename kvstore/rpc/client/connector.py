@@ -312,6 +312,8 @@ class Connector:
         self._reason = f"failed to connect to all addresses; last error: UNKNOWN: {self._address}: {_text(error)}"
         if self._tls is None and session is not None and not isinstance(error, TimeoutError):
             self._reason += "; if the port serves TLS, use https://"
+        elif self._tls is not None and isinstance(error, ConnectionResetError):
+            self._reason += "; if the port serves no TLS, use http://"
         self._skipped += 1
         options = self._options
         backoff = min(
@@ -337,4 +339,4 @@ def _text(error: Exception) -> str:
         return f"Ssl handshake failed: {error}" + "; if the port serves no TLS, use http://" * is_plain
     if isinstance(error, OSError) and error.errno:
         return f"Failed to connect to remote host: {os.strerror(error.errno)} ({error.errno})"
-    return f"Failed to connect to remote host: {error}"
+    return f"Failed to connect to remote host: {str(error) or 'the connection was closed'}"

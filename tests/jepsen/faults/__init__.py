@@ -6,6 +6,7 @@ The probe checks a fault's `needs` against this machine. docs/internals/fault-in
 from tests.jepsen.faults.autopilot import AUTOPILOT
 from tests.jepsen.faults.base import Fault, System, Told
 from tests.jepsen.faults.clocks import CLOCKS
+from tests.jepsen.faults.connections import CONNECTIONS
 from tests.jepsen.faults.disks import DISKS
 from tests.jepsen.faults.failpoints import FAILPOINTS
 from tests.jepsen.faults.links import LINKS
@@ -28,5 +29,6 @@ FAULTS: dict[str, type[Fault]] = {
     **FAILPOINTS,
     **VERSIONS,
 }
-# Everything that --nemesis can name. The value "all" selects only FAULTS, since the scenarios are composed of them.
-NEMESES = {**FAULTS, **SCENARIOS}
+# Everything that --nemesis can name. The value "all" selects only FAULTS, since the scenarios are composed of them,
+# and relays would hide from the clients what the other faults do to their packets.
+NEMESES = {**FAULTS, **CONNECTIONS, **SCENARIOS}

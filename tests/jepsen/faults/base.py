@@ -25,6 +25,7 @@ class System:
     network: Network
     cluster: Cluster
     disks: dict[str, Disk] = field(default_factory=dict)  # by member name, if a fault needs disks
+    relays: Any = None  # the `Relays` through which the clients connect, if a fault needs them
 
     def __enter__(self) -> System:
         self.cluster.__enter__()

@@ -41,7 +41,10 @@ class NotDone(Exception):
 
 
 def _may_be_done(error: grpc.aio.AioRpcError | ClientError) -> bool:
-    return error.outcome_unknown if isinstance(error, ClientError) else error.code() not in DEFINITE_FAILURES
+    if isinstance(error, ClientError):
+        return error.outcome_unknown
+    # grpcio reports some resets of a stream with the codes of a server's refusals.
+    return error.code() not in DEFINITE_FAILURES or "RST_STREAM" in (error.details() or "")
 
 
 def _text(error: grpc.aio.AioRpcError | ClientError) -> str:

@@ -4,12 +4,10 @@ import asyncio
 import concurrent.futures
 import contextvars
 import os
-import socket
 import subprocess
 import sys
 import time
 from types import ModuleType
-from typing import Any
 
 import pytest
 
@@ -20,9 +18,10 @@ from kvstore.client.calls.idempotency import KeySource
 FORK_AFTER_A_LOOKUP = """
 import asyncio, os, socket, sys
 from kvstore.client.blocking import loop_thread
+from kvstore.rpc.address import connect
 
 listener = socket.create_server(("127.0.0.1", 0))
-loop_thread().run(asyncio.open_connection("localhost", listener.getsockname()[1]))
+loop_thread().run(connect(f"localhost:{listener.getsockname()[1]}", asyncio.Protocol))
 if os.fork():
     sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 """
@@ -31,23 +30,6 @@ if os.fork():
 @pytest.mark.slow
 def test_a_forked_child_exits_cleanly_after_its_parent_resolved_a_name() -> None:
     subprocess.run([sys.executable, "-c", FORK_AFTER_A_LOOKUP], timeout=60, check=True)
-
-
-def test_every_resolved_address_of_a_hostname_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    resolve = socket.getaddrinfo
-
-    def two_addresses(_: str, port: int, **options: Any) -> list[Any]:
-        return resolve("127.0.0.2", port, **options) + resolve("127.0.0.1", port, **options)
-
-    async def peer(port: int) -> Any:
-        _, writer = await asyncio.open_connection("member.invalid", port)
-        address = writer.get_extra_info("peername")
-        writer.close()
-        return address
-
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        monkeypatch.setattr(socket, "getaddrinfo", two_addresses)
-        assert loop_thread().run(peer(listener.getsockname()[1])) == listener.getsockname()
 
 
 @pytest.mark.parametrize(("name", "module"), [("gevent", ModuleType("gevent")), ("uvloop", None)])

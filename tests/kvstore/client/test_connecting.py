@@ -1,0 +1,196 @@
+"""How a client finds and keeps a connection: URLs, names, reasons for failures, replaced members, and its host."""
+
+import asyncio
+import logging
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import Client, SyncClient, errors
+from kvstore.client.calls import membership, resumption
+from kvstore.common.client_urls import ClientUrl, parse_endpoints
+from kvstore.embedded import Member
+from kvstore.kvctl.settings import resolve
+from kvstore.rpc import ChannelTls
+from kvstore.tasks import App
+from tests.kvstore.tasks.workers import working
+from tests.support.cluster import Cluster
+from tests.support.ports import free_ports
+from tests.support.relay import Relay
+from tests.support.waiting import WAIT_SECONDS, until
+
+UNDER_GEVENT = """
+from gevent import monkey; monkey.patch_all()
+import asyncio, sys, gevent
+from django.utils.asyncio import async_unsafe
+from kvstore.client import SyncClient
+
+def view():
+    client.put("color", "green")
+    async_unsafe(lambda: None)()  # the check that comes before each SQL query
+    return asyncio.run(asyncio.sleep(0, client.get("color").value))
+
+client = SyncClient(sys.argv[1], timeout=30)
+print(gevent.spawn(view).get().decode())
+"""
+
+
+@pytest.fixture(scope="module")
+def member():
+    with Member() as running:
+        yield running
+
+
+@pytest.mark.parametrize(
+    ("text", "url"),
+    [
+        ("a:1, http://b:2", ClientUrl(["a:1", "http://b:2"])),
+        ("unix:///run/a@b?c", ClientUrl(["unix:///run/a@b?c"])),
+        ("kvstore://a,[::1],b:2/", ClientUrl(["http://a:2379", "http://[::1]:2379", "http://b:2"])),
+        ("kvstore://ann:p%40ss@a:1", ClientUrl(["http://a:1"], "ann", "p@ss")),
+        ("kvstore://ann:p@:/,?#@a:1", ClientUrl(["http://a:1"], "ann", "p@:/,?#")),
+        ("https://ann:pw@a:1,https://b:2", ClientUrl(["https://a:1", "https://b:2"], "ann", "pw")),
+        ("kvstores://a?cacert=/ca.pem", ClientUrl(["https://a:2379"], files={"cacert": Path("/ca.pem")})),
+    ],
+)
+def test_urls(text, url):
+    assert parse_endpoints(text) == url
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "kvstore://:secret@a",
+        "kvstore://ann:secret@a?cacert=x",
+        "kvstores://a?password=secret",
+        "kvstores://ann:secret@a?cert=x",
+        "http://ann:secret@a:1,http://bob:secret@b:2",
+    ],
+)
+def test_a_bad_url_is_refused_without_its_password(text):
+    with pytest.raises(ValueError, match=r"URL|endpoints") as refusal:
+        Client(text)
+    assert "secret" not in str(refusal.value)
+
+
+async def test_one_variable_gives_clients_apps_and_kvctl_their_endpoints_and_credentials(monkeypatch):
+    with Member() as member:
+        async with Client(member.address) as root:
+            await root.auth.user_add("root", "s@cret")
+            await root.auth.role_add("root")
+            await root.auth.user_grant_role("root", "root")
+            await root.auth.enable()
+        monkeypatch.setenv("KVSTORE_URL", url := f"kvstore://root:s%40cret@{member.address}")
+        async with Client() as client, App() as app:
+            await client.put("color", "green")
+            assert (await app.client.get("color")).value == b"green"
+        with SyncClient() as blocking:
+            assert (await asyncio.to_thread(blocking.get, "color")).value == b"green"
+    settings = resolve({}, {"KVSTORE_URL": url})
+    assert (settings.endpoints, settings.user, settings.password) == ((f"http://{member.address}",), "root", "s@cret")
+    settings = resolve({}, {"KVSTORE_URL": url, "ETCDCTL_ENDPOINTS": "other:1"})
+    assert (settings.endpoints, settings.password or "") == (("other:1",), "")
+
+
+async def test_a_failure_to_connect_names_its_reason(member, certificates, tmp_path, monkeypatch):
+    async def reason(endpoint, ca=None):
+        async with Client(endpoint, tls=ca and ChannelTls(ca_file=ca), dial_timeout=2, timeout=WAIT_SECONDS) as client:
+            with pytest.raises(errors.NotConnected) as failure:
+                await client.get("color")
+        return str(failure.value)
+
+    def look_up(host, *arguments, **options):
+        if host == "absent.test":
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return real("127.0.0.1" if host == "other.test" else host, *arguments, **options)
+
+    real = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    with Cluster(1, tmp_path, tls=certificates) as cluster:
+        secure = cluster.members[0].target
+        expected = {
+            "certificate verify failed": reason(secure, certificates.other_ca),
+            "not valid for 'other.test'": reason(secure.replace("127.0.0.1", "other.test"), certificates.ca),
+            "absent.pem": reason(secure, tmp_path / "absent.pem"),
+            "use https://": reason(f"http://{secure}"),
+            "use http://": reason(f"https://{member.address}", certificates.ca),
+            "DNS resolution failed": reason("absent.test:2379"),
+            "Connection refused": reason(f"127.0.0.1:{free_ports(1)[0]}"),
+        }
+        found = dict(zip(expected, await asyncio.gather(*expected.values()), strict=True))
+    assert {part: text for part, text in found.items() if part not in text} == {}
+
+
+@pytest.mark.parametrize("accepts", [False, True], ids=["drops packets", "accepts and says nothing"])
+async def test_a_name_connects_although_its_first_address_is_silent(member, monkeypatch, accepts):
+    with ExitStack() as stack:
+        silent = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=100 * accepts))
+        for _ in range(3):  # once its backlog is full, a listener drops each SYN
+            filler = stack.enter_context(socket.socket())
+            filler.setblocking(False)
+            filler.connect_ex(silent.getsockname())
+        addresses = [silent.getsockname(), ("127.0.0.1", int(member.address.rpartition(":")[2]))]
+        found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", address) for address in addresses]
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+        async with Client("store.test:2379", timeout=WAIT_SECONDS, dial_timeout=WAIT_SECONDS) as client:
+            assert (await client.put("color", "green")).header.revision
+
+
+@pytest.mark.slow
+async def test_a_client_follows_replaced_members_unless_it_was_given_a_proxy(tmp_path, monkeypatch):
+    monkeypatch.setattr(membership, "POLL_SECONDS", 0.05)
+    with Cluster(3, tmp_path, flags=["--strict-reconfig-check=false"]) as cluster:
+        leader = cluster.wait_leader()
+        given = next(one for one in cluster.members if one is not leader)
+        async with (
+            Relay(leader.target) as relay,
+            Client(given.target, timeout=WAIT_SECONDS, dial_timeout=WAIT_SECONDS) as client,
+            Client(relay.at) as proxied,
+        ):
+            await asyncio.gather(client.put("color", "green"), proxied.get("color"))
+            await until(lambda: client._membership._known and proxied._membership._is_over)
+            assert len(client._pool.endpoints) == 1
+            await asyncio.to_thread(cluster.remove_member, given)
+            given.kill()
+            assert (await client.put("color", "red")).header.revision
+            assert [one.url for one in proxied._pool.endpoints] == [relay.at]
+
+
+async def test_a_worker_logs_an_outage_and_its_end_once(member, caplog, monkeypatch):
+    def logged():
+        return [word for one in caplog.messages for word in ("is unreachable", "reachable again") if word in one]
+
+    monkeypatch.setattr(resumption, "OUTAGE_SECONDS", 0)
+    caplog.set_level(logging.WARNING)
+    async with Relay(member.address) as relay, App(relay.at) as app, working(app):
+        await until(lambda: any(call.path.endswith("/Work") for link in relay.links for call in link.calls.values()))
+        target, relay.target = relay.target, ("127.0.0.1", free_ports(1)[0])
+        for link in list(relay.links):
+            link.close()
+        await until(lambda: app.client._pool.preferred.failures > 3)
+        relay.target = target
+        await until(lambda: "reachable again" in logged())
+    assert logged() == ["is unreachable", "reachable again"]
+
+
+def test_the_blocking_client_does_not_disturb_a_program_under_gevent(member):
+    command = [sys.executable, "-c", UNDER_GEVENT, member.address]
+    assert subprocess.run(command, timeout=60, check=True, capture_output=True, text=True).stdout == "green\n"
+
+
+async def test_misuse_raises_instead_of_hanging(member):
+    async with asyncio.timeout(WAIT_SECONDS), Client(member.address) as client:
+        with pytest.raises(RuntimeError, match="`with` block"):
+            await anext(client.watch("color"))
+        kept = client.lease_keep_alive((await client.lease_grant(60)).id)
+        for waiting in (kept.lost, kept.__anext__):
+            with pytest.raises(RuntimeError, match="`with` block"):
+                await waiting()
+        async with (watch := client.watch("color")), kept:
+            with pytest.raises(RuntimeError, match="only once"):
+                await watch.__aenter__()
+        assert [one async for one in watch] == [one async for one in kept] == []
