@@ -21,7 +21,7 @@ from tests.support.waiting import until
 
 PAGE = Path(__file__).parent.parent / "docs/operations/proxies.md"
 PROXIES = {"nginx": "nginx", "haproxy": "haproxy", "traefik": "yaml"}  # with the language of the code block
-NGINX_PATHS = "access_log off; client_body_temp_path body;"
+NGINX_FOLDERS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 SECONDS = 60
 
 
@@ -32,7 +32,8 @@ def proxy(name, programs, cluster, folder):
     text = re.search(f"```{PROXIES[name]}\n(.*?)```", PAGE.read_text(), re.DOTALL)[1].replace("127.0.0.1:2370", at)
     for number, member in enumerate(cluster.members, 1):
         text = text.replace(f"10.0.0.{number}:2379", member.target)
-    file.write_text(text.replace("http {", "http { " + NGINX_PATHS))
+    folders = " ".join(f"{one}_temp_path {one};" for one in NGINX_FOLDERS)
+    file.write_text(text.replace("http {", f"http {{ access_log off; {folders}"))
     user = "user root root;" * (os.geteuid() == 0)  # otherwise it looks for a group that Debian lacks
     arguments = {
         "nginx": ["-p", folder, "-e", "stderr", "-c", file, "-g", f"daemon off; master_process off; pid pid; {user}"],
