@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     )
     from kvstore.client.watch import Watch
 
-sys.meta_path.append(FormerNames())
+sys.meta_path.insert(0, FormerNames())  # first, or a module of a moved package would be loaded a second time
 
 __all__ = [
     "Alarm",

@@ -20,7 +20,7 @@ STALL_SECONDS = 2.5  # longer than a client waits before it tries another connec
 
 WAYS = (
     *(f"reset-{code}" for code in (*range(14), 255)),
-    *(f"http-{status}" for status in (500, 502, 503, 504)),
+    *(f"http-{status}" for status in (404, 500, 502, 503, 504)),
     "no-trailers",
     "cut-message",
     "goaway",

@@ -40,8 +40,9 @@ QUOTA_RETRY_SECONDS: Final = 2.0
 _NEVER_LEFT: Final = "failed to connect to all addresses"
 _REASON: Final = re.compile(r"(?:last error: )(?:[A-Z_]+: )?(?:\S+: )?(.*)", re.DOTALL)
 # The texts with which a channel, native or grpcio, reports a stream that has ended without a status from a server.
+# Traefik responds with 404 while it starts, and while it knows no member.
 _INTERRUPTED: Final = re.compile(
-    r"Received RST_STREAM|Stream removed|No status received|Received http2 header with status: (5\d\d|408|499)"
+    r"Received RST_STREAM|Stream removed|No status received|Received http2 header with status: (5\d\d|404|408|499)"
     r"|server closed the stream without sending trailers|the server ended the call within a message"
 )
 

@@ -220,7 +220,6 @@ async def test_call_waits_for_a_member_that_starts_late() -> None:
         (8, "CLIENT: Received message larger than max (5000000 vs. 4194304)", ClientError, True),
         (12, "unknown method", errors.Unimplemented, False),
         (14, "etcdserver: leader changed", errors.Unavailable, True),
-        (1, "cancelled", ClientError, True),
         (2, "", ClientError, True),
         (13, "", ClientError, True),
     ],

@@ -220,10 +220,10 @@ async def test_cancellation_does_not_interrupt_a_task_that_is_completing(
     complete = TaskCalls.complete
     async with working() as worker:
 
-        async def cancelled_meanwhile(calls: TaskCalls, id_: str, token: int, *rest: Any) -> Completed:
+        async def cancelled_meanwhile(calls: TaskCalls, id_: str, token: int, *rest: Any, **more: Any) -> Completed:
             worker._dispatch(None, None, TaskWorkResponse(cancelled=[token]))  # type: ignore[arg-type]
             await asyncio.sleep(0)  # a cancellation would take effect here
-            return await complete(calls, id_, token, *rest)
+            return await complete(calls, id_, token, *rest, **more)
 
         monkeypatch.setattr(TaskCalls, "complete", cancelled_meanwhile)
         assert await (await app.submit(add, 1)).result(5) == 2
