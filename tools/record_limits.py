@@ -198,7 +198,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "| gRPC and other HTTP/2 | {}": [ServerOptions().connections_max],
     "| HTTP/1.1 and WebSocket | {}": [Http1Limits().connections_max],
     "has stalled for {} s": [Http1Limits().still_seconds],
-    "| spare HTTP/1.1 connections | {}, each for {} s": [Http1Limits().spare_max, Http1Limits().spare_seconds],
+    "| overflow HTTP/1.1 connections | {}, each for {} s": [Http1Limits().overflow_max, Http1Limits().overflow_seconds],
     # Streams
     "(each method by itself) | {} | {}": [*user_quotas.SLOTS],
     "| `Diff` | {} | {}": [*user_quotas.SLOTS_BY_METHOD["/kvstore.v1.History/Diff"]],

@@ -81,7 +81,7 @@ class Client(
         make_channel: Callable[[str], Any] | None = None,
         retry_writes: bool = True,
     ) -> None:
-        url = parse_endpoints(default_endpoints() if endpoints is None else endpoints)
+        url = parse_endpoints(default_endpoints() if endpoints is None else endpoints, has_tls=tls is not None)
         endpoints, user, password = (
             url.endpoints,
             user or url.user,
@@ -91,9 +91,13 @@ class Client(
             tls = rpc.ChannelTls(
                 ca_file=url.files.get("cacert"), cert_file=url.files.get("cert"), key_file=url.files.get("key")
             )
-        self._connect_again = None  # stays None if `make_channel` is given: its channels may be tied to one loop
+        membership: Membership
+        self._connect_again: Callable[[], Client] | None = (
+            None  # the channels of `make_channel` may be tied to one loop
+        )
         if make_channel is None:
-            self._connect_again = partial(Client, endpoints, tls=tls, user=user, password=password)
+            again = partial(Client, endpoints, tls=tls, user=user, password=password)
+            self._connect_again = lambda: again()._following(membership)
             # Only the native transport can skip certificate verification; grpcio cannot.
             transport = "native" if tls is not None and not tls.verify else None
             make_channel = partial(
@@ -104,7 +108,7 @@ class Client(
         # Lets the blocking client send gets without the event loop. Disabled if the caller supplies `make_channel`,
         # because these gets would not use its channels.
         self._direct_gets = None if self._connect_again is None else DirectGets(self._pool)
-        self._membership = Membership(self._pool)
+        self._membership = membership = Membership(self._pool, has_tls=tls is not None)
         if self._connect_again is not None:
             self._pool.connect_hooks.append(self._membership.wake)
         self._watches = WatchHub(self._pool, dial_timeout)
@@ -117,6 +121,11 @@ class Client(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()
+
+    def _following(self, membership: Membership) -> Self:
+        """Take over what another client with the same endpoints knows about the members."""
+        self._membership.copy_from(membership)
+        return self
 
     async def close(self) -> None:
         """Close all watches and connections, and stop renewing leases. `async with` calls this on exit."""

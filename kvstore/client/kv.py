@@ -5,7 +5,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Final, Unpack
 
 from kvstore.client import txn as ops
-from kvstore.client.calls import FRUITLESS_MAX, Calls, Stream, with_header
+from kvstore.client.calls import BREAKS_MAX, Calls, Stream, with_header
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.commits import commit, of_keys_service
 from kvstore.client.durations import Duration
@@ -275,7 +275,7 @@ class KeyCalls:
             revision = (await self.get(key or b"\0", keys_only=True, serializable=serializable)).header.revision
         request = ops.get(key, range_end, prefix=prefix, from_key=from_key, revision=revision, limit=limit)
         request.keys_only, request.serializable = keys_only, serializable
-        is_resumed, fruitless = False, 0
+        is_resumed, breaks = False, 0
         while True:
             last = b""
             stream, kvs_of = await self._open_range(request, timeout, is_resumed=is_resumed)
@@ -290,8 +290,8 @@ class KeyCalls:
             except (Unavailable, Compacted) as error:
                 if limit and not request.limit:
                     return
-                fruitless = 0 if last else fruitless + 1
-                if fruitless >= (1 if isinstance(error, Compacted) else FRUITLESS_MAX):
+                breaks = 0 if last else breaks + 1
+                if breaks >= (1 if isinstance(error, Compacted) else BREAKS_MAX):
                     raise
                 if not last:
                     continue

@@ -370,7 +370,8 @@ class SyncClient(Blocking[Client]):
             make_channel=make_channel,
             retry_writes=retry_writes,
         )
-        super().__init__(_closed_when_dropped(make()), lambda: _closed_when_dropped(make()))
+        membership = (client := make())._membership
+        super().__init__(_closed_when_dropped(client), lambda: _closed_when_dropped(make()._following(membership)))
 
     def __enter__(self) -> Self:
         return self

@@ -28,7 +28,7 @@ from kvstore.client.calls.endpoints import Endpoint, EndpointPool, to_client_err
 from kvstore.client.calls.resumption import Resumption
 from kvstore.client.errors import ClientError, Compacted, Unavailable, WatchCanceled
 from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
-from kvstore.errors import Code, KvError
+from kvstore.errors import INVALID_AUTH_TOKEN, Code, KvError
 from kvstore.pb import kv_pb2, rpc_pb2
 
 BUFFERED_EVENTS_MAX: Final = 4096  # per watch; the last response may exceed this limit
@@ -85,6 +85,7 @@ class Watch:
         self._fragments: list[kv_pb2.Event] = []
         self._buffered = 0  # events in the buffer; a response without events counts as one
         self._paused = False
+        self.was_permitted = False  # a member has created it, and none has refused it since
         self._is_entered = False
         self._closed = False
         self._error: ClientError | None = None
@@ -298,12 +299,16 @@ class WatchHub:
     def _created(self, stream: _Stream, watch: Watch, message: rpc_pb2.WatchResponse) -> None:
         if message.canceled:
             error = _refusal(message.cancel_reason)
+            # etcd 3.5.1 reports an expired token as a missing permission.
+            if error.code is Code.PERMISSION_DENIED and watch.was_permitted and self._pool.credentials is not None:
+                error, watch.was_permitted = INVALID_AUTH_TOKEN, False
             if error in LOG_IN_AGAIN and self._pool.credentials is not None:
                 # Raising closes the stream. The hub then logs in again, and resumes all watches on a new stream.
                 raise ClientError(error.message, error.code)
             self._fail(watch, _cancellation(message))
         elif watch in self._watches:
             stream.by_id[message.watch_id] = watch
+            watch.was_permitted = True
             watch.created(message.header)
         else:
             stream.cancel(message.watch_id)

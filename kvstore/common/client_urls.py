@@ -12,17 +12,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
-from urllib.parse import parse_qsl, unquote
+from urllib.parse import unquote
 
 URL_VARIABLE: Final = "KVSTORE_URL"
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
 
 _SCHEMES: Final = {"kvstore": "http", "kvstores": "https"}
 _FILES: Final = ("cacert", "cert", "key")
+_FORM: Final = "kvstore://USER:PASSWORD@HOST:PORT,HOST:PORT"
+_PARAMETERS: Final = re.compile(r"\?(?=(?:cacert|cert|key)=)|\?(?=[^@]*$)")
 # A password often has characters that should have been percent-encoded, so it extends to the last "@".
-_URL: Final = re.compile(
-    r"(?:(?P<scheme>\w+)://)?(?:(?P<login>.*)@)?(?P<hosts>[^?@]*)(?:\?(?P<query>[^@]*))?", re.DOTALL
-)
+_URL: Final = re.compile(r"(?:(?P<scheme>[\w+.-]+):/+)?(?:(?P<login>.*)@)?(?P<hosts>[^@]*)", re.DOTALL)
+_HOST: Final = re.compile(r"(?:[\w.-]+|\[[\w:.%]+\])(?P<port>:\d{1,5})?")
 
 
 @dataclass
@@ -31,42 +32,52 @@ class ClientUrl:
     user: str = ""
     password: str = field(default="", repr=False)
     files: dict[str, Path] = field(default_factory=dict)  # by the names in `_FILES`
+    is_plain: bool = False  # the scheme is kvstore://, which rules out TLS
 
 
 def default_endpoints() -> str:
     return os.environ.get(URL_VARIABLE) or DEFAULT_ENDPOINT
 
 
-def parse_endpoints(endpoints: str | Sequence[str]) -> ClientUrl:
-    """Split a URL, a comma-separated list or a sequence of endpoints. Raises ValueError."""
+def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) -> ClientUrl:
+    """Split a URL, a comma-separated list or a sequence of endpoints. Raises ValueError.
+
+    has_tls: the caller has been given TLS options, which a URL must not silently override.
+    """
     found = ClientUrl()
     for text in re.split(r",\s*(?=\w+://)", endpoints) if isinstance(endpoints, str) else endpoints:
-        parts = _URL.fullmatch(text.strip()) if isinstance(text, str) else None
-        if (
-            parts is None
-            or text.lstrip().startswith("unix")
-            or not (parts["login"] or parts["query"] or parts["scheme"] in _SCHEMES)
-        ):
-            found.endpoints += (
-                [one.strip() for one in text.split(",") if one.strip()] if isinstance(endpoints, str) else [text]
-            )
-        else:
-            _add_url(found, parts["scheme"], parts["login"], parts["hosts"], parts["query"] or "")
+        if isinstance(text, str) and re.match(r"\s*kvstores?(?::/|\+)|\s*(?!unix)\w[\w+.-]*:/.*[@?]", text):
+            _add_url(found, text.strip())
+            continue
+        for one in filter(None, map(str.strip, text.split(","))) if isinstance(endpoints, str) else [text]:
+            if isinstance(one, str) and "@" in one and not one.startswith("unix"):
+                _add_url(found, one)
+            else:
+                found.endpoints.append(one)
+    if found.is_plain and has_tls:
+        raise ValueError("a kvstore:// URL does not use TLS, but TLS options are given; use kvstores://")
     return found
 
 
-def _add_url(found: ClientUrl, scheme: str | None, login: str | None, hosts: str, query: str) -> None:
-    if login:
-        user, _, password = map(unquote, login.partition(":"))
+def _add_url(found: ClientUrl, text: str) -> None:
+    text, *query = _PARAMETERS.split(text, maxsplit=1)
+    parts = _URL.fullmatch(text)
+    if parts is None or (scheme := parts["scheme"]) not in (None, "http", "https", *_SCHEMES):
+        raise ValueError(f"a URL must have the form {_FORM}, or begin with kvstores:// for TLS")
+    if parts["login"]:
+        user, _, password = map(unquote, parts["login"].partition(":"))
         if not user or (found.user and (found.user, found.password) != (user, password)):
-            raise ValueError("the endpoints must name one user, as in kvstore://USER:PASSWORD@HOST:PORT,HOST:PORT")
+            raise ValueError(f"the endpoints must name one user, as in {_FORM}")
         found.user, found.password = user, password
-    for name, path in parse_qsl(query, keep_blank_values=True):
+    for name, _, path in [one.partition("=") for one in "".join(query).split("&") if one]:
         if name not in _FILES or not path or scheme not in ("kvstores", "https"):
             raise ValueError(f"only a kvstores:// URL takes parameters, and these are {', '.join(_FILES)}")
-        found.files[name] = Path(path)
+        found.files[name] = Path(unquote(path))
     if ("cert" in found.files) != ("key" in found.files):
         raise ValueError("the parameters cert and key of a URL must be given together")
-    for host in filter(None, map(str.strip, hosts.removesuffix("/").split(","))):
-        port = ":2379" if scheme in _SCHEMES and not re.search(r":\d+$", host) else ""
-        found.endpoints.append(f"{_SCHEMES.get(scheme, scheme)}://{host}{port}" if scheme else host)
+    found.is_plain |= scheme == "kvstore"
+    for host in parts["hosts"].removesuffix("/").removesuffix(",").split(","):
+        if (address := _HOST.fullmatch(host.strip())) is None:
+            raise ValueError(f"a URL must have the form {_FORM}, without a path")
+        port = ":2379" if scheme in _SCHEMES and not address["port"] else ""
+        found.endpoints.append(f"{_SCHEMES.get(scheme, scheme)}://{address[0]}{port}" if scheme else address[0])

@@ -73,18 +73,12 @@ class Settings:
 
 def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Settings:
     """Merge the command-line options (`given`), the environment and the config file. Raises SettingsError."""
-    found: Found = {}
-    for prefix in ENVIRONMENT_PREFIXES:
-        found |= variables(prefix, environment)
-    found |= {flag: (text, f"--{flag}") for flag, text in given.items() if text}
-    if environment.get(URL_VARIABLE) and not found.keys() & {"endpoints", "discovery-srv"}:
-        found["endpoints"] = (environment[URL_VARIABLE], URL_VARIABLE)
-    in_file = _config_file(Values(OPTIONS, found), environment)
-    # The parts of a URL override the file, but not the flags and variables.
-    in_url = _url_parts((in_file | found).get("endpoints"), has_user="user" in found)
-    if "user" in in_url:
-        in_file.pop("password", None)
-    values = Values(OPTIONS, in_file | in_url | found | {flag: in_url[flag] for flag in in_url.keys() & {"endpoints"}})
+    layers = [variables(prefix, environment) for prefix in ENVIRONMENT_PREFIXES]
+    layers.append({flag: (text, f"--{flag}") for flag, text in given.items() if text})
+    layers.insert(0, _config_file(Values(OPTIONS, _merged(layers)), environment))
+    if environment.get(URL_VARIABLE) and not _merged(layers).keys() & {"endpoints", "discovery-srv"}:
+        layers.insert(1, {"endpoints": (environment[URL_VARIABLE], URL_VARIABLE)})
+    values = Values(OPTIONS, _with_url(layers))
     endpoints = _discovered(values) if values.text("discovery-srv") else values.listed("endpoints")
     if not endpoints:
         raise values.error("endpoints", "the list is empty; use host:port,host:port,...")
@@ -110,20 +104,27 @@ def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Setting
     )
 
 
-def _url_parts(endpoints: tuple[str, str] | None, *, has_user: bool) -> Found:
-    """Return the options that the text of --endpoints stands for."""
-    if endpoints is None:
-        return {}
-    text, origin = endpoints
+def _merged(layers: list[Found]) -> Found:
+    return {flag: found for layer in layers for flag, found in layer.items()}
+
+
+def _with_url(layers: list[Found]) -> Found:
+    """Merge the layers. The credentials and files in the endpoints' URL rank just below the layer that has it."""
+    merged = _merged(layers)
+    if "endpoints" not in merged or "discovery-srv" in merged:
+        return merged
+    at, (text, origin) = max(at for at, layer in enumerate(layers) if "endpoints" in layer), merged["endpoints"]
     try:
-        url = parse_endpoints(text)
+        url = parse_endpoints(text, has_tls=bool(merged.keys() & {"cacert", "cert"}))
     except ValueError as error:
         raise SettingsError(f"{origin}: {error}") from None
+    below, above = _merged(layers[:at]), _merged(layers[at:])
     parts = {flag: str(path) for flag, path in url.files.items()}
-    parts |= {} if has_user else {"user": url.user, "password": url.password}
-    return {flag: (part, origin) for flag, part in parts.items() if part} | {
-        "endpoints": (",".join(url.endpoints), origin)
-    }
+    if url.user and "user" not in above:
+        below.pop("password", None)
+        parts |= {"user": url.user, "password": url.password}
+    in_url = {flag: (part, origin) for flag, part in parts.items() if part}
+    return below | in_url | above | {"endpoints": (",".join(url.endpoints), origin)}
 
 
 def _discovered(values: Values) -> tuple[str, ...]:

@@ -5,11 +5,8 @@ Addresses use gRPC's notation: "host:port" or "unix:PATH".
 
 import asyncio
 import ipaddress
-import os
 import socket
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -71,8 +68,7 @@ async def connect(address: str, protocol: Callable[[], asyncio.BaseProtocol], sk
     try:
         ipaddress.ip_address(host)
     except ValueError:
-        # Python's threads resolve the name, because those of uvloop make a forked child crash at exit.
-        found = await loop.run_in_executor(None, partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM))
+        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         first = skipped % len(found)
         await loop.create_connection(protocol, sock=await _race(found[first:] + found[:first]), **options)
     else:
@@ -85,7 +81,7 @@ async def _race(found: Sequence[Any]) -> socket.socket:
     async def attempt(family: int, kind: int, protocol: int, _name: str, address: Any) -> socket.socket:
         sockets.append(made := socket.socket(family, kind, protocol))
         made.setblocking(False)
-        await _connect_socket(made, address)
+        await asyncio.get_running_loop().sock_connect(made, address)
         return made
 
     sockets: list[socket.socket] = []
@@ -115,20 +111,3 @@ async def _race(found: Sequence[Any]) -> socket.socket:
     if winner is None:
         raise errors[-1]
     return winner
-
-
-async def _connect_socket(made: socket.socket, address: Any) -> None:
-    loop = asyncio.get_running_loop()
-    if isinstance(loop, asyncio.BaseEventLoop):
-        await loop.sock_connect(made, address)
-        return
-    # uvloop's `sock_connect` would start its threads, even for a numeric address.
-    with suppress(BlockingIOError):
-        made.connect(address)
-    loop.add_writer(made.fileno(), (writable := asyncio.Event()).set)
-    try:
-        await writable.wait()
-    finally:
-        loop.remove_writer(made.fileno())
-    if number := made.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-        raise OSError(number, os.strerror(number))

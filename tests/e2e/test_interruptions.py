@@ -203,6 +203,18 @@ async def session(cell):
             assert not kept.is_lost
 
 
+async def busy_session(cell):
+    """The client goes on sending, so the connection is not idle."""
+    async with cell.client.session() as kept:
+        cell.arm("Put", "PutMany")
+        writes = []
+        while not (writes and writes[0].done()):
+            writes.append(asyncio.ensure_future(cell.client.put(f"{cell.name}/{len(writes)}", bytes(30_000))))
+            await asyncio.wait(writes[:1], timeout=0.3)
+        await asyncio.gather(*writes)
+        assert (kept.is_lost, await cell.versions()) == (False, [1] * len(writes))
+
+
 async def take_lock(cell):
     cell.arm("Txn")
     async with cell.client.lock(cell.name):
@@ -274,7 +286,10 @@ async def is_suspended(client, id_):
 
 def working(name, *methods, is_workflow=False):
     async def kind(cell):
-        app, ran = App(cell.relay.at, timeout=CALL_SECONDS, task_defaults={"queue": cell.name}), []
+        app, ran = (
+            App(cell.relay.at, timeout=CALL_SECONDS, dial_timeout=CALL_SECONDS, task_defaults={"queue": cell.name}),
+            [],
+        )
 
         async def effect(number):
             ran.append(number)
@@ -311,7 +326,7 @@ def working(name, *methods, is_workflow=False):
 OF_CLIENTS = [
     *(get, get_range, put, delete, transaction, increment, publish, grant, watch, follow),
     *map(reading, ("RangeStream", "Read", "StateAt", "Diff"), (get_stream, history, state_at, diff)),
-    *(session, take_lock, wait_for_lock, release_lock, campaign),
+    *(session, busy_session, take_lock, wait_for_lock, release_lock, campaign),
     consuming("consume", "Work", is_ordered=False),
     consuming("acknowledge_message", "Complete", "CompleteMany", is_ordered=False),
     consuming("subscribe", "Follow", is_ordered=True),
@@ -348,7 +363,7 @@ async def test_no_interruption_loses_or_repeats_anything(tmp_path):
                 await check(direct, target, number, kind, make, moment, way)
             except Exception:
                 user = make.__name__ if make else "worker"
-                failures.append(f"{kind.__name__} of {user}, {way} at {moment}: {traceback.format_exc(-2)}")
+                failures.append(f"{kind.__name__} of {user}, {way} at {moment}: {traceback.format_exc()}")
 
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(4 * AT_ONCE))
     chosen = CELLS if tries_all() else CELLS[::SAMPLED]

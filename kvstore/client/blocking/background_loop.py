@@ -1,11 +1,14 @@
 """Creates the event loop behind the blocking client. With uvloop, a call takes about a quarter less CPU time."""
 
 import asyncio
+import os
 import selectors
+import socket
 import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import ParamSpec, TypeVar, final
+from typing import Any, ParamSpec, TypeVar, final
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -44,25 +47,29 @@ class _GreenLoop(asyncio.SelectorEventLoop):
     """
 
     def __init__(self) -> None:
+        self._process = os.getpid()
         selector = selectors.DefaultSelector()
-        selector.select = self._aside(selector.select)  # type: ignore[method-assign]
+        selector.select = self._without_running_loop(selector.select)  # type: ignore[method-assign]
         super().__init__(selector)
-        self.run_in_executor = self._aside(self.run_in_executor)  # type: ignore[method-assign]
-        self._hosts_loop: asyncio.AbstractEventLoop | None = None  # the running loop of another greenlet
+        self.run_in_executor = self._without_running_loop(self.run_in_executor)  # type: ignore[method-assign]
+        self._program_loop: asyncio.AbstractEventLoop | None = None  # the running loop of another greenlet
 
-    def _aside(self, function: Callable[P, R]) -> Callable[P, R]:
+    def _without_running_loop(self, function: Callable[P, R]) -> Callable[P, R]:
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            asyncio._set_running_loop(self._hosts_loop)
+            asyncio._set_running_loop(self._program_loop)
             try:
-                return function(*args, **kwargs)
+                result = function(*args, **kwargs)
+                if os.getpid() != self._process:  # a greenlet survives a fork, and would use the parent's connections
+                    threading.Event().wait()
+                return result
             finally:
-                self._hosts_loop = asyncio._get_running_loop()
+                self._program_loop = asyncio._get_running_loop()
                 asyncio._set_running_loop(self)
 
         return call
 
     def run_forever(self) -> None:
-        self._hosts_loop = asyncio._get_running_loop()
+        self._program_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(None)
         super().run_forever()
 
@@ -80,4 +87,11 @@ def _fastest_loop() -> asyncio.AbstractEventLoop:
         import uvloop
     except ImportError:  # uvloop is not available on Windows, for example
         return asyncio.new_event_loop()
-    return uvloop.new_event_loop()
+
+    class ForkSafeLoop(uvloop.Loop):
+        """Resolves host names in Python's threads, because libuv's threads make a forked child crash at exit."""
+
+        async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
+            return await asyncio.to_thread(socket.getaddrinfo, host, port, **options)
+
+    return ForkSafeLoop()

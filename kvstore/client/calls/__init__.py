@@ -27,7 +27,7 @@ from kvstore.pb.peer_pb2 import FeaturesRequest
 from kvstore.pb.rpc_pb2 import PutRequest
 
 # A streamed read resumes after each break. If this many in a row come before a new item, it raises instead.
-FRUITLESS_MAX: Final = 3
+BREAKS_MAX: Final = 3
 _OK: Final = grpc.StatusCode.OK
 
 

@@ -129,7 +129,7 @@ class Endpoint:
         return "channel" in self.__dict__ and self.is_connected
 
     async def connect(self, timeout: float, login_timeout: float = LOGIN_SECONDS) -> None:
-        """Like `open`, on behalf of the program."""
+        """Connect and log in for a call of the program, and tell the pool's hooks. Raises as `open` does."""
         self._on_connect()
         await self.open(timeout, login_timeout)
 
@@ -194,7 +194,7 @@ class Endpoint:
         raise await self._refusal(state)
 
     async def _refusal(self, state: grpc.ChannelConnectivity) -> NotConnected:
-        """A channel tells why it is failing only in the error of a call, which it does not send."""
+        """A channel reports why it is failing only in the error of a call, which it does not send."""
         if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
             try:
                 await self.maintenance.Status(StatusRequest(), timeout=BACKOFF_SECONDS_MIN)
@@ -238,14 +238,14 @@ class EndpointPool:
         task = asyncio.current_task()
         return self.is_closed and task is not None and not task.cancelling()
 
-    def learn(self, urls: Sequence[str], gone: Collection[str] = ()) -> None:
+    def learn(self, urls: Sequence[str], removed: Collection[str] = ()) -> None:
         """Add discovered endpoints to the configured ones, replacing those that were discovered earlier.
 
         If a configured endpoint uses https, only https endpoints are added.
 
-        gone: the configured endpoints that are no longer members.
+        removed: the configured endpoints that are no longer members.
         """
-        given = [url for url in self.given if url not in gone]
+        given = [url for url in self.given if url not in removed]
         known = {url.removeprefix("http://") for url in given}
         is_secure = any(url.startswith("https://") for url in self.given)
         new = [
@@ -254,10 +254,16 @@ class EndpointPool:
             if url.removeprefix("http://") not in known and (url.startswith("https://") or not is_secure)
         ]
         preferred = self.endpoints[self._preferred]
-        for url in new:
+        for url in (*given, *new):
             self._by_url.setdefault(url, self._new_endpoint(url))
-        self.endpoints = [self._by_url[url] for url in (*given, *new)]
+        self.endpoints = [self._by_url[url] for url in (*given, *new)] or self.endpoints
         self._preferred = self._index(preferred)
+
+    async def forget(self, urls: Collection[str]) -> None:
+        """Stop redialling former members."""
+        for url in urls:
+            if (found := self._by_url.get(url)) is not None and found not in self.endpoints and not found.is_open:
+                await self._by_url.pop(url).close()
 
     def _index(self, endpoint: Endpoint) -> int:
         # `learn` may have removed the endpoint while a call was using it.
@@ -324,8 +330,8 @@ async def _close(endpoints: dict[str, Endpoint]) -> None:
 def to_client_error(error: grpc.aio.AioRpcError, endpoint: Endpoint, *, mutation: bool) -> ClientError:
     """Convert the failure of a call that was passed to the endpoint's channel.
 
-    This decides whether an error comes from the cluster or from the way to it. The latter is always `Unavailable`,
-    whatever code gRPC gives it, so every call and stream treats it as it treats a broken connection.
+    This decides whether an error comes from the cluster or from the network or a proxy. The latter is always
+    `Unavailable`, whatever code gRPC gives it, so every call and stream treats it as a broken connection.
     """
     details = error.details() or ""
     code = Code(error.code().value[0])

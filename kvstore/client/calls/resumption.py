@@ -12,17 +12,19 @@ OUTAGE_SECONDS: Final = 2.0  # a shorter interruption, such as a proxy's reset o
 
 @final
 class Resumption:
-    """waits_for_room: if the user's quota has no room for the first stream, wait instead of raising.
+    """Chooses the member and the time for a stream's next attempt.
+
+    waits_for_quota: if the user's quota has no room for the first stream, wait instead of raising.
     is_urgent: try the next member at once, instead of waiting for a rate limit.
     """
 
-    def __init__(self, pool: EndpointPool, *, waits_for_room: bool = False, is_urgent: bool = False) -> None:
+    def __init__(self, pool: EndpointPool, *, waits_for_quota: bool = False, is_urgent: bool = False) -> None:
         self.last_failure: ClientError | None = None
         # Called with the reason once no member has served the stream for a while, and with None when one does again.
         self.on_outage: Callable[[ClientError | None], None] = lambda _: None
         self._pool = pool
         self._endpoint = pool.preferred
-        self._waits_for_room = waits_for_room
+        self._waits_for_quota = waits_for_quota
         self._is_urgent = is_urgent
         self._failed_at: float | None = None  # the first failure since the last message
         self._has_responded = False
@@ -54,7 +56,7 @@ class Resumption:
         self.last_failure, now = error, asyncio.get_running_loop().time()
         if isinstance(error, RateLimited) and not self._is_urgent:
             await asyncio.sleep(with_jitter(error.retry_after))
-        elif isinstance(error, QuotaExceeded) and (self._waits_for_room or self._has_responded):
+        elif isinstance(error, QuotaExceeded) and (self._waits_for_quota or self._has_responded):
             await wait_for_quota(error)  # the broken stream may still count towards the quota
         elif isinstance(error, Unavailable | Overloaded) and not isinstance(error, NoSpace):
             self._pool.failed(self._endpoint)

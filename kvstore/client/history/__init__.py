@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, final
 
-from kvstore.client.calls import FRUITLESS_MAX, Calls, Stream
+from kvstore.client.calls import BREAKS_MAX, Calls, Stream
 from kvstore.client.calls.endpoints import Endpoint, wait_for_quota
 from kvstore.client.errors import QuotaExceeded, Unavailable, Unimplemented
 from kvstore.client.former_names import client_alias
@@ -115,7 +115,7 @@ class Past(Generic[T]):
         return self._stream.message
 
     async def __aiter__(self) -> AsyncIterator[T]:
-        fruitless = 0
+        breaks = 0
         while True:
             assert self._stream is not None, "iterated over twice"
             stream, self._stream = self._stream, None
@@ -130,7 +130,7 @@ class Past(Generic[T]):
                             yield item
                 return
             except Unavailable:
-                if (fruitless := 0 if last else fruitless + 1) >= FRUITLESS_MAX:
+                if (breaks := 0 if last else breaks + 1) >= BREAKS_MAX:
                     raise
                 if not last:
                     await self.open()
@@ -232,7 +232,7 @@ class HistoryCalls:
     ) -> AsyncIterator[Change]:
         """Yield the changes. `has_filters` means that the request has fields that older members would ignore."""
         # `yielded` counts all changes so far. `at_revision` counts those that belong to the latest `revision`.
-        yielded = at_revision = revision = fruitless = 0
+        yielded = at_revision = revision = breaks = 0
         while True:
             # A resumed stream restarts at the beginning of a revision. Raise the limit to allow for the repeated
             # changes, which are skipped.
@@ -258,7 +258,7 @@ class HistoryCalls:
             except Unavailable:
                 if limit and yielded == limit:
                     return
-                if (fruitless := fruitless + 1 if yielded == before else 0) >= FRUITLESS_MAX:
+                if (breaks := breaks + 1 if yielded == before else 0) >= BREAKS_MAX:
                     raise
                 if revision and request.backwards:
                     request.to_revision = revision

@@ -33,7 +33,7 @@ class WorkStream:
     def __init__(
         self, pool: EndpointPool, worker: int, queues: Sequence[str], capacity: int, *, reports_starts: bool = False
     ) -> None:
-        self.resumption = Resumption(pool, waits_for_room=True)
+        self.resumption = Resumption(pool, waits_for_quota=True)
         self._hello = pb.TaskWorkRequest(worker=worker, queues=queues, capacity=capacity, reports_starts=reports_starts)
         self._outbox: asyncio.Queue[pb.TaskWorkRequest] = asyncio.Queue()
         self._starts: dict[int, asyncio.Future[bool]] = {}  # starts that await confirmation, by fencing token

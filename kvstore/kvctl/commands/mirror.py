@@ -9,6 +9,7 @@ from typing import Annotated, Final
 
 import typer
 
+from kvstore.common.client_urls import parse_endpoints
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import flush, write
 from kvstore.kvctl.session import Session
@@ -51,12 +52,19 @@ async def make_mirror(
     if no_dest_prefix and dest_prefix is not None:
         raise usage("make-mirror: give either --dest-prefix or --no-dest-prefix")
     target_prefix = "" if no_dest_prefix else prefix if dest_prefix is None else dest_prefix
-    endpoints = tuple(filter(None, (part.strip() for part in destination.split(","))))
-    if not endpoints:
+    try:
+        url = parse_endpoints(destination, has_tls=bool(dest_cacert or dest_cert))
+    except ValueError as error:
+        raise usage(f"make-mirror: {error}") from None
+    if not url.endpoints:
         raise usage("make-mirror: name an endpoint of the other cluster, such as 10.0.1.1:2379")
     if (dest_cert is None) != (dest_key is None):
         raise usage("make-mirror: --dest-cert and --dest-key must be given together")
-    settings = replace(session.settings, endpoints=endpoints, cacert=dest_cacert, cert=dest_cert, key=dest_key)
+    cert, key = (dest_cert, dest_key) if dest_cert else (url.files.get("cert"), url.files.get("key"))
+    settings = replace(session.settings, endpoints=tuple(url.endpoints), cert=cert, key=key)
+    settings = replace(settings, cacert=dest_cacert or url.files.get("cacert"))
+    if url.user:
+        settings = replace(settings, user=url.user, password=url.password)
     async with Session(settings).new_client() as target:
         mirror = Mirror(session.client, target, os.fsencode(prefix), os.fsencode(target_prefix), max_txn_ops, ttls)
 

@@ -40,7 +40,7 @@ BACKOFF_JITTER: Final = 0.2
 # How long to wait for the server's TLS close_notify when closing. A short wait is enough: our GOAWAY has already been
 # sent, and gRPC servers never send close_notify.
 TLS_END_SECONDS: Final = 1.0
-LAST_CHANCE_SECONDS: Final = 0.1  # a server that was paused responds on both connections at about the same time
+GRACE_SECONDS: Final = 0.1  # a server that was paused responds on both connections at about the same time
 USER_AGENT: Final = b"grpc-python-kvstore/1"
 
 State = grpc.ChannelConnectivity
@@ -210,7 +210,7 @@ class Connector:
             self._dialing = None
         self._succeeded(session)
 
-    def _on_silent(self, old: ClientSession) -> None:
+    def _on_unresponsive(self, old: ClientSession) -> None:
         if self._replacing is None and old is self._session:
             self._replacing = self._loop.create_task(self._replace(old))
 
@@ -222,10 +222,10 @@ class Connector:
                 async with asyncio.timeout(self._options.connect_timeout_ms / 1000):
                     new = await self._connected()
                     await new.ready
-                await asyncio.sleep(LAST_CHANCE_SECONDS)
-                if old is self._session and old.is_silent and not new.is_draining:
+                await asyncio.sleep(GRACE_SECONDS)
+                if old is self._session and old.is_unresponsive and not new.is_draining:
                     self._succeeded(new)
-                    old.abort("the connection has gone silent, and a new one works")
+                    old.abort("the connection does not respond, and a new one works")
         finally:
             self._replacing = None
             if new is not None and new not in self._sessions:
@@ -239,7 +239,7 @@ class Connector:
 
         def make() -> ClientSession:
             made.append(ClientSession(self._flusher, self._options, self._keepalive_seconds, self._retired))
-            made[-1].on_silent = self._on_silent
+            made[-1].on_unresponsive = self._on_unresponsive
             return made[-1]
 
         try:
@@ -311,9 +311,9 @@ class Connector:
             session.abort(str(error))
         self._reason = f"failed to connect to all addresses; last error: UNKNOWN: {self._address}: {_text(error)}"
         if self._tls is None and session is not None and not isinstance(error, TimeoutError):
-            self._reason += "; if the port serves TLS, use https://"
+            self._reason += "; if the port serves TLS, use https:// or kvstores://"
         elif self._tls is not None and isinstance(error, ConnectionResetError):
-            self._reason += "; if the port serves no TLS, use http://"
+            self._reason += "; if the port serves no TLS, use http:// or kvstore://"
         self._skipped += 1
         options = self._options
         backoff = min(
@@ -336,7 +336,7 @@ def _text(error: Exception) -> str:
         return f"DNS resolution failed: {error.strerror}"
     if isinstance(error, ssl.SSLError):
         is_plain = "WRONG_VERSION_NUMBER" in str(error) or "RECORD_LAYER_FAILURE" in str(error)
-        return f"Ssl handshake failed: {error}" + "; if the port serves no TLS, use http://" * is_plain
+        return f"Ssl handshake failed: {error}" + "; if the port serves no TLS, use http:// or kvstore://" * is_plain
     if isinstance(error, OSError) and error.errno:
         return f"Failed to connect to remote host: {os.strerror(error.errno)} ({error.errno})"
     return f"Failed to connect to remote host: {str(error) or 'the connection was closed'}"

@@ -13,6 +13,7 @@ import grpc
 
 from kvstore.errors import KvError
 from kvstore.rpc.client import nghttp2
+from kvstore.rpc.client.backlog import undelivered_bytes
 from kvstore.rpc.client.nghttp2 import (
     ConnectionClosed,
     DataReceived,
@@ -38,8 +39,7 @@ HEADER_BYTES_MAX: Final = 1024 * 1024  # larger headers would close the connecti
 WRITE_BYTES: Final = 256 * 1024  # maximum number of bytes taken from the Connection per write
 # libnghttp2 reports only complete frames, so a partial frame may use this much of the window without our knowledge.
 FRAME_BYTES: Final = 16 * 1024
-PROBE: Final = b"kvstore?"  # the payload of a ping that tests a silent connection
-PROBE_BYTES_MAX: Final = 64 * 1024  # a ping behind more bytes than these may only be waiting for a slow link
+PROBE: Final = b"kvstore?"  # the payload of a ping that tests an unresponsive connection
 # etcd and kvstore close a connection at the third ping in a row that comes sooner than this, with no data between.
 PING_SECONDS_MIN: Final = 5.5
 
@@ -62,7 +62,7 @@ class ClientSession(ClientSending[Stream]):
         # The keepalive interval for the connection that replaces this one
         self.next_keepalive_seconds = keepalive_seconds
         self.on_retire: Callable[[], None] | None = None  # shuts down this session's direct connection (direct.py)
-        self.on_silent: Callable[[ClientSession], None] | None = None  # called while a ping gets no response
+        self.on_unresponsive: Callable[[ClientSession], None] | None = None  # called while a ping gets no response
         self._probe_timer: asyncio.TimerHandle | None = None
         self._has_new_call = False  # a call has begun since the probe's timer was set
         self._probed_at = 0.0  # when the ping was sent to which the server has not responded yet, or 0
@@ -118,24 +118,26 @@ class ClientSession(ClientSending[Stream]):
         return True
 
     @property
-    def is_silent(self) -> bool:
+    def is_unresponsive(self) -> bool:
         return not self.is_closed and self._heard < self._probed_at
 
     def _set_probe(self) -> None:
         self._has_new_call = False
-        self._probe_timer = self._loop.call_later(
-            self._options.probe_ms / 1000, self._probe, self._heard, self.sent_bytes
-        )
+        delivered = self.sent_bytes - undelivered_bytes(self._transport)
+        self._probe_timer = self._loop.call_later(self._options.probe_ms / 1000, self._probe, self._heard, delivered)
 
-    def _probe(self, heard: float, sent_bytes: int) -> None:
-        """`heard` and `sent_bytes` are from the time at which the timer was set."""
+    def _probe(self, heard: float, delivered: int) -> None:
+        """`heard` and `delivered` are from the time at which the timer was set."""
         self._probe_timer, now = None, self._loop.time()
-        is_uploading = self.sent_bytes - sent_bytes > PROBE_BYTES_MAX or self.is_paused
-        if self.is_closed or is_uploading or (self._heard != heard and not self._has_new_call):
+        if self.is_closed or (self._heard != heard and not self._has_new_call):
             return
-        if self._heard == heard and self.is_silent and self.on_silent is not None:
-            self.on_silent(self)
-        elif self._heard == heard and (self._pings < 2 or now >= self._pinged_at + PING_SECONDS_MIN):
+        backlog = undelivered_bytes(self._transport)
+        # On a slow link, a ping waits behind an upload.
+        if self._heard != heard or (backlog and self.sent_bytes - backlog > delivered):
+            self._probed_at = 0.0
+        elif self.is_unresponsive and self.on_unresponsive is not None:
+            self.on_unresponsive(self)
+        elif self._pings < 2 or now >= self._pinged_at + PING_SECONDS_MIN:
             self._probed_at = now
             self.ping(PROBE)
             self.touch()

@@ -10,8 +10,8 @@ This module adds the limits that uvicorn lacks. Every second it checks for stall
 a response is not being read, or a close is not acknowledged. As in etcd, a stall is no error, since the output may go
 to a pager. A stalled connection is closed only when a new connection needs its slot.
 
-A connection beyond the limit is a spare one. It serves a single GET, so that health checks and metrics still work while
-watches hold all slots. Any other request on it gets a 503.
+A connection beyond the limit is an overflow one. It serves a single GET, so that health checks and metrics still work
+while watches hold all slots. Any other request on it gets a 503.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
 from uvicorn.server import ServerState
 
-from kvstore.common.descriptors import Callers, http1_ceiling
+from kvstore.common.descriptors import Callers, ceiling, http1_ceiling
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.common.urls import is_secure
 from kvstore.errors import Code
@@ -60,10 +60,12 @@ INVALID: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Http1Limits:
-    # At this limit, or at `http1_ceiling`, a new connection evicts a stalled one or is a spare one.
+    # At this limit, or at `http1_ceiling`, a new connection evicts a stalled one or is an overflow one.
     connections_max: int = 20_000
-    spare_max: int = 1_000  # spare connections beyond `connections_max`; further ones get a 503 at once
-    spare_seconds: float = 10.0  # a spare connection is closed after this long; a health check times out after 7 s
+    overflow_max: int = 1_000  # overflow connections beyond `connections_max`; further ones get a 503 at once
+    overflow_seconds: float = (
+        10.0  # an overflow connection is closed after this long; a health check times out after 7 s
+    )
     head_bytes_max: int = 64 * 1024  # for the request line and headers; the same limit as for gRPC's metadata
     still_seconds: float = 10.0  # a connection counts as stalled after this long without progress
     handshake_seconds: float = 10.0  # the timeout of the TLS handshake
@@ -110,7 +112,7 @@ class Http1Handover:
         self._state = ServerState()
         self._loop = asyncio.get_running_loop()
         self._open: set[_Connection | _WebSocket] = set()
-        self._spare: dict[_Connection | _WebSocket, asyncio.TimerHandle] = {}  # with the timers that close them
+        self._overflow: dict[_Connection | _WebSocket, asyncio.TimerHandle] = {}  # with the timers that close them
         self._stalled: list[_Connection | _WebSocket] = []  # as of the last poll; the longest stall is last
         self._refusals = Refusals("http/1.1")
         self._poll: asyncio.TimerHandle | None = None
@@ -171,43 +173,45 @@ class Http1Handover:
         if not self._has_slot(connection.transport):
             self._evict_stalled()
         if not self._has_slot(connection.transport):  # an eviction does not lower the new connection's descriptor
-            if isinstance(connection, _WebSocket) or len(self._spare) >= self.limits.spare_max:
+            if isinstance(connection, _WebSocket) or len(self._overflow) >= self.limits.overflow_max:
                 self.refuse(connection.transport)
                 connection.transport.close()
                 return False
-            self._spare[connection] = self._loop.call_later(self.limits.spare_seconds, connection.transport.abort)
+            if (
+                self._overflow
+                and _descriptor(connection.transport) >= (http1_ceiling() + ceiling(Callers.CLIENTS)) // 2
+            ):
+                next(iter(self._overflow)).transport.abort()  # the oldest; the last descriptors must stay free
+            self._overflow[connection] = self._loop.call_later(self.limits.overflow_seconds, connection.transport.abort)
         self._open.add(connection)
         if self._poll is None:
             self._poll_connections()
         return True
 
-    def is_spare(self, connection: "_Connection") -> bool:
-        return connection in self._spare
+    def is_overflow(self, connection: "_Connection") -> bool:
+        return connection in self._overflow
 
     def refuse(self, transport: asyncio.Transport) -> None:
         """Respond with 503, and log that. The caller closes the connection."""
-        self._refusals.add(f"{len(self._open) - len(self._spare)} HTTP/1.1 connections are open")
+        self._refusals.add(f"{len(self._open) - len(self._overflow)} HTTP/1.1 connections are open")
         transport.write(BUSY)
 
     def _has_slot(self, transport: asyncio.Transport) -> bool:
-        count = len(self._open) - len(self._spare)
-        found = transport.get_extra_info("socket")
-        # A relay reports the descriptor in its own process, which has the same limit.
-        descriptor: int = (transport.get_extra_info("descriptor") or 0) if found is None else found.fileno()
-        return count < self.limits.connections_max and descriptor < http1_ceiling()
+        count = len(self._open) - len(self._overflow)
+        return count < self.limits.connections_max and _descriptor(transport) < http1_ceiling()
 
     def _evict_stalled(self) -> None:
         while self._stalled:
             longest = self._stalled.pop()
-            if longest in self._open and longest not in self._spare:
+            if longest in self._open and longest not in self._overflow:
                 longest.transport.abort()
                 self._open.discard(longest)
                 return
 
     def closed(self, connection: "_Connection | _WebSocket") -> None:
         self._open.discard(connection)
-        if connection in self._spare:
-            self._spare.pop(connection).cancel()
+        if connection in self._overflow:
+            self._overflow.pop(connection).cancel()
         if not self._open:
             self._empty.set()
 
@@ -225,6 +229,12 @@ class Http1Handover:
                 connection.transport.abort()
         self._stalled.sort(key=lambda connection: connection.stall.seconds)
         self._poll = self._loop.call_later(POLL_SECONDS, self._poll_connections) if self._open else None
+
+
+def _descriptor(transport: asyncio.Transport) -> int:
+    found = transport.get_extra_info("socket")
+    # A relay reports the descriptor in its own process, which has the same limit.
+    return int((transport.get_extra_info("descriptor") or 0) if found is None else found.fileno())
 
 
 @final
@@ -316,18 +326,19 @@ class _Connection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
         coalescing = _CoalescingTransport(transport, self.loop)
         self.liveness = coalescing.liveness
+        self._head = Backlog(self._handover.uploads, transport.abort)  # a request's head that has partly arrived
         super().connection_made(coalescing)  # type: ignore[arg-type]  # it has all methods of a transport
         self.app_state[WRITE_CHUNK] = partial(_write_chunk, self.transport, self.flow)
         if self._admission is not None and not self._admission.admits(transport):
             transport.abort()
         elif self._handover.opened(self):
-            if self._handover.is_spare(self):
-                self.app = self._serve_spare
+            if self._handover.is_overflow(self):
+                self.app = self._serve_overflow
             if self._admission is not None and self._admission.of_its_address:
                 transport.pause_reading()
                 self._checking = self.loop.create_task(self._check_address(self._admission))
 
-    async def _serve_spare(self, scope: Any, receive: Any, send: Any) -> None:
+    async def _serve_overflow(self, scope: Any, receive: Any, send: Any) -> None:
         if scope["method"] == "GET":
             self.cycle.default_headers = [*self.cycle.default_headers, (b"connection", b"close")]
             await self.config.loaded_app(scope, receive, send)
@@ -350,8 +361,10 @@ class _Connection(H11Protocol):
         if not self.transport.is_closing():
             self._received += len(data)
             super().data_received(data)
+            self._head.hold(len(self.conn.trailing_data[0]) if self.conn.their_state is IDLE else 0)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._head.close()
         if self._checking is not None:
             self._checking.cancel()
         self._handover.closed(self)
@@ -371,6 +384,7 @@ class _Connection(H11Protocol):
         self.transport.close()
 
     def handle_websocket_upgrade(self, event: Request) -> None:
+        self._head.close()
         self._handover.closed(self)  # a _WebSocket takes over the connection's slot
         super().handle_websocket_upgrade(event)
 

@@ -3,12 +3,12 @@
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
-from contextvars import Context, copy_context
+from contextvars import Context
 from heapq import heappop, heappush
 from itertools import count
 from typing import Final, final
 
-from kvstore.tasks.workflows.branches import active
+from kvstore.tasks.workflows.branches import active, follow_attempt
 from kvstore.tasks.workflows.deliveries import Action, Want
 
 ACTIONS_MAX: Final = 100  # the steps of a run that are in progress at the same time; further ones wait
@@ -28,10 +28,6 @@ class Actions:
         self.interrupted: set[asyncio.Task[object]] = set()  # the steps that were cancelled, and have not ended yet
         self._timed: list[tuple[int, int, Want]] = []  # a heap of the wants whose action is not due yet
         self._order = count()
-        self._first_context = self._context = copy_context()
-
-    def enter_attempt(self) -> None:
-        self._context = copy_context()
 
     def add(self, want: Want) -> None:
         if want.action is not None and want.due_ms:
@@ -84,17 +80,9 @@ class Actions:
             for want in chosen:
                 del ready[want]
                 if want.action is not None and not want.done():
-                    want.task = self.start(want.action, running, self._context_of(want))
-
-    def _context_of(self, want: Want) -> Context:
-        """Return the context of the current attempt, with what the function has changed since its first attempt."""
-        if self._context is self._first_context:
-            return want.context.copy()
-        context = self._context.copy()
-        for variable, value in want.context.items():
-            if variable not in self._first_context or self._first_context[variable] is not value:
-                context.run(variable.set, value)
-        return context
+                    context, branches = want.context.copy(), want.operation.branch.branches
+                    context.run(follow_attempt, want.attempt_context, branches.attempt_context)
+                    want.task = self.start(want.action, running, context)
 
     def start(self, action: Action, running: "set[asyncio.Task[object]]", context: Context) -> "asyncio.Task[object]":
         def finished(task: "asyncio.Task[object]") -> None:

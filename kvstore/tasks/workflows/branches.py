@@ -14,6 +14,7 @@ from kvstore.tasks.workflows.errors import has_cancelled
 from kvstore.tasks.workflows.identity import short_digest
 
 _LIBRARIES: Final = ("asyncio", "threading", "contextlib", "kvstore.tasks", "kvstore.contrib")
+_UNSET: Final = object()
 
 active: ContextVar[Any] = ContextVar("kvstore workflow", default=None)  # the `Run` whose function is running
 # The branch was started in an `except` block, or runs an operation for a thread that is in one.
@@ -39,6 +40,13 @@ def branch_context() -> Context:
     if is_handling():
         context.run(in_handler.set, True)
     return context
+
+
+def follow_attempt(earlier: Context, later: Context) -> None:
+    """Give the current context the variables of a later attempt, except those that the function has set itself."""
+    for variable, value in () if later is earlier else later.items():
+        if variable.get(_UNSET) is earlier.get(variable, _UNSET):
+            variable.set(value)
 
 
 def find_site(outer: Site) -> Site:
@@ -75,6 +83,7 @@ class Branches:
         self.outer_error: BaseException | None = None  # what the host is handling while it runs the loop
         self.late_errors: list[BaseException] = []  # those of the branches that have outlived the function
         self.serials = count(1)
+        self.attempt_context = copy_context()  # a run that stays in memory gets a new one with each attempt
         self.is_cancelled = False  # the run's cancellation has begun
         self.is_passing_cancel = False  # branches are ending with `Cancelled` right now
         # Called with a branch that is about to raise. If it returns a future, the branch first waits for that.
@@ -124,6 +133,10 @@ class Branch(asyncio.Task[Any]):
         self.site: Site = Site() if parent is None else find_site(parent.site)  # where it was started
         self.position: int = 0 if parent is None else parent.position  # the record of its last operation, in a replay
         self.has_seen_cancel: bool = parent is not None and parent.has_seen_cancel  # `Cancelled` was raised in it
+        self.has_gathered_cancel = False  # it has got `Cancelled` as a result, from `return_exceptions=True`
+        self.is_persisting: bool = parent is not None and parent.is_persisting  # it has come back to cancelled work
+        self.parent: Branch | None = parent
+        self.attempt_context: Context = (branches if parent is None else parent).attempt_context
         self.has_failed_before = False  # it has raised in a part of the run that is being replayed
         self.awaited: Any = None  # the future on which it is blocked
         self.last_timer: list[int] = []  # the entries of its last asyncio timer that has fired, outside of handlers
@@ -171,6 +184,12 @@ class Branch(asyncio.Task[Any]):
         return _site(list(frames(self._coroutine))[::-1], self.site).line
 
 
+def _has_gathered_cancel(awaited: Any) -> bool:
+    if type(awaited).__name__ != "_GatheringFuture":
+        return False
+    return any(issubclass(type(one), Exception) and has_cancelled(one) for one in awaited.result())
+
+
 def _identity(coroutine: Any) -> list[object]:
     code = getattr(coroutine, "cr_code", None)
     if code is None:
@@ -191,6 +210,9 @@ class _Watched(Coroutine[Any, Any, Any]):
         self._error: Exception | None = None  # what the coroutine has raised
 
     def send(self, value: object) -> Any:
+        branch = self._branch
+        if branch.branches.is_cancelled and not branch.has_seen_cancel and _has_gathered_cancel(branch.awaited):
+            branch.has_seen_cancel = branch.has_gathered_cancel = True
         if self.to_throw is None:
             return self._resume(self._coroutine.send, value)
         error, self.to_throw = self.to_throw, None
@@ -215,6 +237,8 @@ class _Watched(Coroutine[Any, Any, Any]):
         branch, branches = self._branch, self._branch.branches
         if self._error is not None:
             raise self._error
+        follow_attempt(branch.attempt_context, branches.attempt_context)
+        branch.attempt_context = branches.attempt_context
         try:
             awaited = resume(value)
             if asyncio.isfuture(awaited) and awaited.get_loop() is not branch.get_loop():

@@ -26,9 +26,8 @@ from kvstore.tasks.workflows.journal import Journal, Kind
 from kvstore.tasks.workflows.loop import RunLoop
 from kvstore.tasks.workflows.replay import Operation, Replay
 
-# A function would never stop that makes the same call, or calls in the same place, this often after its cancellation.
-SAME_CALL_MAX: Final = 100
-SAME_SITE_MAX: Final = 10_000
+_PAUSES: Final = ("sleep", "timer")
+REFUSALS_MAX: Final = 10_000  # a branch that catches `Cancelled` this often would never stop
 
 
 @final
@@ -45,7 +44,10 @@ class Cancellation:
         self._journal, self._replay, self._loop = journal, replay, loop
         self._deliveries, self._causes, self._stop = deliveries, causes, stop
         self._work: set[tuple[int, str]] = set()  # the sites and names of the operations that were no compensation
-        self._refusals: Counter[tuple[int, object]] = Counter()
+        self._refusals: Counter[Branch] = Counter()
+        self._pauses: set[tuple[int, int]] = (
+            set()
+        )  # the branches and sites of the waits in handlers since the cancellation
         self._ending: dict[Branch, asyncio.Future[None]] = {}  # the branches that have raised `Cancelled`
         self._has_begun = False
 
@@ -103,22 +105,36 @@ class Cancellation:
     def check(self, want: Want) -> None:
         """Raise `Cancelled` if the operation is the first of its branch since the cancellation, or repeats its work."""
         operation, branch = want.operation, want.operation.branch
-        if not (operation.is_handling or operation.kind == "timer"):
-            if self.is_raised and not (operation.record or branch.has_seen_cancel):
+        if operation.kind != "timer" and not operation.is_checked:
+            if self.is_raised and not (operation.is_handling or operation.record or branch.has_seen_cancel):
                 self._work.add((operation.site.path, operation.name))
+                branch.has_seen_cancel = True
+                raise self.error()
             self.check_repetition(operation)
         want.is_compensation = self.is_raised and (operation.is_handling or not want.is_wait)
 
     def check_repetition(self, operation: Operation) -> None:
-        """A branch that has caught the exception may clean up after the `except` block, but not resume its loop."""
+        """A branch that has caught the exception may clean up after the `except` block, but not resume its loop.
+
+        One that tries to is *persisting*. It can then only compensate, and its handlers can pause in each place once.
+        """
         branch, work = operation.branch, (operation.site.path, operation.name)
+        operation.is_checked = self.is_raised
         if not self.is_raised:
-            self._work.add(work)
-        elif work in self._work and not operation.record:
+            self._work.update(() if operation.is_handling else [work])
+            return
+        if not operation.is_handling:
+            is_refused = branch.is_persisting or work in self._work
+        elif is_refused := operation.kind in _PAUSES:
+            is_refused = branch.is_persisting and (branch.id, operation.site.path) in self._pauses
+            self._pauses.add((branch.id, operation.site.path))
+        if is_refused and not operation.record:
+            persisting: Branch | None = branch
+            while persisting is not None and persisting.has_seen_cancel:
+                persisting.is_persisting, persisting = True, persisting.parent
             branch.has_seen_cancel = True
-            self._refusals.update([(branch.id, operation.identity), (branch.id, work)])
-            calls, sites = self._refusals[branch.id, operation.identity], self._refusals[branch.id, work]
-            if calls > SAME_CALL_MAX or sites > SAME_SITE_MAX:
+            self._refusals[branch] += 1
+            if self._refusals[branch] > REFUSALS_MAX:
                 problem = f"the run was cancelled, but its function keeps catching Cancelled at {operation.site.line}"
                 raise self._stop(Failure(problem, is_final=True))
             raise self.error()

@@ -12,7 +12,9 @@ from kvstore.tasks.attempt.group_results import group_results
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt
 from kvstore.tasks.errors import FailedTask
+from kvstore.tasks.workflows.dry import Finding
 from kvstore.tasks.workflows.function import WorkflowFunction
+from kvstore.tasks.workflows.replay import describe
 
 PAGE_TASKS: Final = 1000
 
@@ -53,11 +55,16 @@ async def _check(app: App, run: TaskInfo) -> Checked:
     try:
         results = await group_results(app.client.tasks, task) if task.waits_for else ()
         attempt.results = [app.decode_result(*one) if isinstance(one, tuple) else one for one in results]
-        failure, is_complete, *_ = await function.dry_run(attempt, journal)
+        found = await function.dry_run(attempt, journal)
     except ValueError as error:  # the run's arguments no longer fit
-        failure, is_complete = Failure(str(error)), True
-    if failure is not None:
-        return Checked(run.id, run.name, "astray", failure.error.rstrip().rpartition("\n")[2])
-    if not is_complete:
-        return Checked(run.id, run.name, "undecided", "the rest depends on an operation that the run has not recorded")
+        found = Finding(Failure(str(error)), True, set())
+    if found.failure is not None:
+        return Checked(run.id, run.name, "astray", found.failure.error.rstrip().rpartition("\n")[2])
+    if not found.is_complete:
+        return Checked(
+            run.id, run.name, "undecided", "the rest depends on an added operation, or on I/O outside a step"
+        )
+    if found.unused:
+        detail = f"it skips {describe(found.unused[0])}, and goes astray if it calls that later with other arguments"
+        return Checked(run.id, run.name, "undecided", detail)
     return Checked(run.id, run.name, "ok")

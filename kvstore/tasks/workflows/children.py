@@ -12,8 +12,9 @@ from kvstore.pb.tasks_pb2 import CANCELLED, DONE, JournalEntry, Task
 from kvstore.tasks.change import current
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import TaskFunction
-from kvstore.tasks.workflows.branches import Site
+from kvstore.tasks.workflows.branches import find_site
 from kvstore.tasks.workflows.deliveries import Want
+from kvstore.tasks.workflows.dry import Unknown, is_invented
 from kvstore.tasks.workflows.errors import load_error
 from kvstore.tasks.workflows.journal import Kind
 from kvstore.tasks.workflows.replay import Operation
@@ -34,6 +35,7 @@ class Child(Generic[R]):
         self._run = run
         self._operation = operation
         self._decode = decode
+        self._is_invented = is_invented(run, started)
         self._end: JournalEntry | None = None
         self._waiting = asyncio.Lock()  # the end is delivered once, but several branches may ask for it
 
@@ -44,9 +46,13 @@ class Child(Generic[R]):
         timeout: raise `TimeoutError` if the child has not finished in this time. The child goes on.
         """
         run, started = self._run, self._operation
+        if self._is_invented:
+            return cast(R, Unknown(run))
+        branch = run.loop.branches.current()
+        site = find_site(branch.site)
         seconds = None if timeout is None else max(duration_ms("timeout", timeout), 1) / 1000
         async with asyncio.timeout(seconds), self._waiting:
-            operation = replace(started, kind="result", branch=run.loop.branches.current(), site=Site(), record=0)
+            operation = replace(started, kind="result", branch=branch, site=site, record=0)
             action = self._resume if started.key in run.journal.resumed else None
             want = Want(operation, action, reason=f"child {started.name}", is_wait=True)
             end = self._end = self._end or await run.receive(want)

@@ -45,7 +45,7 @@ class Want(asyncio.Future[JournalEntry]):
         super().__init__()
         self.operation, self.action, self.signal = operation, action, signal
         self.due_ms, self.reason, self.is_wait = due_ms, reason, is_wait
-        self.context = copy_context()
+        self.context, self.attempt_context = copy_context(), operation.branch.attempt_context
         self.task: asyncio.Task[object] | None = None  # runs the action
         self.is_compensation = False  # the run's cancellation waits for it before it reaches further branches
         # For a step: called instead of cancelling. The want is then cancelled by its next entry.
@@ -173,13 +173,14 @@ class Deliveries:
             wants = [
                 one for one in self._unmatched.get(key.rpartition(".")[0], ()) if one.task is None and not one.done()
             ]
-            want = next((one for one in wants if one.operation.branch.id == entry.branch), None)
-            if wants and wants[0].operation.kind != "timer":
-                want = want or wants[0]
-            elif wants:
-                # Timers have no name, so one adopts only the very next record, and none of another live branch.
-                is_due = is_next and entry.number > self._replay.position
-                want = (want or (None if entry.branch in self._branches.live_ids else wants[0])) if is_due else None
+            equal = [
+                one for one in wants if one.operation.kind != "timer" or 0 < one.operation.wait_ms == entry.wait_ms
+            ]
+            # A timer with another duration adopts only the very next record, and none of another live branch.
+            is_due = is_next and entry.number > self._replay.position
+            similar = [one for one in wants if is_due and one.operation.source == entry.data]
+            want = next((one for one in equal or similar if one.operation.branch.id == entry.branch), None)
+            want = want or next(iter(equal or (() if entry.branch in self._branches.live_ids else similar)), None)
             if want is not None:
                 self.remove(want)
                 self._replay.claim(want.operation, key)

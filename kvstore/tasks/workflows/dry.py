@@ -1,10 +1,11 @@
 """Dry runs, which replay a journal without any effect, to see whether the function still claims its records.
 
 An operation without a record gets an entry that exists only in memory. The result of such a step is unknown, so the dry
-run ends undecided when that result would steer the function.
+run ends undecided when the function uses it. A second dry run then guesses that the step is a recorded one under a new
+name or with new arguments. If the rest of the journal fits that guess, the step would repeat an effect.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, NoReturn, final
 
 from kvstore.common.transactions import AnyTxn
@@ -12,38 +13,15 @@ from kvstore.pb.tasks_pb2 import Checkpoint, JournalEntry, Task, TaskCompleteRes
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt
 from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
-from kvstore.tasks.workflows.identity import Placeholder
+from kvstore.tasks.workflows.journal import Kind
+from kvstore.tasks.workflows.replay import Operation, Replay, astray
 from kvstore.tasks.workflows.run import Run
 from kvstore.tasks.workflows.store import Store
 
 INVENTED_MAX: Final = 10_000
-_ARITHMETIC: Final = ("add", "sub", "mul", "truediv", "floordiv", "mod")
-# The special methods of an unknown result that lead to another unknown value, and those that could steer the function.
-_DERIVING: Final = (
-    "getattr",
-    "getitem",
-    "call",
-    "neg",
-    "abs",
-    "round",
-    *_ARITHMETIC,
-    *[f"r{one}" for one in _ARITHMETIC],
-)
-_STEERING: Final = (
-    "bool",
-    "eq",
-    "ne",
-    "lt",
-    "le",
-    "gt",
-    "ge",
-    "hash",
-    "len",
-    "iter",
-    "contains",
-    "int",
-    "float",
-    "index",
+_USES: Final = (  # the special methods of an unknown result
+    "getattr getitem call format str repr bool eq ne lt le gt ge hash len iter contains int float index neg abs round "
+    "add sub mul truediv floordiv mod radd rsub rmul rtruediv rfloordiv rmod"
 )
 
 
@@ -51,8 +29,10 @@ _STEERING: Final = (
 class DryStore(Store):
     is_dry = True
 
-    def __init__(self, attempt: Attempt, journal: TaskJournalResponse) -> None:
+    def __init__(self, attempt: Attempt, journal: TaskJournalResponse, *, repeats_io: bool) -> None:
+        """repeats_io: do the function's I/O outside steps, as every replay does, until something has been invented."""
         super().__init__(attempt)
+        self.allows_io = repeats_io
         self.is_stopping, self.clock = bool, float  # it never stops, and its clock stands still
         self._journal = journal
         self.last_real = self._last = journal.entries[-1].number if journal.entries else 0
@@ -65,6 +45,7 @@ class DryStore(Store):
         if self._last - self.last_real >= INVENTED_MAX:
             raise RunStopped(UNDECIDED)
         self._last += checkpoint.HasField("entry")
+        self.allows_io = False
         return TaskCompleteResponse(completed=True, number=self._last, time_ms=self._journal.now_ms)
 
     async def cancel_child(self, id_: str) -> None:
@@ -80,23 +61,13 @@ def is_invented(run: Run, entry: JournalEntry) -> bool:
 
 
 @final
-class Unknown(Placeholder):
-    """The result of a step that a dry run has not called. Once it is used, steps claim their records by name alone."""
+class Unknown:
+    """The result of a step or a child that a dry run has not started."""
 
     def __init__(self, run: Run) -> None:
-        self.__run, run.replay.has_unknown_results = run, True
+        self.__run = run
 
-    def __format__(self, _: str = "") -> str:
-        self.__run.replay.matches_by_name = True
-        return "unknown"
-
-    __str__ = __repr__ = __format__
-
-    def _derive(self, *_: object, **__: object) -> "Unknown":
-        self.__run.replay.matches_by_name = True
-        return self
-
-    def _steer(self, *_: object) -> NoReturn:
+    def _use(self, *_: object, **__: object) -> NoReturn:
         raise self.__run.stop(UNDECIDED)
 
     @property  # type: ignore[misc]
@@ -106,38 +77,73 @@ class Unknown(Placeholder):
         return Unknown
 
 
-for _name in _DERIVING + _STEERING:
-    setattr(Unknown, f"__{_name}__", Unknown._derive if _name in _DERIVING else Unknown._steer)
+for _name in _USES.split():
+    setattr(Unknown, f"__{_name}__", Unknown._use)
+
+
+@final
+class Guesses:
+    """Gives each step or child without a record the next unclaimed one."""
+
+    def __init__(self, replay: Replay) -> None:
+        self.made: dict[str, Failure] = {}  # by the identity of the record: the verdict if the guess is right
+        self.is_refuted = False  # the function has come to the step of such a record after all
+        self._replay, replay.guess = replay, self._guess
+
+    def _guess(self, operation: Operation) -> str | None:
+        effects, position = self._replay.effects, self._replay.position
+        self.is_refuted |= operation.identity in self.made
+        if self.is_refuted or not operation.has_effect or any(key.startswith(operation.identity) for key in effects):
+            return None
+        left = [one for one in effects.values() if one.number > position and not one.is_inserted]
+        found = min(left, key=lambda one: one.branch != operation.branch.id, default=None)
+        if found is None or (found.kind == Kind.CHILD) != (operation.kind == "child"):
+            return None
+        self.made[found.key.rpartition(".")[0]] = astray(operation, found)
+        return found.key
 
 
 class Finding(NamedTuple):
     failure: Failure | None  # why a real attempt would stop
     is_complete: bool  # the dry run has come to the end of the journal
     added: set[str]  # as in `Replay`
-    is_exact: bool = False  # it is complete, and no unknown result was used
+    unused: Sequence[JournalEntry] = ()  # the unclaimed records of steps and children
 
 
-async def play(run: Run) -> Finding:
+async def find_out(start: Callable[[], Awaitable[Run]]) -> Finding:
+    """start: returns a new run on a `DryStore`."""
+    found = await _play(await start())
+    if found.is_complete or not found.added or (found.failure and found.failure.is_released):
+        return found
+    run = await start()
+    run.journal.store.allows_io = False
+    guesses = Guesses(run.replay)
+    await _play(run)
+    if guesses.is_refuted:
+        return found._replace(failure=None)
+    if guesses.made and run.replay.is_exhausted:
+        return found._replace(failure=next(iter(guesses.made.values())))
+    return found
 
+
+async def _play(run: Run) -> Finding:
     async def unused() -> None:
         raise AssertionError("a dry run does not look ahead")
 
-    error: BaseException | None = None
+    replay, error = run.replay, None
     try:
         await run.advance(unused)
         error = run.root.exception() if run.root.done() and not run.root.cancelled() else None
-        is_doubtful = isinstance(error, TypeError) or (error is not None and run.replay.matches_by_name)
-        is_complete = run.has_claimed_all and not (is_doubtful and run.replay.has_unknown_results)
+        # Code that checks types without asking the object raises TypeError for an unknown result.
+        is_complete = run.has_claimed_all and not (isinstance(error, TypeError) and replay.added)
     except RunStopped as stopped:
         if stopped.failure is not UNDECIDED:
-            return Finding(stopped.failure, True, run.replay.added)
+            return Finding(stopped.failure, True, replay.added)
         is_complete = False
     finally:
         await run.close()
-    verdict = run.replay.verdict(is_complete=is_complete)
-    if verdict is None and is_complete and isinstance(error, Exception) and not run.replay.is_exhausted:
-        verdict = Failure(
-            f"the replay went astray, and raised before the end of the journal:\n{Failure.of(error).error}",
-            is_final=True,
-        )
-    return Finding(verdict, is_complete, run.replay.added, is_complete and not run.replay.matches_by_name)
+    verdict = replay.verdict(is_complete=is_complete)
+    if verdict is None and is_complete and isinstance(error, Exception) and not replay.is_exhausted:
+        problem = f"the replay went astray, and raised before the end of the journal:\n{Failure.of(error).error}"
+        verdict = Failure(problem, is_final=True)
+    return Finding(verdict, is_complete, replay.added, [one for one in replay.effects.values() if not one.is_inserted])

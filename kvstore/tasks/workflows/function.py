@@ -2,7 +2,7 @@
 
 import asyncio
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial, wraps
 from typing import Any, NoReturn, ParamSpec, TypeVar, final
 
@@ -11,8 +11,9 @@ from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, Task, TaskJournalResp
 from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.change import Attempt, current, running
 from kvstore.tasks.function import TaskFunction
+from kvstore.tasks.workflows.branches import Branch
 from kvstore.tasks.workflows.cache import RunCache
-from kvstore.tasks.workflows.dry import DryStore, Finding, play
+from kvstore.tasks.workflows.dry import DryStore, Finding, find_out
 from kvstore.tasks.workflows.errors import Cancelled, RunStopped
 from kvstore.tasks.workflows.journal import Journal, Kind
 from kvstore.tasks.workflows.replay import describe
@@ -119,18 +120,21 @@ class WorkflowFunction(TaskFunction[P, R]):
         found = await self.dry_run(attempt, copy, journal.loaded)
         if not added <= found.added:  # the dry run has not made the same calls, so it proves nothing
             return at_worst
-        run.replay.harmless |= found.added if found.is_exact else set()
+        run.replay.harmless |= found.added if found.is_complete else set()
         return found.failure
 
     async def dry_run(self, real: Attempt, journal: TaskJournalResponse, loaded: int | None = None) -> Finding:
-        """Replay a journal without any effect."""
+        """Replay a journal without running a step. `loaded` is that of a real attempt, which is looking ahead."""
+
+        def start() -> Awaitable[Run]:
+            store = DryStore(attempt, journal, repeats_io=loaded is not None)
+            return self._start(store, self.decode_arguments(real._payload), loaded)
+
         attempt = Attempt(real.id, real.number, lambda _: None, real.results, app=real._app)
         attempt.name, attempt.failure = self.name, real.failure
         token = running.set(attempt)
         try:
-            return await play(
-                await self._start(DryStore(attempt, journal), self.decode_arguments(real._payload), loaded)
-            )
+            return await find_out(start)
         finally:
             running.reset(token)
 
@@ -142,18 +146,25 @@ async def _call(body: Callable[[], Any]) -> Any:
 async def _finish(run: Run, attempt: Attempt) -> Any:
     """Return the result of a function that has ended, or write its last entry and raise."""
     journal = run.journal
-    if run.replay.unclaimed:
-        records = sorted({describe(one) for one in run.replay.unclaimed.values()})
+    if records := sorted({describe(one) for one in run.replay.effects.values()}):
         log.warning("the replay left records unused; the code has changed", task=attempt.id, records=records[:10])
     try:
+        if run.is_root_cancelled and _has_ignored_cancel(run.root):
+            raise run.cancelled()
         result = run.root.result()
-        if run.is_root_cancelled and not run.root.has_seen_cancel:
-            raise run.cancelled()  # only its branches have seen the exception, as with `return_exceptions=True`
     except BaseException as error:  # even `SystemExit` must end only this run
         await _close_journal(run, attempt, error)
         raise
     attempt._received_signals = journal.received_signals
     return result
+
+
+def _has_ignored_cancel(root: Branch) -> bool:
+    """Only a function that has caught `Cancelled` itself, and has not tried to go on, may end its run otherwise."""
+    error = asyncio.CancelledError() if root.cancelled() else root.exception()
+    if error is not None:
+        return all(isinstance(one, _ContinueAsNew) for one in leaves(error))
+    return root.is_persisting or root.has_gathered_cancel or not root.has_seen_cancel
 
 
 async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> None:
@@ -164,7 +175,7 @@ async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> No
             one.number for one in journal.entries if one.kind == Kind.VALUE and one.number < journal.continued.number
         ]
         kept = {one.number for one in journal.unread_signals()} | {run.status or max(earlier, default=0)}
-        kept.update(() if run.root.has_seen_cancel else journal.cancel_requests)
+        kept.update(journal.cancel_requests)
         obsolete = [one.number for one in journal.entries if one.number not in kept]
         await journal.write(
             JournalEntry(kind=Kind.CONTINUED, key="continued", data=errors[0].args[0], numbers=obsolete)

@@ -18,10 +18,6 @@ from uuid import UUID
 from kvstore.common.codec.models import is_model
 
 
-class Placeholder:
-    """Stands for a value in a dry run. Its digest is that of its text."""
-
-
 def digest(*values: object) -> str:
     """Raises TypeError if a value is not data."""
     return blake2b(_text(values).encode(), digest_size=16).hexdigest()
@@ -34,8 +30,6 @@ def short_digest(*values: object) -> int:
 
 def _text(value: Any) -> str:  # noqa: PLR0911
     """Return a text that does not depend on the order of a dict or a set."""
-    if issubclass(type(value), Placeholder):
-        return str(value)
     if isinstance(value, Enum):
         return f"{type(value).__name__}:{_text(value.value)}"
     if value is None or isinstance(value, str | int | float):

@@ -224,6 +224,8 @@ class _Borrowed:
 
     def __getattr__(self, name: str) -> Any:
         loop, found = self._loop, getattr(self._target, name)
+        if asyncio._get_running_loop() is not loop:  # the function has passed it to a step
+            return found
         if not callable(found):
             return _Borrowed(loop, found) if type(found).__module__.startswith("kvstore.client") else found
 

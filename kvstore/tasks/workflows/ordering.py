@@ -1,9 +1,10 @@
-"""Removes the two ways in which asyncio itself would order the branches of a workflow differently in two replays.
+"""Removes the ways in which asyncio itself would make a workflow differ in two replays.
 
-Both are beyond the reach of an event loop, so importing this module patches asyncio. Other loops notice nothing.
+They are beyond the reach of an event loop, so importing this module patches asyncio. Other loops notice nothing.
 """
 
 import asyncio
+import asyncio.mixins
 import sys
 from collections.abc import Awaitable, Iterable
 from functools import wraps
@@ -22,6 +23,17 @@ def _set(*items: Iterable[Any]) -> Any:
 
 # A global of that module, unlike a wrapper of the function, also reaches programs that have imported it by name.
 vars(asyncio.tasks)["set"] = _set
+
+_bound_loop = vars(asyncio.mixins._LoopBoundMixin)["_get_loop"]
+
+
+def _get_loop(primitive: object) -> Any:
+    """A lock that outlives a run must not be bound to its loop, or it would fail in other runs and in steps."""
+    loop = asyncio._get_running_loop()
+    return loop if isinstance(loop, OrderedLoop) else _bound_loop(primitive)
+
+
+setattr(asyncio.mixins._LoopBoundMixin, "_get_loop", _get_loop)  # noqa: B010
 
 if sys.version_info < (3, 12):
     _wait_for = asyncio.tasks.wait_for

@@ -10,6 +10,7 @@ claims the records that come next. The entry of an early step is marked as *inse
 """
 
 from collections import Counter, OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 from typing import final
@@ -32,8 +33,12 @@ class Operation:
     call: int  # tells it from equal operations, whatever the order in which the branches run
     site: Site
     is_handling: bool = False  # it was called while an exception was being handled
+    handled: str = ""  # that exception, if it is known
     key: str = ""
+    wait_ms: int = 0  # of an `asyncio.sleep`
+    source: bytes = b""  # a digest of the line of an `asyncio.sleep`
     record: int = 0  # the number of its first entry, if an earlier attempt has written that
+    is_checked: bool = False  # the run's cancellation has let it begin
     is_matched: bool = False  # its key is final
     is_inserted: bool = False  # new code has run it before steps that were recorded earlier
     # If it has no record: the replay's position at the call, and the first record delivered after its own entry.
@@ -53,9 +58,10 @@ class Replay:
         self.position = 0  # the newest record that the replay has passed
         self.delivered = journal.continued.number  # the newest entry that the replay has acted on
         self.is_unchecked = False  # a record or an addition has come since the last `verdict`
-        self.has_unknown_results = self.matches_by_name = False  # only in a dry run: see `dry.Unknown`
+        self.guess: Callable[[Operation], str | None] = lambda _: None  # see `dry.Guesses`
         self.harmless: set[str] = set()  # the identities of the added steps that a dry run has found to replace none
-        self._effects: dict[str, JournalEntry] = {}  # the unclaimed records of steps and children
+        self.effects: dict[str, JournalEntry] = {}  # the unclaimed records of steps and children
+        self._names: Counter[str] = Counter()  # those of `effects`
         self._patches: dict[str, JournalEntry] = {}  # the unclaimed records of patches that were True
         self._additions: list[Operation] = []  # steps and children without a record, before unclaimed records
         self._open: list[Operation] = []  # the additions that have an entry, and no `before` yet
@@ -69,7 +75,8 @@ class Replay:
             if entry.key not in self._taken:
                 self.unclaimed[entry.key], self.is_unchecked = entry, True
                 if entry.kind in EFFECTS:
-                    self._effects[entry.key] = entry
+                    self.effects[entry.key] = entry
+                    self._names[entry.name] += not entry.is_inserted
                 elif entry.kind == Kind.PATCH and entry.data == b"true":
                     self._patches[entry.key] = entry
         self._journal.expected.clear()
@@ -94,20 +101,7 @@ class Replay:
 
     def begin(self, operation: Operation) -> None:
         """Give an operation its key."""
-        key = self._journal.keys.get(operation.call)
-        if (
-            key is None
-            and self.matches_by_name
-            and not any(one.startswith(operation.identity) for one in self._effects)
-        ):
-            key = next(
-                (
-                    one.key
-                    for one in self._effects.values()
-                    if one.name == operation.name and one.number > self.position
-                ),
-                None,
-            )
+        key = self.guess(operation) or self._journal.keys.get(operation.call)
         if key is None or key in self._taken:
             key = self.free_key(operation.identity, operation.branch)
         self.claim(operation, key)
@@ -116,7 +110,11 @@ class Replay:
     def note_call(self, operation: Operation) -> None:
         """Note that a step or a child is about to be wanted."""
         is_early = self.is_early or (operation.is_handling and _last(self.unclaimed) > operation.after)
-        if not operation.record and is_early and operation.identity not in self.harmless:
+        if (
+            not operation.record
+            and (is_early or self._names[operation.name])
+            and operation.identity not in self.harmless
+        ):
             self._additions.append(operation)
             self.is_unchecked = True
 
@@ -133,7 +131,8 @@ class Replay:
             operation.branch.position = first
 
     def _forget(self, key: str) -> bool:
-        self._effects.pop(key, None)
+        if (entry := self.effects.pop(key, None)) is not None:
+            self._names[entry.name] -= not entry.is_inserted
         self._patches.pop(key, None)
         return self.unclaimed.pop(key, None) is not None
 
@@ -158,7 +157,7 @@ class Replay:
     @property
     def is_early(self) -> bool:
         """Whether earlier attempts have recorded a step or a child that the replay has not come to."""
-        return _last(self._effects) > self.position
+        return _last(self.effects) > self.position
 
     @property
     def is_exhausted(self) -> bool:
@@ -188,14 +187,13 @@ class Replay:
                     f"this worker's code does not know the patch {patch.name!r}", is_released=True, is_throttled=True
                 )
         for operation in self._additions:
-            expected = self.unclaimed if operation.is_handling and is_complete else self._effects
+            expected = self.unclaimed if operation.is_handling and is_complete else self.effects
             for entry in () if operation.record else expected.values():
                 # During a deploy, the older code does not come to the steps that the newer code has inserted.
-                is_displaced = is_complete and entry.number < operation.before and not entry.is_inserted
-                if entry.number > operation.after and (
-                    is_displaced or (entry.name == operation.name and entry.kind in EFFECTS)
-                ):
-                    return Failure(_astray(operation, entry), is_final=True)
+                is_ahead, is_due = entry.number > operation.after, not entry.is_inserted
+                is_displaced = is_complete and is_ahead and is_due and entry.number < operation.before
+                if is_displaced or (entry.name == operation.name and entry.kind in EFFECTS and (is_ahead or is_due)):
+                    return astray(operation, entry)
         return None
 
 
@@ -208,10 +206,12 @@ def describe(entry: JournalEntry) -> str:
     return f"the {kind} {entry.name}".rstrip()
 
 
-def _astray(operation: Operation, entry: JournalEntry) -> str:
+def astray(operation: Operation, entry: JournalEntry) -> Failure:
     how = " with other arguments" if entry.name == operation.name else ""
-    return (
-        f"the replay went astray at {operation.site.line}: it calls the {operation.kind} {operation.name}, "
+    why = f" to handle {operation.handled:.200}" if operation.handled else ""
+    problem = (
+        f"the replay went astray at {operation.site.line}: it calls the {operation.kind} {operation.name}{why}, "
         f"but entry {entry.number} of the journal is {describe(entry)}{how}. "
         "Make the function deterministic, or guard the change with patched(), and then resume the run"
     )
+    return Failure(problem, is_final=True)

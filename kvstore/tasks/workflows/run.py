@@ -10,6 +10,7 @@ writes it. Whenever all branches are blocked, the run does the first of these th
 """
 
 import asyncio
+import linecache
 import math
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
@@ -29,6 +30,7 @@ from kvstore.tasks.workflows.branches import Branch, active, find_site, is_handl
 from kvstore.tasks.workflows.cancellation import Cancellation
 from kvstore.tasks.workflows.deliveries import Deliveries, Want
 from kvstore.tasks.workflows.errors import UNDECIDED, Causes, RunStopped
+from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Journal, Kind
 from kvstore.tasks.workflows.loop import RunLoop
 from kvstore.tasks.workflows.replay import Operation, Replay
@@ -54,10 +56,6 @@ def current_run() -> "Run":
     if run is None:
         raise LookupError("this works only in a function with @app.workflow, and not in its steps or in other threads")
     return run
-
-
-def _is_of_another_loop(error: BaseException | None) -> bool:
-    return type(error) is RuntimeError and str(error).endswith("is bound to a different event loop")
 
 
 @final
@@ -124,8 +122,8 @@ class Run:
             raise asyncio.CancelledError
         operation = want.operation
         operation.is_handling = is_handling()
-        if operation.is_handling and _is_of_another_loop(sys.exception()):
-            raise self.refuse_io("uses a lock or a queue that runs share")  # no failure to compensate for
+        if operation.is_handling and self.replay.unclaimed and (error := sys.exception()) is not None:
+            operation.handled = repr(error)
         self._cancellation.check(want)
         if operation.has_effect and not want.due_ms and not want.is_wait:
             self.replay.note_call(operation)
@@ -183,11 +181,18 @@ class Run:
         """Return a coroutine that sleeps for a timer of asyncio."""
         wait_ms = math.ceil(round(1000 * seconds, 3)) if 1000 * seconds <= DURATION_MS_MAX else None
         operation = self.operation("timer", "asyncio", is_sleep, variant=wait_ms or 0)
-        if is_sleep and not is_handling():
+        if is_sleep:
+            # Its duration may differ in each replay, as with jitter. Its line then still tells it from other sleeps.
+            file, _, number = operation.site.line.rpartition(":")
+            line = linecache.getline(file, int(number)) if number.isdigit() else ""
+            operation.wait_ms, operation.source = wait_ms or 0, digest(line.strip())[:8].encode()
+            operation.is_handling = is_handling()
             self._cancellation.check_repetition(operation)
 
         async def sleep() -> None:
-            begun = await self.record(operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms}, is_wait=True)
+            begun = await self.record(
+                operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms, "data": operation.source}, is_wait=True
+            )
             ended = await self.wait(operation, begun, "timer" if is_sleep else "timeout")
             if not operation.is_handling:
                 operation.branch.last_timer = [begun.number, ended.number]
@@ -200,7 +205,7 @@ class Run:
         return self.stop(Failure(f"the workflow's function {what}{where}; do I/O in a step", is_final=True))
 
     def allow_io(self, what: str = "") -> None:
-        if self.journal.store.is_dry or self.is_closed:
+        if not self.journal.store.allows_io or self.is_closed:
             raise self.stop(UNDECIDED)
         if what and (line := find_site(self.loop.branches.current().site).line) not in self._io_sites:
             self._io_sites.add(line)
@@ -234,7 +239,7 @@ class Run:
         """Go on in a new attempt, after `Journal.load_more`."""
         self._attempt.__dict__ = vars(attempt)  # `current()` is still the first attempt's object in all branches
         self.replay.expect_more()
-        self._actions.enter_attempt()
+        self.loop.branches.attempt_context = copy_context()
 
     async def advance(self, look_ahead: Callable[[], Awaitable[Failure | None]]) -> Suspension | None:
         """Run the function until it has finished, or can be suspended. Raises `RunStopped`.

@@ -12,7 +12,7 @@ from typing import Any, ParamSpec, TypeAlias, TypeVar, cast
 from kvstore.tasks.django import fresh_connections
 from kvstore.tasks.threads import Threads
 from kvstore.tasks.workflows.branches import Site, find_site, in_handler, is_handling
-from kvstore.tasks.workflows.run import current_run
+from kvstore.tasks.workflows.run import current_run, in_workflow
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -138,6 +138,13 @@ def awaited(operation: F) -> F:
     def call(*args: Any, **kwargs: Any) -> Any:
         if _caller.get() is not None:
             raise TypeError("in a workflow that is not a coroutine function, use kvstore.tasks.workflows.sync")
-        return operation(*args, **kwargs)
+        return operation(*args, **kwargs) if in_workflow() else _outside_a_run(partial(operation, *args, **kwargs))
 
     return cast(F, call)
+
+
+async def _outside_a_run(operation: _Operation) -> Any:
+    # The garbage collector closes a function that has ignored all interruptions. If that one catches everything in a
+    # loop, only a pause can stop it.
+    await asyncio.sleep(0)
+    return await operation()

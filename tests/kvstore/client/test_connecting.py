@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,9 @@ from kvstore.client.calls import membership, resumption
 from kvstore.common.client_urls import ClientUrl, parse_endpoints
 from kvstore.embedded import Member
 from kvstore.kvctl.settings import resolve
+from kvstore.pb.rpc_pb2 import MemberListResponse
 from kvstore.rpc import ChannelTls
+from kvstore.settings.values import SettingsError
 from kvstore.tasks import App
 from tests.kvstore.tasks.workers import working
 from tests.support.cluster import Cluster
@@ -25,7 +28,7 @@ from tests.support.waiting import WAIT_SECONDS, until
 
 UNDER_GEVENT = """
 from gevent import monkey; monkey.patch_all()
-import asyncio, sys, gevent
+import asyncio, os, sys, gevent
 from django.utils.asyncio import async_unsafe
 from kvstore.client import SyncClient
 
@@ -35,7 +38,14 @@ def view():
     return asyncio.run(asyncio.sleep(0, client.get("color").value))
 
 client = SyncClient(sys.argv[1], timeout=30)
-print(gevent.spawn(view).get().decode())
+print(gevent.spawn(view).get().decode(), flush=True)
+
+with client.lock("lock", ttl=1):
+    if os.fork():
+        os._exit(0)
+    with SyncClient(sys.argv[1], timeout=30).lock("lock"):  # the child must not keep its parent's lock alive
+        print("taken", flush=True)
+    os._exit(0)
 """
 
 
@@ -54,17 +64,22 @@ def member():
         ("kvstore://ann:p%40ss@a:1", ClientUrl(["http://a:1"], "ann", "p@ss")),
         ("kvstore://ann:p@:/,?#@a:1", ClientUrl(["http://a:1"], "ann", "p@:/,?#")),
         ("https://ann:pw@a:1,https://b:2", ClientUrl(["https://a:1", "https://b:2"], "ann", "pw")),
-        ("kvstores://a?cacert=/ca.pem", ClientUrl(["https://a:2379"], files={"cacert": Path("/ca.pem")})),
+        ("ann:pw@a:1,ann:pw@b:2", ClientUrl(["a:1", "b:2"], "ann", "pw")),
+        ("kvstores://a?cacert=/web@1/c+a.pem", ClientUrl(["https://a:2379"], files={"cacert": Path("/web@1/c+a.pem")})),
     ],
 )
 def test_urls(text, url):
-    assert parse_endpoints(text) == url
+    assert replace(parse_endpoints(text), is_plain=False) == url
 
 
 @pytest.mark.parametrize(
     "text",
     [
         "kvstore://:secret@a",
+        "kvstore://ann:secret",
+        "kvstore://ann:secret%40a:1",
+        "kvstore://ann:secret@a:1/0",
+        "kvstore+tls://ann:secret@a",
         "kvstore://ann:secret@a?cacert=x",
         "kvstores://a?password=secret",
         "kvstores://ann:secret@a?cert=x",
@@ -94,6 +109,32 @@ async def test_one_variable_gives_clients_apps_and_kvctl_their_endpoints_and_cre
     assert (settings.endpoints, settings.user, settings.password) == ((f"http://{member.address}",), "root", "s@cret")
     settings = resolve({}, {"KVSTORE_URL": url, "ETCDCTL_ENDPOINTS": "other:1"})
     assert (settings.endpoints, settings.password or "") == (("other:1",), "")
+
+
+def test_a_plain_url_with_tls_options_is_refused(certificates):
+    with pytest.raises(ValueError, match="use kvstores://"):
+        Client("kvstore://ann:secret@a", tls=ChannelTls())
+    with pytest.raises(SettingsError, match="use kvstores://"):
+        resolve({"cacert": str(certificates.ca)}, {"KVSTORE_URL": "kvstore://ann:secret@a"})
+
+
+def test_kvctl_sends_a_password_only_to_the_cluster_that_it_was_given_for(tmp_path):
+    def resolved(flags, **environment):
+        settings = resolve(flags, environment)
+        return settings.endpoints, settings.user, settings.password
+
+    (config := tmp_path / "prod.yaml").write_text("endpoints: [prod:1]\nuser: root\npassword: prod")
+    assert resolved({"config": str(config)}, KVSTORE_URL="kvstore://ann:dev@dev") == (("prod:1",), "root", "prod")
+    flags = {"config": str(config), "endpoints": "kvstore://ann:dev@dev:1"}
+    assert resolved(flags, ETCDCTL_USER="bob", ETCDCTL_PASSWORD="other") == (("http://dev:1",), "ann", "dev")
+    assert resolved(flags | {"user": "eve", "password": "own"}) == (("http://dev:1",), "eve", "own")
+
+
+async def test_a_client_with_tls_follows_no_member_that_advertises_a_plain_address():
+    async with Client("https://m1:1") as client:
+        members = [{"clientURLs": [f"http://{name}:1"]} for name in ("m1", "m2")]
+        client._membership._apply(client._pool, MemberListResponse(header={"cluster_id": 1}, members=members))
+        assert (client._membership._is_stopped, client._membership._voters) == (True, [])
 
 
 async def test_a_failure_to_connect_names_its_reason(member, certificates, tmp_path, monkeypatch):
@@ -152,11 +193,14 @@ async def test_a_client_follows_replaced_members_unless_it_was_given_a_proxy(tmp
             Client(relay.at) as proxied,
         ):
             await asyncio.gather(client.put("color", "green"), proxied.get("color"))
-            await until(lambda: client._membership._known and proxied._membership._is_over)
+            await until(lambda: client._membership._voters and proxied._membership._is_stopped)
             assert len(client._pool.endpoints) == 1
+            monkeypatch.setattr(membership, "POLL_SECONDS", 3600)  # the failure itself must lead to a poll
             await asyncio.to_thread(cluster.remove_member, given)
             given.kill()
             assert (await client.put("color", "red")).header.revision
+            async with client._connect_again() as copy:  # as after a fork
+                assert (await copy.get("color", timeout=WAIT_SECONDS)).value == b"red"
             assert [one.url for one in proxied._pool.endpoints] == [relay.at]
 
 
@@ -177,9 +221,10 @@ async def test_a_worker_logs_an_outage_and_its_end_once(member, caplog, monkeypa
     assert logged() == ["is unreachable", "reachable again"]
 
 
+@pytest.mark.slow
 def test_the_blocking_client_does_not_disturb_a_program_under_gevent(member):
     command = [sys.executable, "-c", UNDER_GEVENT, member.address]
-    assert subprocess.run(command, timeout=60, check=True, capture_output=True, text=True).stdout == "green\n"
+    assert subprocess.run(command, timeout=60, check=True, capture_output=True).stdout == b"green\ntaken\n"
 
 
 async def test_misuse_raises_instead_of_hanging(member):

@@ -325,7 +325,7 @@ async def test_new_code_may_add_and_reorder_agent_runs(app, differs):
     assert sorted(calls) == ["ann", "bob", "new"]
 
 
-async def test_new_response_that_reuses_a_call_id_stops_the_run(app):
+async def test_another_model_in_place_of_a_recorded_request_stops_the_run(app):
     async def echo(text: str) -> str:
         return text
 
@@ -342,9 +342,7 @@ async def test_new_response_that_reuses_a_call_id_stops_the_run(app):
     async def run(is_deployed):
         return (await agent.run("Echo", model="new" if is_deployed else None)).output
 
-    with pytest.raises(
-        TaskFailed, match=r"astray at .*test_pydantic_ai.py.* the step clerk.*echo with other arguments"
-    ):
+    with pytest.raises(TaskFailed, match=r"astray at .*test_pydantic_ai.py.* the step clerk__model.request.new, but"):
         await replayed(app, run)
 
 

@@ -307,17 +307,17 @@ def test_refused_client_can_finish_sending_its_body(run: Callable[[Awaitable[Non
     run(test())
 
 
-def test_spare_connections_are_limited_in_number_and_time(run: Callable[[Awaitable[None]], None]) -> None:
+def test_overflow_connections_are_limited_in_number_and_time(run: Callable[[Awaitable[None]], None]) -> None:
     async def test() -> None:
-        async with port(limits=Http1Limits(connections_max=0, spare_max=1, spare_seconds=60)) as opened:
-            _, spare = await opened.connect()
-            spare.write(b"GET /wait HTTP/1.1\r\nhost: a\r\n\r\n")
+        async with port(limits=Http1Limits(connections_max=0, overflow_max=1, overflow_seconds=60)) as opened:
+            _, overflow = await opened.connect()
+            overflow.write(b"GET /wait HTTP/1.1\r\nhost: a\r\n\r\n")
             await opened.app.waiting.wait()
             reader, writer = await opened.connect()
             assert (await ask(reader, writer, GET))[0] == 503
-            spare.close()
+            overflow.close()
             writer.close()
-        async with port(limits=Http1Limits(connections_max=0, spare_seconds=0.01)) as opened:
+        async with port(limits=Http1Limits(connections_max=0, overflow_seconds=0.01)) as opened:
             reader, writer = await opened.connect()
             writer.write(b"GET")
             await gone(reader)

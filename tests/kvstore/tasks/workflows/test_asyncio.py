@@ -204,8 +204,7 @@ def test_loop_that_ignores_its_errors_does_not_go_on_after_a_cancellation(style)
                 sync.sleep(10)
                 sync.step(count, f"sent/{number}")
 
-    error = TaskCancelled if style == "collects" else None
-    _, test = inline(locals()[style], cancel_after=15, error=error)
+    _, test = inline(locals()[style], cancel_after=15, error=TaskCancelled)
     assert sorted(test.keys) == ["printed/0", "printed/1", "sent/0"]
 
 

@@ -118,9 +118,9 @@ async def verdicts(app):
     [
         (added, "ok", {"note": 2}),
         (added_and_used, "undecided", {"check": 1}),
-        (removed, "ok", {}),
+        (removed, "undecided", {}),
         (reordered_into_branches, "ok", {}),
-        (added_and_removed_elsewhere, "ok", {"check": 1}),
+        (added_and_removed_elsewhere, "undecided", {"check": 1}),
         (guarded, "ok", {}),
     ],
 )
@@ -139,7 +139,7 @@ async def test_new_code_may_add_remove_and_reorder_steps(member, code, verdict, 
     [
         (other_arguments, "the step charge, but entry 1 of the journal is the step charge with other arguments"),
         (renamed, "the step charge_elsewhere, but entry 1 of the journal is the step charge"),
-        (broken, "the step count, but entry 1 of the journal is the step charge"),
+        (broken, "the step count to handle KeyError.*, but entry 1 of the journal is the step charge"),
     ],
 )
 async def test_replay_that_goes_astray_stops_before_any_step_and_resumes_with_fixed_code(member, app, code, text):

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import json
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import wraps
 
 import pytest
@@ -219,7 +220,7 @@ async def test_a_loop_that_catches_errors_does_no_work_after_a_cancellation_in_i
         return "finished"
 
     history.cancel_at = 5
-    assert (await history.finish(main), history.done) == ("finished", [])
+    assert (await history.finish(main), history.done) == ("cancelled", [])
 
 
 @in_virtual_time
@@ -229,7 +230,7 @@ async def test_an_endless_loop_of_distinct_steps_ends_after_a_cancellation(histo
             with suppress(Exception):
                 await wf.step(history.do, number, 1)
 
-    monkeypatch.setattr("kvstore.tasks.workflows.cancellation.SAME_SITE_MAX", 200)
+    monkeypatch.setattr("kvstore.tasks.workflows.cancellation.REFUSALS_MAX", 200)
     history.cancel_at = 2.5
     assert "keeps catching Cancelled" in await history.finish(main)
 
@@ -319,3 +320,145 @@ async def test_a_lock_that_runs_share_stops_them_without_compensation(history):
     first, *later = await asyncio.gather(*[one.finish(main) for one in (history, *others)])
     assert (first, history.done) == ("finished", ["work"])
     assert all("runs share" in outcome for outcome in later)
+    await asyncio.gather(*[asyncio.wait_for(lock.acquire(), 1) for _ in range(2)], return_exceptions=True)
+    assert lock._loop is history.loop  # it still works outside runs
+
+
+@pytest.mark.parametrize("change", ["moved with other arguments", "renamed", "renamed in a loop"])
+@in_virtual_time
+async def test_a_changed_step_does_not_run_although_it_has_moved_or_its_result_steers(history, change):
+    async def charge(number):
+        history.done.append(number)
+        return True
+
+    def version(is_new):
+        async def main():
+            step = wf.step.using(name="new" if is_new and "renamed" in change else "charge")
+            if is_new and "moved" in change:
+                await wf.wait_for("go")
+                await step(charge, 9)
+            for number in range(3 if "loop" in change else 1):
+                if not (is_new and "moved" in change) and not await step(charge, number):
+                    return
+            await wf.wait_for("go")
+
+        return main
+
+    assert "went astray" in await history.upgrade(version)
+    assert history.done == ([0, 1, 2] if "loop" in change else [0])
+
+
+@in_virtual_time
+async def test_an_added_call_of_a_recorded_function_may_steer(history):
+    async def fetch(what):
+        history.done.append(what)
+        return what
+
+    def version(is_new):
+        async def main():
+            if not is_new or await wf.step(fetch, "flags"):
+                await wf.step(fetch, "user")
+            await wf.wait_for("go")
+            return "finished"
+
+        return main
+
+    assert (await history.upgrade(version), history.done) == ("finished", ["user", "flags"])
+
+
+@pytest.mark.parametrize(
+    ("change", "days"), [("pause added", 30), ("pause removed", 40), ("in a task", 30), ("duration computed", 30)]
+)
+@in_virtual_time
+async def test_a_sleep_takes_only_its_own_record(history, change, days):
+    def version(is_new):
+        async def main():
+            if change == ("pause added" if is_new else "pause removed"):
+                await asyncio.sleep(0.1)
+            if is_new and change == "pause removed":
+                await asyncio.sleep(40 * 86400)
+            elif is_new and change == "in a task":
+                await asyncio.gather(asyncio.sleep(30 * 86400))
+            else:
+                await asyncio.sleep(86400 * (5 if is_new and change == "duration computed" else 30))
+            return round(history.clock() / 86400)
+
+        return main
+
+    history.deploy(version(is_new=False))
+    await history.until_waiting()
+    await asyncio.sleep(0 if change == "pause removed" else 86400)
+    assert await history.finish(version(is_new=True)) == days
+
+
+@pytest.mark.parametrize("shape", ["poller", "batch", "batches", "continuing"])
+@in_virtual_time
+async def test_a_function_that_swallows_its_cancellation_ends_as_cancelled(history, shape):
+    async def main():
+        for number in range(1000):
+            try:
+                if shape == "batches":
+                    await asyncio.gather(wf.step(history.do, number, 1), return_exceptions=True)
+                else:
+                    await wf.step(history.do, number, 1)
+            except Exception:
+                if shape == "poller":
+                    await wf.sleep(60)
+                elif shape == "continuing":
+                    wf.continue_as_new()
+        await wf.step.using(name="last")(history.do, "complete")
+
+    history.cancel_at = 2.5
+    assert (await history.finish(main), history.done) == ("cancelled", [0, 1])
+    assert history.clock() < 200
+
+
+@in_virtual_time
+async def test_a_function_compensates_for_a_cancellation_that_it_has_gathered(history):
+    async def main():
+        [found] = await asyncio.gather(wf.wait_for("never"), return_exceptions=True)
+        if isinstance(found, Exception):
+            await wf.step(history.do, "refund")
+
+    history.cancel_at = 5
+    assert (await history.finish(main), history.done) == ("cancelled", ["refund"])
+
+
+@in_virtual_time
+async def test_a_run_in_memory_sees_the_variables_of_its_current_attempt(history):
+    attempt = ContextVar("attempt")
+
+    async def main():
+        for number in range(60):
+            await wf.step(history.do, number)
+        await wf.wait_for("go")
+        return attempt.get()
+
+    history.cache = RunCache()
+    history.deploy(main)
+    attempt.set("first")
+    waiting = asyncio.create_task(history.next_attempt())
+    await asyncio.sleep(1)
+    waiting.cancel()
+    attempt.set("second")
+    history.append(Kind(kind=Kind.SIGNAL, name="go"))
+    assert "run" in history.cache._runs
+    assert await history.outcome() == "second"
+
+
+def test_a_function_that_catches_everything_does_not_spin_when_it_is_collected():
+    async def stubborn():
+        await asyncio.sleep(0)
+        for _ in range(100):
+            with suppress(BaseException):
+                await wf.wait_for("go")
+        return "has spun"
+
+    coroutine = stubborn()
+    coroutine.send(None)
+    coroutine.send(None)
+    with pytest.raises(RuntimeError, match="ignored GeneratorExit"):
+        coroutine.close()
+    with suppress(StopIteration):
+        while True:
+            coroutine.send(None)

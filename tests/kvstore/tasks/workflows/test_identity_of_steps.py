@@ -44,10 +44,10 @@ async def deployed(app, old, new):
     return results, {kv.key.decode(): int(kv.value) for kv in (await app.client.get("", prefix=True)).kvs}
 
 
-async def test_new_code_runs_only_the_steps_whose_name_or_arguments_have_changed(app):
-    old = [({}, first, "moved"), ({}, second, "changed"), ({"key": 1}, second, "ignored"), ({}, first, "removed")]
+async def test_new_code_runs_only_the_steps_that_have_no_record(app):
+    old = [({}, first, "moved"), ({"key": 1}, second, "ignored"), ({}, first, "removed")]
     new = [({"key": 1}, second, "other"), ({}, second, "new"), ({"name": "first"}, first, "moved")]
-    assert await deployed(app, old, new) == ([2, 2, "text"], {"first": 2, "second": 3})
+    assert await deployed(app, old, new) == ([2, 2, "text"], {"first": 2, "second": 2})
 
 
 async def test_recorded_result_that_no_longer_fits_its_type_fails_the_run(app):

@@ -277,3 +277,16 @@ async def test_a_run_that_is_stopped_by_force_while_it_compensates_has_compensat
         await suspended(run)
         await run.cancel(force=True)
     assert (await run.info()).has_compensated
+
+
+async def test_a_step_may_use_a_client_that_the_function_has_passed_to_it(app):
+    async def write(client):
+        await client.put("color", "green")
+
+    @app.workflow
+    async def painter():
+        await wf.step.using(key="write", retries=0)(write, app.client)
+
+    async with working(app):
+        await (await app.submit(painter)).result(SECONDS)
+    assert (await app.client.get("color")).value == b"green"
