@@ -133,7 +133,6 @@ class Branch(asyncio.Task[Any]):
         self.site: Site = Site() if parent is None else find_site(parent.site)  # where it was started
         self.position: int = 0 if parent is None else parent.position  # the record of its last operation, in a replay
         self.has_seen_cancel: bool = parent is not None and parent.has_seen_cancel  # `Cancelled` was raised in it
-        self.has_gathered_cancel = False  # it has got `Cancelled` as a result, from `return_exceptions=True`
         self.is_persisting: bool = parent is not None and parent.is_persisting  # it has come back to cancelled work
         self.parent: Branch | None = parent
         self.attempt_context: Context = (branches if parent is None else parent).attempt_context
@@ -184,12 +183,6 @@ class Branch(asyncio.Task[Any]):
         return _site(list(frames(self._coroutine))[::-1], self.site).line
 
 
-def _has_gathered_cancel(awaited: Any) -> bool:
-    if type(awaited).__name__ != "_GatheringFuture":
-        return False
-    return any(issubclass(type(one), Exception) and has_cancelled(one) for one in awaited.result())
-
-
 def _identity(coroutine: Any) -> list[object]:
     code = getattr(coroutine, "cr_code", None)
     if code is None:
@@ -210,9 +203,6 @@ class _Watched(Coroutine[Any, Any, Any]):
         self._error: Exception | None = None  # what the coroutine has raised
 
     def send(self, value: object) -> Any:
-        branch = self._branch
-        if branch.branches.is_cancelled and not branch.has_seen_cancel and _has_gathered_cancel(branch.awaited):
-            branch.has_seen_cancel = branch.has_gathered_cancel = True
         if self.to_throw is None:
             return self._resume(self._coroutine.send, value)
         error, self.to_throw = self.to_throw, None

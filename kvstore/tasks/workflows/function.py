@@ -164,7 +164,7 @@ def _has_ignored_cancel(root: Branch) -> bool:
     error = asyncio.CancelledError() if root.cancelled() else root.exception()
     if error is not None:
         return all(isinstance(one, _ContinueAsNew) for one in leaves(error))
-    return root.is_persisting or root.has_gathered_cancel or not root.has_seen_cancel
+    return root.is_persisting or not root.has_seen_cancel
 
 
 async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> None:

@@ -414,11 +414,14 @@ async def test_a_function_that_swallows_its_cancellation_ends_as_cancelled(histo
 
 
 @in_virtual_time
-async def test_a_function_compensates_for_a_cancellation_that_it_has_gathered(history):
+async def test_a_cancellation_that_was_gathered_as_a_result_is_raised_by_the_next_operation(history):
     async def main():
-        [found] = await asyncio.gather(wf.wait_for("never"), return_exceptions=True)
-        if isinstance(found, Exception):
+        try:
+            await asyncio.gather(wf.wait_for("never"), return_exceptions=True)
+            await wf.step(history.do, "ship")
+        except Exception:
             await wf.step(history.do, "refund")
+            raise
 
     history.cancel_at = 5
     assert (await history.finish(main), history.done) == ("cancelled", ["refund"])
