@@ -8,24 +8,17 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context, ContextVar, copy_context
 from itertools import count
 from types import FrameType
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, final
 
 from kvstore.tasks.workflows.errors import has_cancelled
 from kvstore.tasks.workflows.identity import short_digest
+from kvstore.tasks.workflows.sites import Site, site_of
 
-_LIBRARIES: Final = ("asyncio", "threading", "contextlib", "kvstore.tasks", "kvstore.contrib")
 _UNSET: Final = object()
 
 active: ContextVar[Any] = ContextVar("kvstore workflow", default=None)  # the `Run` whose function is running
 # The branch was started in an `except` block, or runs an operation for a thread that is in one.
 in_handler: ContextVar[bool] = ContextVar("kvstore workflow handler", default=False)
-
-
-class Site(NamedTuple):
-    """A place in the user's code, with the calls that have led there."""
-
-    line: str = "an unknown line"  # FILE:NUMBER
-    path: int = 0  # a hash of the calls, which is valid only in this process
 
 
 def is_handling() -> bool:
@@ -55,18 +48,7 @@ def find_site(outer: Site) -> Site:
     while frame is not None and frame.f_code is not _Watched._resume.__code__:
         frames.append(frame)
         frame = frame.f_back
-    return _site(frames, outer)
-
-
-def _site(frames: list[FrameType], outer: Site) -> Site:
-    """`frames` begin with the innermost."""
-    own = [one for one in frames if not one.f_globals.get("__name__", "").startswith(_LIBRARIES)]
-    if not own:
-        return outer
-    shown = next((one for one in own if "site-packages" not in one.f_code.co_filename), None)
-    shown = shown or (None if outer.path else own[0])
-    line = outer.line if shown is None else f"{shown.f_code.co_filename}:{shown.f_lineno}"
-    return Site(line, hash((outer.path, *[(id(one.f_code), one.f_lasti) for one in own])))
+    return site_of(frames, outer)
 
 
 @final
@@ -134,7 +116,7 @@ class Branch(asyncio.Task[Any]):
         self.position: int = 0 if parent is None else parent.position  # the record of its last operation, in a replay
         self.has_seen_cancel: bool = parent is not None and parent.has_seen_cancel  # `Cancelled` was raised in it
         self.is_persisting: bool = parent is not None and parent.is_persisting  # it has come back to cancelled work
-        self.parent: Branch | None = parent
+        self.late_parent = parent if branches.is_cancelled else None  # has started it after the cancellation began
         self.attempt_context: Context = (branches if parent is None else parent).attempt_context
         self.has_failed_before = False  # it has raised in a part of the run that is being replayed
         self.awaited: Any = None  # the future on which it is blocked
@@ -180,7 +162,7 @@ class Branch(asyncio.Task[Any]):
                 yield frame
                 awaited = awaited.cr_await
 
-        return _site(list(frames(self._coroutine))[::-1], self.site).line
+        return site_of(list(frames(self._coroutine))[::-1], self.site).line
 
 
 def _identity(coroutine: Any) -> list[object]:

@@ -45,9 +45,8 @@ class Cancellation:
         self._deliveries, self._causes, self._stop = deliveries, causes, stop
         self._work: set[tuple[int, str]] = set()  # the sites and names of the operations that were no compensation
         self._refusals: Counter[Branch] = Counter()
-        self._pauses: set[tuple[int, int]] = (
-            set()
-        )  # the branches and sites of the waits in handlers since the cancellation
+        # By branch and site: the branch's refusals when a handler first paused there after the cancellation.
+        self._pauses: dict[tuple[int, int], int] = {}
         self._ending: dict[Branch, asyncio.Future[None]] = {}  # the branches that have raised `Cancelled`
         self._has_begun = False
 
@@ -69,11 +68,11 @@ class Cancellation:
         return self._journal.cancel_requests[0] if self.is_requested else inf
 
     def goes_first(self, want: Want) -> bool:
-        """Compensation of a failure goes first. So does what new code runs before the recorded steps."""
+        """Cleanup and the compensation of a failure go first. So does what new code runs before recorded steps."""
         if want.is_wait:
             return False
         is_added = not want.due_ms and self._replay.is_behind(want.operation.branch, self._journal.cancelling or inf)
-        return want.operation.is_handling or want.is_interrupted or is_added
+        return want.operation.is_handling or want.operation.site.is_cleanup or want.is_interrupted or is_added
 
     @property
     def may_begin(self) -> bool:
@@ -106,7 +105,8 @@ class Cancellation:
         """Raise `Cancelled` if the operation is the first of its branch since the cancellation, or repeats its work."""
         operation, branch = want.operation, want.operation.branch
         if operation.kind != "timer" and not operation.is_checked:
-            if self.is_raised and not (operation.is_handling or operation.record or branch.has_seen_cancel):
+            is_first = self.is_raised and not (operation.is_handling or operation.record or branch.has_seen_cancel)
+            if is_first and not (operation.has_effect and operation.site.is_cleanup):
                 self._work.add((operation.site.path, operation.name))
                 branch.has_seen_cancel = True
                 raise self.error()
@@ -116,24 +116,24 @@ class Cancellation:
     def check_repetition(self, operation: Operation) -> None:
         """A branch that has caught the exception may clean up after the `except` block, but not resume its loop.
 
-        One that tries to is *persisting*. It can then only compensate, and its handlers can pause in each place once.
+        One that tries to is *persisting*. It can then only compensate and clean up, and not pause between its tries.
         """
         branch, work = operation.branch, (operation.site.path, operation.name)
         operation.is_checked = self.is_raised
         if not self.is_raised:
             self._work.update(() if operation.is_handling else [work])
             return
-        if not operation.is_handling:
+        if not (operation.is_handling or operation.site.is_cleanup):
             is_refused = branch.is_persisting or work in self._work
-        elif is_refused := operation.kind in _PAUSES:
-            is_refused = branch.is_persisting and (branch.id, operation.site.path) in self._pauses
-            self._pauses.add((branch.id, operation.site.path))
+        else:
+            count, pause = self._refusals[branch], (branch.id, operation.site.path)
+            is_refused = operation.kind in _PAUSES and self._pauses.setdefault(pause, count) != count
         if is_refused and not operation.record:
             persisting: Branch | None = branch
             while persisting is not None and persisting.has_seen_cancel:
-                persisting.is_persisting, persisting = True, persisting.parent
+                self._refusals[persisting] += 1
+                persisting.is_persisting, persisting = True, persisting.late_parent
             branch.has_seen_cancel = True
-            self._refusals[branch] += 1
             if self._refusals[branch] > REFUSALS_MAX:
                 problem = f"the run was cancelled, but its function keeps catching Cancelled at {operation.site.line}"
                 raise self._stop(Failure(problem, is_final=True))

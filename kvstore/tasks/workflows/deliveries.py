@@ -132,7 +132,9 @@ class Deliveries:
             while self._offers and self._receiver(*self._offers[0], closed_from) is None:
                 heappop(self._offers)
             number = self._offers[0][0] if self._offers else inf
-            if not (self._unmatched and self._adopt(number)):
+            # An operation that the cancellation has kept from starting must not take a record of the compensation.
+            limit = inf if self._branches.is_cancelled else self._journal.cancelling or inf
+            if not (self._unmatched and self._adopt(min(number, limit))):
                 return number
 
     def deliver(self) -> JournalEntry:
@@ -179,7 +181,7 @@ class Deliveries:
             # A timer with another duration adopts only the very next record, and none of another live branch.
             is_due = is_next and entry.number > self._replay.position
             similar = [one for one in wants if is_due and one.operation.source == entry.data]
-            want = next((one for one in equal or similar if one.operation.branch.id == entry.branch), None)
+            want = next((one for one in (*equal, *similar) if one.operation.branch.id == entry.branch), None)
             want = want or next(iter(equal or (() if entry.branch in self._branches.live_ids else similar)), None)
             if want is not None:
                 self.remove(want)

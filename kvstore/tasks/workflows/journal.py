@@ -45,7 +45,7 @@ class Journal:
         self.discarded: set[str] = set()  # the keys of operations that a rerun from a step has replaced
         self.keys: dict[int, str] = {}  # by `JournalEntry.call`
         self.owners: dict[str, int] = {}  # by key: the branch that has made the record, unless that was forgotten
-        self.branches: set[int] = set()  # those that have entries
+        self.branches: dict[int, int] = {}  # by branch: the number of its first entry
         self.resumes: list[JournalEntry] = []
         self.received_signals = 0
         self.first: dict[str, int] = {}  # by key: the number of the operation's first entry that counts
@@ -190,7 +190,7 @@ class Journal:
             return
         if entry.call:
             self.keys[entry.call] = key
-            self.branches.add(entry.branch)
+            self.branches.setdefault(entry.branch, entry.number)
         if is_forgotten:
             self.resumed.add(key)
             return

@@ -17,9 +17,10 @@ from typing import final
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.branches import Branch, Site
+from kvstore.tasks.workflows.branches import Branch
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import EFFECTS, Journal, Kind
+from kvstore.tasks.workflows.sites import Site
 
 
 @dataclass(eq=False, slots=True)
@@ -76,7 +77,7 @@ class Replay:
                 self.unclaimed[entry.key], self.is_unchecked = entry, True
                 if entry.kind in EFFECTS:
                     self.effects[entry.key] = entry
-                    self._names[entry.name] += not entry.is_inserted
+                    self._names[entry.name] += _is_binding(entry)
                 elif entry.kind == Kind.PATCH and entry.data == b"true":
                     self._patches[entry.key] = entry
         self._journal.expected.clear()
@@ -97,7 +98,9 @@ class Replay:
         """Whether new code has put the branch in the place of one whose record is not expected, and so not adopted."""
         if branch is None or key in self.unclaimed:
             return False
-        return branch.id not in self._journal.branches and owner not in branch.branches.live_ids
+        first = self._journal.first.get(key, inf)
+        resume = next((one.number for one in self._journal.resumes if one.number > first), inf)
+        return self._journal.branches.get(branch.id, inf) >= resume and owner not in branch.branches.live_ids
 
     def begin(self, operation: Operation) -> None:
         """Give an operation its key."""
@@ -132,7 +135,7 @@ class Replay:
 
     def _forget(self, key: str) -> bool:
         if (entry := self.effects.pop(key, None)) is not None:
-            self._names[entry.name] -= not entry.is_inserted
+            self._names[entry.name] -= _is_binding(entry)
         self._patches.pop(key, None)
         return self.unclaimed.pop(key, None) is not None
 
@@ -190,11 +193,19 @@ class Replay:
             expected = self.unclaimed if operation.is_handling and is_complete else self.effects
             for entry in () if operation.record else expected.values():
                 # During a deploy, the older code does not come to the steps that the newer code has inserted.
-                is_ahead, is_due = entry.number > operation.after, not entry.is_inserted
-                is_displaced = is_complete and is_ahead and is_due and entry.number < operation.before
-                if is_displaced or (entry.name == operation.name and entry.kind in EFFECTS and (is_ahead or is_due)):
+                is_ahead = entry.number > operation.after
+                is_displaced = is_complete and is_ahead and not entry.is_inserted and entry.number < operation.before
+                is_repeated = (
+                    entry.name == operation.name and entry.kind in EFFECTS and (is_ahead or _is_binding(entry))
+                )
+                if is_displaced or is_repeated:
                     return astray(operation, entry)
         return None
+
+
+def _is_binding(entry: JournalEntry) -> bool:
+    """Whether a replay that skips the record must not call its step. Older workers have left such records."""
+    return bool(entry.call) and not entry.is_inserted
 
 
 def _last(records: dict[str, JournalEntry]) -> int:

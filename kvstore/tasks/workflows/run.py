@@ -10,7 +10,6 @@ writes it. Whenever all branches are blocked, the run does the first of these th
 """
 
 import asyncio
-import linecache
 import math
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
@@ -30,7 +29,6 @@ from kvstore.tasks.workflows.branches import Branch, active, find_site, is_handl
 from kvstore.tasks.workflows.cancellation import Cancellation
 from kvstore.tasks.workflows.deliveries import Deliveries, Want
 from kvstore.tasks.workflows.errors import UNDECIDED, Causes, RunStopped
-from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Journal, Kind
 from kvstore.tasks.workflows.loop import RunLoop
 from kvstore.tasks.workflows.replay import Operation, Replay
@@ -41,7 +39,7 @@ POLL_SECONDS: Final = 0.5  # how often to look for signals while one branch wait
 SPIN_SECONDS: Final = 0.005  # the pause of a function that polls with `asyncio.sleep(0)`
 CLOSE_SECONDS: Final = 2.0  # the time that an interrupted function has to return
 CLOSE_ROUNDS: Final = 100  # how often a function is interrupted that goes on waiting
-BUSY_ROUNDS: Final = 100  # branches that have not blocked after this many calls of `run_ready` are taken to poll
+BUSY_ROUNDS: Final = 30  # branches that have not blocked after this many calls of `run_ready` are taken to poll
 DELIVERIES_MAX: Final = 200  # a replay lets the worker's event loop turn after this many entries
 REASONS_MAX: Final = 10
 
@@ -183,9 +181,7 @@ class Run:
         operation = self.operation("timer", "asyncio", is_sleep, variant=wait_ms or 0)
         if is_sleep:
             # Its duration may differ in each replay, as with jitter. Its line then still tells it from other sleeps.
-            file, _, number = operation.site.line.rpartition(":")
-            line = linecache.getline(file, int(number)) if number.isdigit() else ""
-            operation.wait_ms, operation.source = wait_ms or 0, digest(line.strip())[:8].encode()
+            operation.wait_ms, operation.source = wait_ms or 0, operation.site.source
             operation.is_handling = is_handling()
             self._cancellation.check_repetition(operation)
 
@@ -295,7 +291,8 @@ class Run:
             loop.run_ready()
             if self._error is not None:
                 raise self._error
-            self._busy_rounds = self._busy_rounds + 1 if loop.is_busy else 0
+            if self._busy_rounds < BUSY_ROUNDS:  # a function that has polled once is not waited for again
+                self._busy_rounds = self._busy_rounds + 1 if loop.is_busy else 0
             if 0 < self._busy_rounds < BUSY_ROUNDS:
                 await asyncio.sleep(0)
             elif loop.host_calls:

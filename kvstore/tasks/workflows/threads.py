@@ -11,8 +11,9 @@ from typing import Any, ParamSpec, TypeAlias, TypeVar, cast
 
 from kvstore.tasks.django import fresh_connections
 from kvstore.tasks.threads import Threads
-from kvstore.tasks.workflows.branches import Site, find_site, in_handler, is_handling
+from kvstore.tasks.workflows.branches import find_site, in_handler, is_handling
 from kvstore.tasks.workflows.run import current_run, in_workflow
+from kvstore.tasks.workflows.sites import Site
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import json
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from functools import wraps
 
@@ -465,3 +465,58 @@ def test_a_function_that_catches_everything_does_not_spin_when_it_is_collected()
     with suppress(StopIteration):
         while True:
             coroutine.send(None)
+
+
+@pytest.mark.parametrize("shape", ["last step", "catching loop", "with block", "equal step"])
+@in_virtual_time
+async def test_cleanup_runs_once_after_a_cancellation(history, shape):
+    @asynccontextmanager
+    async def locked():
+        yield
+        await wf.step(history.do, "unlock")
+
+    async def main():
+        if shape == "with block":
+            async with locked():
+                await wf.step(history.do, "work", 5)
+        elif shape == "equal step":
+            try:
+                await wf.step(history.do, "work", 5)
+                await wf.step(history.do, "unlock")
+            except wf.Cancelled:
+                await wf.step(history.do, "unlock")
+                await wf.sleep(5)
+                raise
+        else:
+            try:
+                for _ in range(5 if shape == "catching loop" else 1):
+                    with suppress(Exception):
+                        await wf.step(history.do, "work", 5)
+            finally:
+                await wf.step(history.do, "unlock")
+        await wf.step(history.do, "more work")
+
+    history.cancel_at = 2
+    assert (await history.finish(main), history.done) == ("cancelled", ["work", "unlock"])
+
+
+@in_virtual_time
+async def test_compensation_may_pause_beside_a_branch_that_swallows_the_cancellation(history):
+    async def heartbeat():
+        for _ in range(5):
+            with suppress(Exception):
+                await wf.sleep(10)
+
+    async def main():
+        beating = asyncio.create_task(heartbeat())
+        try:
+            await wf.wait_for("never")
+        except wf.Cancelled:
+            for item in "abcd":
+                await wf.step(history.do, item)
+                await wf.sleep(5)
+            await beating
+            raise
+
+    history.cancel_at = 2
+    assert (await history.finish(main), history.done) == ("cancelled", list("abcd"))
