@@ -80,14 +80,24 @@ def check_run(world, node, outcome):
         raise Violation(f"repeated without a crash: {twice}")
     if world.problems:
         raise Violation(world.problems[0])
-    if any(one.kind == one.CANCELLING for one in world.entries):
+    if cancelling := next((one.number for one in world.entries if one.kind == one.CANCELLING), 0):
         # The function may have returned before the cancellation, which then ends the branches that it has left behind.
-        if outcome != "cancelled" and not (isinstance(outcome, list) and not world.run.is_root_cancelled):
+        has_returned = isinstance(outcome, list) and not world.run.is_root_cancelled
+        # A timeout around a compensation replaces `Cancelled` with a `TimeoutError`, which the program catches.
+        has_timed_out = any(one.kind == one.TIMEOUT for one in world.entries[cancelling:])
+        is_replaced = has_timed_out and any(one.name == "undo" and one.state for one in world.entries[cancelling:])
+        if outcome != "cancelled" and not (has_returned or (is_replaced and isinstance(outcome, list))):
             raise Violation(f"not cancelled: the outcome is {outcome}")
         if skipped := [label for label in world.owed if label not in world.ends]:
             raise Violation(f"no compensation: {skipped}")
-    elif outcome != (expected := run_virtually(Interpreter(Plain(world.ends, world.signals)).main(node))):
+    # A crash ends an interrupted step at the very time of another event, so the two may have either order.
+    elif outcome != (expected := plain_outcome(world, node, 0)) and outcome != plain_outcome(world, node, 2e-3):
         raise Violation(f"other outcome: {outcome}, but plain asyncio gives {expected}")
+
+
+def plain_outcome(world, node, head_start):
+    ends = {label: (end - head_start * is_cut, is_cut) for label, (end, is_cut) in world.ends.items()}
+    return run_virtually(Interpreter(Plain(ends, world.signals)).main(node))
 
 
 class Careless(Interpreter):

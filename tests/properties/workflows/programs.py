@@ -98,7 +98,7 @@ class Interpreter:
         return "late"
 
     async def wait_for(self, node):
-        return await asyncio.wait_for(self.run(node.children[0]), 2 * node.seconds)
+        return await self.world.with_timeout(self.run(node.children[0]), 2 * node.seconds)
 
     async def shield(self, node):
         task = self.start(node)[0]

@@ -86,7 +86,13 @@ class Plain:
 
     async def wait_for(self, name):
         await sleep_until(self.signals[name])
+        await asyncio.sleep(3e-6 + self.signals[name] / 1e9)  # even a signal that is there takes a moment, in its order
         return name
+
+    async def with_timeout(self, coroutine, seconds):
+        """This is `asyncio.wait_for` since Python 3.12. That of 3.11 abandons its task when it is cancelled twice."""
+        async with asyncio.timeout(seconds):
+            return await coroutine
 
     def as_completed(self, coroutines, timeout):
         """Start them in their order, which is one of those that a set may have."""
@@ -128,6 +134,9 @@ class Durable:
 
     sleep = staticmethod(wf.sleep)
     wait_for = staticmethod(wf.wait_for)
+
+    def with_timeout(self, coroutine, seconds):
+        return asyncio.wait_for(coroutine, seconds)
 
     def as_completed(self, coroutines, timeout):
         return asyncio.as_completed(coroutines, timeout=timeout)
