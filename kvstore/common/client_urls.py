@@ -45,8 +45,8 @@ def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) ->
     has_tls: the caller has been given TLS options, which a URL must not silently override.
     """
     found = ClientUrl()
-    for text in re.split(r",\s*(?=\w+://)", endpoints) if isinstance(endpoints, str) else endpoints:
-        if isinstance(text, str) and re.match(r"\s*kvstores?(?::/|\+)|\s*(?!unix)\w[\w+.-]*:/.*[@?]", text):
+    for text in re.split(r",\s*(?=\w+://|unixs?:/)", endpoints) if isinstance(endpoints, str) else endpoints:
+        if isinstance(text, str) and re.match(r"(?i)\s*kvstores?(?::/|\+)|\s*(?!unix)\w[\w+.-]*:/.*[@?]", text):
             _add_url(found, text.strip())
             continue
         for one in filter(None, map(str.strip, text.split(","))) if isinstance(endpoints, str) else [text]:

@@ -32,10 +32,16 @@ def host_port(target: str) -> str:
     parts = urlsplit(target)
     if parts.scheme not in ("http", "https"):
         raise ValueError(f"{target}: only http://, https://, unix:// and unixs:// URLs are supported")
-    if parts.hostname is None or parts.port is None or parts.path not in ("", "/"):
+    try:
+        port = parts.port
+    except ValueError:  # its message would repeat the text, which may be a password
+        raise ValueError(
+            f"{parts.hostname}: expected {parts.scheme}://host:port, with a port from 0 to 65535"
+        ) from None
+    if parts.hostname is None or port is None or parts.path not in ("", "/"):
         raise ValueError(f"{target}: expected {parts.scheme}://host:port")
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    return f"{host}:{parts.port}"
+    return f"{host}:{port}"
 
 
 def is_unix(address: str) -> bool:

@@ -55,6 +55,7 @@ class Relay:
         self.strikes = 0
         self.links = set()
         self._listener = listener or socket.create_server(("127.0.0.1", 0))
+        self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32 * 1024)
         self.at = "{}:{}".format(*self._listener.getsockname())
         self._armed = None
         self._tasks = set()
@@ -181,6 +182,7 @@ class Link:
             self._stalled_until = asyncio.get_running_loop().time() + STALL_SECONDS
         elif way == "silence":
             self.is_silent = True
+            self._client.transport.pause_reading()  # once the buffers are full, nothing is acknowledged, as after a NAT
         elif way in ("goaway", "goaway-error", "close", "tcp-reset"):
             if way == "tcp-reset":
                 linger = struct.pack("ii", 1, 0)

@@ -13,7 +13,7 @@ from typing import Final, final
 import grpc.aio
 
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
-from kvstore.client.errors import ClientError, Unavailable, Unimplemented
+from kvstore.client.errors import ClientError, Overloaded, QuotaExceeded, Unavailable, Unimplemented
 from kvstore.common.urls import is_secure
 from kvstore.pb.rpc_pb2 import MemberListRequest, MemberListResponse
 from kvstore.rpc.address import host_port
@@ -47,7 +47,7 @@ class Membership:
         if self._is_stopped or (pool := self._pool()) is None:
             return
         loop, pending = asyncio.get_running_loop(), self._pending
-        is_urgent = self._voters and all(endpoint.failures for endpoint in pool.endpoints)
+        is_urgent = self._voters and all(endpoint.failures and not endpoint.is_open for endpoint in pool.endpoints)
         seconds = URGENT_SECONDS if is_urgent else POLL_SECONDS
         if pending is None or (not isinstance(pending, asyncio.Task) and pending.when() > loop.time() + 2 * seconds):
             if pending is not None:
@@ -69,7 +69,7 @@ class Membership:
         try:
             await pool.forget(self._removed)
             for endpoint in [*own, *others] if own[0].is_open else [*others, *own]:
-                with suppress(Unavailable):
+                with suppress(Unavailable, Overloaded, QuotaExceeded):
                     if self._apply(pool, await _members(endpoint)):
                         break
         except (ClientError, ValueError) as error:  # such as a refused login; the program's next connection tries again

@@ -39,6 +39,7 @@ HEADER_BYTES_MAX: Final = 1024 * 1024  # larger headers would close the connecti
 WRITE_BYTES: Final = 256 * 1024  # maximum number of bytes taken from the Connection per write
 # libnghttp2 reports only complete frames, so a partial frame may use this much of the window without our knowledge.
 FRAME_BYTES: Final = 16 * 1024
+PROBE_BYTES_MAX: Final = 64 * 1024  # more bytes than these count as an upload
 PROBE: Final = b"kvstore?"  # the payload of a ping that tests an unresponsive connection
 # etcd and kvstore close a connection at the third ping in a row that comes sooner than this, with no data between.
 PING_SECONDS_MIN: Final = 5.5
@@ -67,6 +68,7 @@ class ClientSession(ClientSending[Stream]):
         self._has_new_call = False  # a call has begun since the probe's timer was set
         self._probed_at = 0.0  # when the ping was sent to which the server has not responded yet, or 0
         self._pinged_at = 0.0
+        self._sent_when_heard = 0
         self._pings = 0  # since the server has last sent data
         self._retired = retired
         self._options = options
@@ -136,7 +138,9 @@ class ClientSession(ClientSending[Stream]):
         if self._heard != heard or (backlog and self.sent_bytes - backlog > delivered):
             self._probed_at = 0.0
         elif self.is_unresponsive and self.on_unresponsive is not None:
-            self.on_unresponsive(self)
+            # A nearby TCP proxy acknowledges an upload at once, and may still be passing it on.
+            if backlog or self.sent_bytes - self._sent_when_heard <= PROBE_BYTES_MAX:
+                self.on_unresponsive(self)
         elif self._pings < 2 or now >= self._pinged_at + PING_SECONDS_MIN:
             self._probed_at = now
             self.ping(PROBE)
@@ -159,7 +163,7 @@ class ClientSession(ClientSending[Stream]):
     # For Session
 
     def receive(self, data: bytes) -> None:
-        connection = self.connection
+        connection, self._sent_when_heard = self.connection, self.sent_bytes
         try:
             connection.receive_data(data)
         except nghttp2.NGH2Error as error:

@@ -177,11 +177,8 @@ class Http1Handover:
                 self.refuse(connection.transport)
                 connection.transport.close()
                 return False
-            if (
-                self._overflow
-                and _descriptor(connection.transport) >= (http1_ceiling() + ceiling(Callers.CLIENTS)) // 2
-            ):
-                next(iter(self._overflow)).transport.abort()  # the oldest; the last descriptors must stay free
+            if _descriptor(connection.transport) >= (http1_ceiling() + ceiling(Callers.CLIENTS)) // 2:
+                self._evict_overflow()  # the last descriptors must stay free
             self._overflow[connection] = self._loop.call_later(self.limits.overflow_seconds, connection.transport.abort)
         self._open.add(connection)
         if self._poll is None:
@@ -206,6 +203,13 @@ class Http1Handover:
             if longest in self._open and longest not in self._overflow:
                 longest.transport.abort()
                 self._open.discard(longest)
+                return
+
+    def _evict_overflow(self) -> None:
+        for oldest in self._overflow:
+            is_checking = isinstance(oldest, _Connection) and oldest.cycle and oldest.scope["method"] == "GET"
+            if not (is_checking or oldest.transport.is_closing()):
+                oldest.transport.abort()
                 return
 
     def closed(self, connection: "_Connection | _WebSocket") -> None:
@@ -361,7 +365,7 @@ class _Connection(H11Protocol):
         if not self.transport.is_closing():
             self._received += len(data)
             super().data_received(data)
-            self._head.hold(len(self.conn.trailing_data[0]) if self.conn.their_state is IDLE else 0)
+            self._head.hold(len(self.conn.trailing_data[0]))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._head.close()

@@ -60,6 +60,7 @@ def member():
     [
         ("a:1, http://b:2", ClientUrl(["a:1", "http://b:2"])),
         ("unix:///run/a@b?c", ClientUrl(["unix:///run/a@b?c"])),
+        ("http://a:1,unix:/run/a@b", ClientUrl(["http://a:1", "unix:/run/a@b"])),
         ("kvstore://a,[::1],b:2/", ClientUrl(["http://a:2379", "http://[::1]:2379", "http://b:2"])),
         ("kvstore://ann:p%40ss@a:1", ClientUrl(["http://a:1"], "ann", "p@ss")),
         ("kvstore://ann:p@:/,?#@a:1", ClientUrl(["http://a:1"], "ann", "p@:/,?#")),
@@ -77,6 +78,7 @@ def test_urls(text, url):
     [
         "kvstore://:secret@a",
         "kvstore://ann:secret",
+        "KVSTORE://ann:secret",
         "kvstore://ann:secret%40a:1",
         "kvstore://ann:secret@a:1/0",
         "kvstore+tls://ann:secret@a",
@@ -202,6 +204,31 @@ async def test_a_client_follows_replaced_members_unless_it_was_given_a_proxy(tmp
             async with client._connect_again() as copy:  # as after a fork
                 assert (await copy.get("color", timeout=WAIT_SECONDS)).value == b"red"
             assert [one.url for one in proxied._pool.endpoints] == [relay.at]
+
+
+@pytest.mark.slow
+async def test_an_upload_that_a_nearby_proxy_passes_on_slowly_keeps_its_connection(member, monkeypatch):
+    async def forward(reader, writer, pause):
+        while data := await reader.read(10_000):
+            await asyncio.sleep(pause * len(data))
+            writer.write(data)
+        writer.close()
+
+    async def serve(reader, writer):
+        connections.append(asyncio.current_task())
+        host, port = member.address.split(":")
+        from_member, to_member = await asyncio.open_connection(host, port)
+        await asyncio.gather(forward(reader, to_member, 1e-5), forward(from_member, writer, 0), return_exceptions=True)
+
+    connections = []
+    monkeypatch.setattr("kvstore.client.client.PROBE_MS", 300)
+    async with await asyncio.start_server(serve, "127.0.0.1", limit=1 << 20) as proxy:
+        async with Client("{}:{}".format(*proxy.sockets[0].getsockname()), timeout=WAIT_SECONDS) as client:
+            await client.put("small", "")
+            session = client._pool.preferred.channel._connector._session
+            await client.put("large", bytes(200_000))
+            assert not session.is_closed
+        await asyncio.wait(connections)
 
 
 async def test_a_worker_logs_an_outage_and_its_end_once(member, caplog, monkeypatch):
