@@ -4,10 +4,12 @@ import asyncio
 import logging
 import random
 from contextlib import contextmanager
+from math import inf
 from unittest.mock import patch
 
 from kvstore.tasks import workflows as wf
-from tests.properties.workflows.programs import LONGEST_MS, Interpreter, Node, generate
+from kvstore.tasks.attempt.outcome import leaves
+from tests.properties.workflows.programs import LONGEST_MS, Broken, Interpreter, Node, generate
 from tests.properties.workflows.worlds import Durable, Plain, Violation, run_virtually
 
 WAYS = ("replayed", "cached", "crashed", "handed over", "mixed")
@@ -86,7 +88,9 @@ def check_run(world, node, outcome):
         # A timeout around a compensation replaces `Cancelled` with a `TimeoutError`, which the program catches.
         has_timed_out = any(one.kind == one.TIMEOUT for one in world.entries[cancelling:])
         is_replaced = has_timed_out and any(one.name == "undo" and one.state for one in world.entries[cancelling:])
-        if outcome != "cancelled" and not (has_returned or (is_replaced and isinstance(outcome, list))):
+        # A `TaskGroup` may raise a step's error or a timeout together with `Cancelled`. Then the run has failed.
+        has_failed = str(outcome).startswith("failed") and is_mixed(world.run.root.exception())
+        if outcome != "cancelled" and not (has_returned or has_failed or (is_replaced and isinstance(outcome, list))):
             raise Violation(f"not cancelled: the outcome is {outcome}")
         if skipped := [label for label in world.owed if label not in world.ends]:
             raise Violation(f"no compensation: {skipped}")
@@ -95,9 +99,16 @@ def check_run(world, node, outcome):
         raise Violation(f"other outcome: {outcome}, but plain asyncio gives {expected}")
 
 
+def is_mixed(error):
+    kinds = {type(one) for one in leaves(error)}
+    return wf.Cancelled in kinds and len(kinds) > 1 and kinds <= {wf.Cancelled, TimeoutError, Broken}
+
+
 def plain_outcome(world, node, head_start):
     ends = {label: (end - head_start * is_cut, is_cut) for label, (end, is_cut) in world.ends.items()}
-    return run_virtually(Interpreter(Plain(ends, world.signals)).main(node))
+    # A run may finish before its cancellation begins. It receives no signal that has arrived after the request.
+    signals = {name: inf if 0 < world.cancel_at < at else at for name, at in world.signals.items()}
+    return run_virtually(Interpreter(Plain(ends, signals)).main(node))
 
 
 class Careless(Interpreter):
