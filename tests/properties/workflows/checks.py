@@ -95,8 +95,8 @@ def check_run(world, node, outcome):
         if skipped := [label for label in world.owed if label not in world.ends]:
             raise Violation(f"no compensation: {skipped}")
     # A crash ends an interrupted step at the very time of another event, so the two may have either order.
-    elif outcome != (expected := plain_outcome(world, node, 0)) and outcome != plain_outcome(world, node, 2e-3):
-        raise Violation(f"other outcome: {outcome}, but plain asyncio gives {expected}")
+    elif all(outcome != plain_outcome(world, node, head_start) for head_start in (0, 2e-3, -2e-3)):
+        raise Violation(f"other outcome: {outcome}, but plain asyncio gives {plain_outcome(world, node, 0)}")
 
 
 def is_mixed(error):
