@@ -1,5 +1,6 @@
 """`kvstore worker`: run the tasks of an app."""
 
+import gc
 import importlib
 import os
 import sys
@@ -15,6 +16,7 @@ from kvstore.common.sizes import parse_bytes
 if TYPE_CHECKING:
     from kvstore.tasks import App
 
+GC_THRESHOLD: Final = 10_000  # with the default of 700, a worker spends a sixth of its time on collections
 LOG_LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "warning": "warn", "error": "error"}
 
 
@@ -89,6 +91,7 @@ def worker(
     set_up_log = partial(worker_log.set_up, log_level, app.partition(":")[0].partition(".")[0])
     standard_log = set_up_log()
     worker_tasks.isolate()
+    gc.set_threshold(GC_THRESHOLD)  # before the app is imported, which may set its own
     sources = Sources() if reload else None
     found = find_app(app) if sources is None else sources.restart_on_error(partial(find_app, app))
     worker_log.enable()

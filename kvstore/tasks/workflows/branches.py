@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import sys
+import zlib
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context, ContextVar, copy_context
@@ -55,7 +56,7 @@ def find_site(outer: Site) -> Site:
 class Branches:
     """The branches of one run."""
 
-    def __init__(self, refuse_io: Callable[[str], BaseException]) -> None:
+    def __init__(self, refuse_io: Callable[[str], BaseException], run_id: str) -> None:
         self.refuse_io = refuse_io
         self.root: Branch | None = None  # runs the workflow's function
         self.live: dict[Branch, None] = {}
@@ -64,7 +65,8 @@ class Branches:
         self.outside: set[Branch] = set()
         self.outer_error: BaseException | None = None  # what the host is handling while it runs the loop
         self.late_errors: list[BaseException] = []  # those of the branches that have outlived the function
-        self.serials = count(1)
+        # The hashes of the branches. They differ between runs, because asyncio keeps all tasks in one set.
+        self.serials = count(zlib.crc32(run_id.encode()) << 12)
         self.attempt_context = copy_context()  # a run that stays in memory gets a new one with each attempt
         self.is_cancelled = False  # the run's cancellation has begun
         self.is_passing_cancel = False  # branches are ending with `Cancelled` right now
@@ -119,6 +121,7 @@ class Branch(asyncio.Task[Any]):
         self.late_parent = parent if branches.is_cancelled else None  # has started it after the cancellation began
         self.attempt_context: Context = (branches if parent is None else parent).attempt_context
         self.has_failed_before = False  # it has raised in a part of the run that is being replayed
+        self.was_thrown_into = False  # it has last been resumed with an exception
         self.awaited: Any = None  # the future on which it is blocked
         self.last_timer: list[int] = []  # the entries of its last asyncio timer that has fired, outside of handlers
         self._watched = _Watched(coroutine, self)
@@ -186,6 +189,7 @@ class _Watched(Coroutine[Any, Any, Any]):
 
     def send(self, value: object) -> Any:
         if self.to_throw is None:
+            self._branch.was_thrown_into = False
             return self._resume(self._coroutine.send, value)
         error, self.to_throw = self.to_throw, None
         return self.throw(error)
@@ -194,6 +198,7 @@ class _Watched(Coroutine[Any, Any, Any]):
         # A `TaskGroup` cancels its parent when a task has failed, and raises that task's exception itself.
         is_from_group = self._branch.branches.is_passing_cancel and isinstance(error, asyncio.CancelledError)
         self._branch.has_seen_cancel |= is_from_group or has_cancelled(error)
+        self._branch.was_thrown_into = True
         return self._resume(self._coroutine.throw, error)
 
     def close(self) -> None:
@@ -209,8 +214,9 @@ class _Watched(Coroutine[Any, Any, Any]):
         branch, branches = self._branch, self._branch.branches
         if self._error is not None:
             raise self._error
-        follow_attempt(branch.attempt_context, branches.attempt_context)
-        branch.attempt_context = branches.attempt_context
+        if branch.attempt_context is not branches.attempt_context:
+            follow_attempt(branch.attempt_context, branches.attempt_context)
+            branch.attempt_context = branches.attempt_context
         try:
             awaited = resume(value)
             if asyncio.isfuture(awaited) and awaited.get_loop() is not branch.get_loop():

@@ -11,6 +11,7 @@ from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from hashlib import blake2b
+from json.encoder import encode_basestring_ascii
 from pathlib import PurePath
 from typing import Any
 from uuid import UUID
@@ -30,6 +31,13 @@ def short_digest(*values: object) -> int:
 
 def _text(value: Any) -> str:  # noqa: PLR0911
     """Return a text that does not depend on the order of a dict or a set."""
+    kind = type(value)  # each step needs several digests, mostly of these types
+    if kind is str:
+        return encode_basestring_ascii(value)
+    if kind is int:
+        return repr(value)
+    if kind is tuple or kind is list:
+        return f"[{','.join(map(_text, value))}]"
     if isinstance(value, Enum):
         return f"{type(value).__name__}:{_text(value.value)}"
     if value is None or isinstance(value, str | int | float):

@@ -50,9 +50,9 @@ class _Future(asyncio.Future[Any]):
 
 
 class RunLoop(OrderedLoop):
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, owner: Owner, run_id: str) -> None:
         self.host = asyncio.get_running_loop()
-        self.branches = Branches(owner.refuse_io)
+        self.branches = Branches(owner.refuse_io, run_id)
         self.host_calls: deque[tuple[Callable[[], Awaitable[Any]], asyncio.Future[Any]]] = deque()
         self.seconds = 0.0  # the loop's time, which the entries of the journal advance
         self._owner = owner

@@ -65,7 +65,7 @@ class Run:
         self.status = 0  # the number of the entry that holds the run's status
         self.causes = Causes()
         self.replay = Replay(journal)
-        self.loop = RunLoop(self)  # type: ignore[abstract]
+        self.loop = RunLoop(self, journal.store.id)  # type: ignore[abstract]
         self.deliveries = Deliveries(journal, self.replay, self.loop.branches)
         self.is_closed = False
         self.is_root_cancelled = False  # the cancellation began before the function had ended
@@ -115,10 +115,11 @@ class Run:
         """Wait for an entry. Raises `Cancelled` if the run is cancelled first."""
         # Right after a `throw` into a coroutine, `sys.exception` does not see the handlers of its callers.
         # The pause also keeps a function that catches everything in a loop from blocking the event loop.
-        await asyncio.sleep(0)
-        if self.is_closed:
-            raise asyncio.CancelledError
         operation = want.operation
+        if operation.branch.was_thrown_into or self.is_closed or self._cancellation.is_raised:
+            await asyncio.sleep(0)
+            if self.is_closed:
+                raise asyncio.CancelledError
         operation.is_handling = is_handling()
         if operation.is_handling and self.replay.unclaimed and (error := sys.exception()) is not None:
             operation.handled = repr(error)
@@ -217,7 +218,8 @@ class Run:
 
     def _offer(self, slot: str) -> None:
         self.deliveries.offer(slot)
-        self._changed.set()
+        if asyncio.current_task() not in self._actions.steps:  # a step is about to end, which wakes the run
+            self._changed.set()
 
     def _action_ended(self, error: BaseException | None) -> None:
         if error is not None:

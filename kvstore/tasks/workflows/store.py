@@ -24,8 +24,8 @@ log = Logger(__name__)
 class Store:
     """Retries each call for as long as the worker lets the attempt run. Raises `RunStopped` or `ClientError`."""
 
-    is_dry = False
-    allows_io = True  # outside steps  # see dry.py
+    is_dry = False  # see dry.py
+    allows_io = True  # outside steps
 
     def __init__(self, attempt: Attempt) -> None:
         if attempt._app is None:
