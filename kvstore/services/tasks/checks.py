@@ -228,10 +228,12 @@ def check_submit(max_ops: int, request: TaskSubmitRequest) -> None:
 
 
 def _check_txn(max_ops: int, request: TaskSubmitRequest | TaskCompleteRequest) -> None:
-    if request.HasField("txn") and request.HasField("keys_txn"):
-        raise bad_request("give either txn or keys_txn")
-    for txn in txns_of(request):
-        check_txn(txn, max_ops)
+    if request.HasField("txn"):
+        if request.HasField("keys_txn"):
+            raise bad_request("give either txn or keys_txn")
+        check_txn(request.txn, max_ops)
+    elif request.HasField("keys_txn"):
+        check_txn(request.keys_txn, max_ops)
 
 
 def _check_part(request: TaskSubmitRequest) -> None:
@@ -284,7 +286,9 @@ def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
         for one in attempts
         if one.HasField("txn") or one.HasField("keys_txn") or one.tasks or one.HasField("checkpoint")
     ]
-    check_all_ops([txn for one in writing for txn in txns_of(one)], max_ops)
+    check_all_ops(
+        [txn for one in writing if one.HasField("txn") or one.HasField("keys_txn") for txn in txns_of(one)], max_ops
+    )
     following = sum([len(one.tasks) for one in writing])
     if following > FOLLOWING_MAX:
         raise bad_request(f"these attempts submit {following} tasks; at most {FOLLOWING_MAX} are allowed")

@@ -4,13 +4,22 @@ The fencing token keeps an earlier attempt from writing. `Checkpoint.after` keep
 step that has run twice, from committing twice.
 """
 
+from contextlib import suppress
 from typing import Final
 
 from kvstore import errors
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.tasks_pb2 import JournalEntry, JournalHead, TaskCompleteRequest, TaskCompleteResponse, TaskParent
+from kvstore.pb.tasks_pb2 import (
+    Checkpoint,
+    Delivery,
+    JournalEntry,
+    JournalHead,
+    TaskCompleteRequest,
+    TaskCompleteResponse,
+    TaskParent,
+)
 from kvstore.state.tasks import signals
 from kvstore.state.tasks.attempts import STALE_ATTEMPT, check_following, create_following, held_attempt
 from kvstore.state.tasks.journals import NOT_A_RUN, RECORD_BYTES_MAX, RECORDS_MAX
@@ -33,40 +42,71 @@ CHILD_EXISTS: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: another task h
 
 
 async def checkpoint(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool) -> bytes | KvError:
-    held = held_attempt(tasks, wanted.id, wanted.token)
-    if held is None or held.task.is_cancelled:
-        raise STALE_ATTEMPT.fresh()
-    head, entry, now = tasks.journals.head(wanted.id), wanted.checkpoint.entry, group.entry_time
-    if head is None:
-        raise NOT_A_RUN.fresh()
+    held, head = _find_run(tasks, wanted)
     if not wanted.checkpoint.HasField("entry"):
         tasks.journals.drop(wanted.id, head, wanted.checkpoint.drop)
         return TaskCompleteResponse(completed=True).SerializeToString()
-    if tasks.journals.last_with_key(head, entry.key) != wanted.checkpoint.after:
+    if not _is_new(tasks, head, wanted.checkpoint):
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
+    check_following(tasks, group, wanted)
+    if wanted.checkpoint.entry.kind == JournalEntry.CHILD:
+        _adopt(tasks, wanted, head)
+    succeeded, done, ops = await run_txn(tasks, group, wanted, answer, "", ())
+    response = _append(tasks, held, head, wanted, group.entry_time) if succeeded else TaskCompleteResponse()
+    signals.send(tasks, group, ops)
+    return with_txn(response, done)
+
+
+def try_checkpoint(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> bytes | None:
+    """The fast path for a request without a transaction or tasks. Returns None, and changes nothing, in rare cases."""
+    with suppress(KvError):
+        held, head = _find_run(tasks, wanted)
+        if wanted.checkpoint.HasField("entry") and _is_new(tasks, head, wanted.checkpoint):
+            return _append(tasks, held, head, wanted, now).SerializeToString()
+    return None
+
+
+def _find_run(tasks: Lifecycle, wanted: TaskCompleteRequest) -> tuple[Delivery, JournalHead]:
+    held = held_attempt(tasks, wanted.id, wanted.token)
+    if held is None or held.task.is_cancelled:
+        raise STALE_ATTEMPT.fresh()
+    if (head := tasks.journals.head(wanted.id)) is None:
+        raise NOT_A_RUN.fresh()
+    return held, head
+
+
+def _is_new(tasks: Lifecycle, head: JournalHead, wanted: Checkpoint) -> bool:
+    """Whether the entry is no repeat. Raises KvError if the journal has no room for it."""
+    entry = wanted.entry
+    if tasks.journals.last_with_key(head, entry.key) != wanted.after:
+        return False
     room = _CLOSING_ROOM if entry.kind in _CLOSING else 1
     if head.records >= room * RECORDS_MAX or head.record_bytes + entry.ByteSize() > room * RECORD_BYTES_MAX:
         raise JOURNAL_FULL.fresh()
-    check_following(tasks, group, wanted)
-    if entry.kind == JournalEntry.CHILD:
-        _adopt(tasks, wanted, head)
-    succeeded, done, ops = await run_txn(tasks, group, wanted, answer, "", ())
-    response = TaskCompleteResponse(completed=succeeded)
-    if succeeded:
-        head.is_cancelled &= entry.kind != JournalEntry.CONTINUED
-        if tasks.has_run_status:
-            head.status = head.last + 1 if wanted.checkpoint.is_status else head.status
-            head.received_signals = wanted.checkpoint.received_signals
-            head.has_compensated |= bool(entry.compensated_from)
-        tasks.journals.append(wanted.id, head, entry, now)
-        response.number, response.time_ms = entry.number, entry.time_ms
+    return True
+
+
+def _append(
+    tasks: Lifecycle, held: Delivery, head: JournalHead, wanted: TaskCompleteRequest, now: int
+) -> TaskCompleteResponse:
+    entry = (checkpoint := wanted.checkpoint).entry
+    if entry.kind == JournalEntry.CONTINUED:
+        head.is_cancelled = False
+    if tasks.has_run_status:
+        head.received_signals = checkpoint.received_signals
+        if checkpoint.is_status:
+            head.status = head.last + 1
+        if entry.compensated_from:
+            head.has_compensated = True
+    tasks.journals.append(wanted.id, head, entry, now)
+    response = TaskCompleteResponse(completed=True, number=entry.number, time_ms=entry.time_ms)
+    if wanted.tasks:
         response.duplicates.extend(create_following(tasks, wanted.tasks, now))
-        if held.losses or held.excused != held.attempt - 1 or held.task.late:
-            # The run has made progress, so its earlier failures and its start timeout no longer count.
-            held.losses, held.excused, held.task.late = 0, held.attempt - 1, 0
-            tasks.ledger.write(held)
-    signals.send(tasks, group, ops)
-    return with_txn(response, done)
+    if held.losses or held.excused != held.attempt - 1 or held.task.late:
+        # The run has made progress, so its earlier failures and its start timeout no longer count.
+        held.losses, held.excused, held.task.late = 0, held.attempt - 1, 0
+        tasks.ledger.write(held)
+    return response
 
 
 def _adopt(tasks: Lifecycle, wanted: TaskCompleteRequest, head: JournalHead) -> None:

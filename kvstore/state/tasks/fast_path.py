@@ -1,4 +1,4 @@
-"""The fast path of apply for the two most common task commands. It computes the same state as `Tasks.apply`."""
+"""The fast path of apply for the most common task commands. It computes the same state as `Tasks.apply`."""
 
 from typing import Final
 
@@ -7,6 +7,7 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest
 from kvstore.state.prefix_quotas import has_full_queue
 from kvstore.state.tasks.attempts import finish, held_attempt
+from kvstore.state.tasks.checkpoints import try_checkpoint
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.txn import AppliedResult
 
@@ -14,9 +15,9 @@ COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
 
 
 def try_task(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> AppliedResult | None:
-    """Submit or complete one task without a transaction. Call this only if auth is off and no alarm is active.
+    """Submit or complete one task, or record a step, without a transaction.
 
-    Returns None, and changes nothing, for any other command.
+    Call this only if auth is off and no alarm is active. Returns None, and changes nothing, for any other command.
     """
     kind, now = command.WhichOneof("command"), group.entry_time
     if kind == "submit" and (group.quotas is None or not has_full_queue(group, command.submit.tasks)):
@@ -49,13 +50,11 @@ def _try_submit(tasks: Lifecycle, wanted: TaskSubmitRequest, now: int) -> bytes 
 
 
 def _try_complete(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> bytes | None:
-    if (
-        wanted.HasField("txn")
-        or wanted.HasField("keys_txn")
-        or wanted.HasField("checkpoint")
-        or wanted.tasks
-        or held_attempt(tasks, wanted.id, wanted.token) is None
-    ):
+    if wanted.HasField("txn") or wanted.HasField("keys_txn") or wanted.tasks:
+        return None
+    if wanted.HasField("checkpoint"):
+        return try_checkpoint(tasks, wanted, now)
+    if held_attempt(tasks, wanted.id, wanted.token) is None:
         return None
     unread = finish(tasks, wanted, now)
     return TaskCompleteResponse(completed=True, unread_signals=unread).SerializeToString() if unread else COMPLETED

@@ -13,7 +13,7 @@ import asyncio
 import math
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import islice
@@ -116,7 +116,7 @@ class Run:
         # Right after a `throw` into a coroutine, `sys.exception` does not see the handlers of its callers.
         # The pause also keeps a function that catches everything in a loop from blocking the event loop.
         operation = want.operation
-        if operation.branch.was_thrown_into or self.is_closed or self._cancellation.is_raised:
+        if operation.branch.was_thrown_into or self.is_closed or self.loop.branches.is_cancelled:
             await asyncio.sleep(0)
             if self.is_closed:
                 raise asyncio.CancelledError
@@ -291,6 +291,7 @@ class Run:
         while True:
             self._changed.clear()
             loop.run_ready()
+            is_cancelled = bool(self.journal.cancel_requests)
             if self._error is not None:
                 raise self._error
             if self._busy_rounds < BUSY_ROUNDS:  # a function that has polled once is not waited for again
@@ -299,7 +300,7 @@ class Run:
                 await asyncio.sleep(0)
             elif loop.host_calls:
                 await loop.finish_host_call()
-            elif not cancellation.spread():
+            elif not (is_cancelled and cancellation.spread()):
                 # A signal must not go to a branch that the function has left behind.
                 number = self.deliveries.oldest(0 if self.root.done() else cancellation.closed_from)
                 if 0 < self.journal.cancelling < number and not self.is_finished and cancellation.may_begin:
@@ -371,7 +372,7 @@ class Run:
             want.cancel()
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_SECONDS if running or loop.branches.live else None):
+                async with asyncio.timeout(CLOSE_SECONDS) if running or loop.branches.live else nullcontext():
                     for _ in range(CLOSE_ROUNDS):
                         loop.cancel_all()
                         loop.run_ready()

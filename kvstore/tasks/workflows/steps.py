@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import random
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack, final, overload
@@ -234,22 +235,22 @@ class _Step:
     async def _call(self, attempt: Attempt) -> bytes:
         running.set(attempt)
         seconds = self.template.run_timeout_ms / 1000
-        limit = asyncio.timeout(seconds or None)
+        limit = asyncio.timeout(seconds) if seconds else None
 
         def must_wait() -> bool:
             attempt.is_cancelled = True
-            return not (limit.expired() or self.run.is_closed)
+            return not ((limit is not None and limit.expired()) or self.run.is_closed)
 
         try:
-            async with limit:
+            async with limit or nullcontext():
                 is_async = inspect.iscoroutinefunction(self.call.func)
                 result = self.call() if is_async else await call_in_thread(self.call, must_wait)
-                if inspect.isawaitable(result):
+                if is_async or inspect.isawaitable(result):
                     check_async_connections()
                     result = await result
         except BaseException as error:
             attempt.is_cancelled = True  # a thread cannot be interrupted, but may poll this
-            if limit.expired():
+            if limit is not None and limit.expired():
                 raise TimeoutError(f"the step took longer than {seconds:g} s") from error
             raise
         try:

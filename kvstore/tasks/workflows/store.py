@@ -48,7 +48,7 @@ class Store:
 
     async def write(self, checkpoint: Checkpoint, txn: AnyTxn | None, tasks: Sequence[Task]) -> TaskCompleteResponse:
         request = TaskCompleteRequest(
-            id=self.id, token=self._attempt.token, checkpoint=checkpoint, tasks=tasks, **txn_field(txn)
+            id=self.id, token=self._attempt.token, checkpoint=checkpoint, tasks=tasks or None, **txn_field(txn)
         )
         response = await self._retry(lambda: self._tasks._checkpoint(request))
         if response.number:
