@@ -73,7 +73,7 @@ def in_checkpoint(op, attempts):
     return command
 
 
-async def run(path, seed, carry, level=schema.LEVEL_NEWEST):
+async def run(path, seed, carry, level=schema.LEVEL_NEWEST, events_min=ENTRIES / 3):
     """Apply a seed's random operations. Return the results, events, key-related rows and a hash of all rows."""
     state, rng = State(path), Random(seed)
     quota = QuotaCommand(set={"prefix": {"prefix": b"q/", "max_keys": 2, "max_bytes": 12}})
@@ -96,7 +96,7 @@ async def run(path, seed, carry, level=schema.LEVEL_NEWEST):
     rows = [state.store.scan(kind, schema.after(kind)).rest() for kind in kinds]
     found = list(state.sinks.answers.values()), events, rows, state_hash(state.store)
     state.close()
-    assert len(events) > ENTRIES / 3
+    assert len(events) > events_min
     return found
 
 
@@ -107,6 +107,24 @@ async def test_fast_paths_give_the_same_result_as_the_general_path(tmp_path, mon
     monkeypatch.setattr(applier, "runs_of", lambda _: [])
     monkeypatch.setattr(applier, "try_fast_path", lambda *_: None)
     assert await run(tmp_path / "general", seed, alone, level) == fast
+
+
+@pytest.mark.parametrize("level", range(schema.LEVEL_WORKFLOWS, schema.LEVEL_NEWEST + 1))
+async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp_path, monkeypatch, level):
+    def carry(op, attempts):
+        """Half of the steps have no writes. Some of those are repeats, or come from a stale attempt."""
+        if rng.random() < 0.5:
+            return in_checkpoint(op, attempts)
+        attempt, entry = rng.choice(attempts[:5]), {"kind": JournalEntry.STEP, "key": str(rng.randrange(9))}
+        wanted = {"entry": entry, "is_status": rng.random() < 0.2, "received_signals": rng.randrange(2)}
+        token = attempt.number + (rng.random() < 0.1)
+        return TaskCommand(complete={"id": attempt.item, "token": token, "checkpoint": wanted})
+
+    rng = Random(1)
+    fast = await run(tmp_path / "fast", 1, carry, level, events_min=1)
+    monkeypatch.setattr(applier, "try_fast_path", lambda *_: None)
+    rng = Random(1)
+    assert await run(tmp_path / "general", 1, carry, level, events_min=1) == fast
 
 
 @pytest.mark.parametrize("seed", SEEDS)
