@@ -78,7 +78,9 @@ async def run(path, seed, carry, level=schema.LEVEL_NEWEST, events_min=ENTRIES /
     state, rng = State(path), Random(seed)
     quota = QuotaCommand(set={"prefix": {"prefix": b"q/", "max_keys": 2, "max_bytes": 12}})
     await state.apply(FeatureLevel(level=level), pb.LeaseGrantRequest(ID=LEASE, TTL=100))
-    tasks = [Task(id=str(number), queue="w", is_workflow=carry is in_checkpoint) for number in range(3 * ENTRIES)]
+    tasks = [
+        Task(id=str(number), queue="w", is_workflow="checkpoint" in carry.__name__) for number in range(3 * ENTRIES)
+    ]
     worker = {"worker": LEASE, "queues": ["w"], "capacity": len(tasks)}
     await state.apply(quota, TaskCommand(submit={"tasks": tasks}), TaskCommand(work=worker))
     attempts = list(state.applier.tasks.ledger.held.values())
@@ -111,7 +113,7 @@ async def test_fast_paths_give_the_same_result_as_the_general_path(tmp_path, mon
 
 @pytest.mark.parametrize("level", range(schema.LEVEL_WORKFLOWS, schema.LEVEL_NEWEST + 1))
 async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp_path, monkeypatch, level):
-    def carry(op, attempts):
+    def in_some_checkpoint(op, attempts):
         """Half of the steps have no writes. Some of those are repeats, or come from a stale attempt."""
         if rng.random() < 0.5:
             return in_checkpoint(op, attempts)
@@ -121,10 +123,10 @@ async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp
         return TaskCommand(complete={"id": attempt.item, "token": token, "checkpoint": wanted})
 
     rng = Random(1)
-    fast = await run(tmp_path / "fast", 1, carry, level, events_min=1)
+    fast = await run(tmp_path / "fast", 1, in_some_checkpoint, level, events_min=1)
     monkeypatch.setattr(applier, "try_fast_path", lambda *_: None)
     rng = Random(1)
-    assert await run(tmp_path / "general", 1, carry, level, events_min=1) == fast
+    assert await run(tmp_path / "general", 1, in_some_checkpoint, level, events_min=1) == fast
 
 
 @pytest.mark.parametrize("seed", SEEDS)
