@@ -2,10 +2,12 @@
 
 import os
 import signal
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
+import structlog
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
@@ -57,6 +59,16 @@ def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
     An archive contains timestamps, so its ID would differ between xdist's workers, and xdist would then run no tests.
     """
     return argname if isinstance(val, bytes) and not val.decode("latin-1").isprintable() else None
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixture]:
+    """kvstore writes to `logging` only while structlog is not configured, which an earlier test may have done."""
+    earlier = structlog.get_config() if structlog.is_configured() else None
+    structlog.reset_defaults()
+    yield caplog
+    if earlier is not None:
+        structlog.configure(**earlier)
 
 
 @pytest.fixture(scope="session")

@@ -174,7 +174,8 @@ def test_python_examples_run_and_print_the_documented_output(page: Path, folder:
 def test_yaml_examples_are_valid(page: Path, tmp_path: Path) -> None:
     for text in blocks(page, "yaml"):
         assert isinstance(yaml.safe_load(text), dict)
-        if (page.name == "settings.md" or page.parent.name == "operations") and "scrape_configs" not in text:
+        is_foreign = "scrape_configs" in text or page.name == "proxies.md"
+        if (page.name == "settings.md" or page.parent.name == "operations") and not is_foreign:
             (tmp_path / "member.yaml").write_text(text)
             assert read_file(tmp_path / "member.yaml", [])
 
