@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context, ContextVar, copy_context
 from itertools import count
 from types import FrameType
-from typing import Any, Final, final
+from typing import Any, Final, cast, final
 
 from kvstore.tasks.workflows.errors import has_cancelled
 from kvstore.tasks.workflows.identity import short_digest
@@ -159,13 +159,13 @@ class Branch(asyncio.Task[Any]):
         else:
             self.awaited.set_exception(error)
 
-    def blocked_at(self) -> str:
+    def blocked_at(self) -> Site:
         def frames(awaited: Any) -> Iterator[FrameType]:
             while (frame := getattr(awaited, "cr_frame", None)) is not None:
                 yield frame
                 awaited = awaited.cr_await
 
-        return site_of(list(frames(self._coroutine))[::-1], self.site).line
+        return site_of(list(frames(self._coroutine))[::-1], self.site)
 
 
 def _identity(coroutine: Any) -> list[object]:
@@ -220,10 +220,7 @@ class _Watched(Coroutine[Any, Any, Any]):
         try:
             awaited = resume(value)
             if asyncio.isfuture(awaited) and awaited.get_loop() is not branch.get_loop():
-                awaited._asyncio_future_blocking = False
-                awaited = self._coroutine.throw(
-                    branches.refuse_io(f"awaits a future of another loop at {branch.blocked_at()}")
-                )
+                awaited = self._await_foreign(awaited)
         except StopIteration:
             raise
         except Exception as error:
@@ -233,3 +230,12 @@ class _Watched(Coroutine[Any, Any, Any]):
         branch.awaited = awaited
         (branches.outside.add if type(awaited) is asyncio.Future else branches.outside.discard)(branch)
         return awaited
+
+    def _await_foreign(self, future: "asyncio.Future[Any]") -> Any:
+        """The end of a `with` block may close what a step has opened on the host, such as an agent's MCP session."""
+        future._asyncio_future_blocking = False
+        site, loop = self._branch.blocked_at(), cast(Any, self._branch.get_loop())
+        if site.is_exiting and future.get_loop() is loop.host:
+            return next(loop.on_host(lambda: asyncio.wait([future])).__await__())
+        refusal = self._branch.branches.refuse_io(f"awaits a future of another loop at {site.line}")
+        return self._coroutine.throw(refusal)

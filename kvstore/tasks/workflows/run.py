@@ -357,7 +357,7 @@ class Run:
         if self._actions.ready_steps and self.journal.store.is_stopping():
             return suspension(until_ms=1, reason="another worker")
         if not self.deliveries.wants:
-            lines = sorted({branch.blocked_at() for branch in self.loop.branches.live})
+            lines = sorted({branch.blocked_at().line for branch in self.loop.branches.live})
             problem = f"the workflow is blocked at {', '.join(lines[:5])}, and no step, timer or signal can wake it"
             raise RunStopped(Failure(f"{problem}; do I/O, and take locks that runs share, in a step", is_final=True))
         reason = "; ".join(islice(self.deliveries.reasons, REASONS_MAX))

@@ -520,3 +520,27 @@ async def test_compensation_may_pause_beside_a_branch_that_swallows_the_cancella
 
     history.cancel_at = 2
     assert (await history.finish(main), history.done) == ("cancelled", list("abcd"))
+
+
+@in_virtual_time
+async def test_the_end_of_a_with_block_may_wait_for_a_task_that_a_step_has_started(history):
+    class Session:
+        def __init__(self):
+            self.tasks = []
+
+        async def open(self):
+            self.tasks.append(asyncio.create_task(history.do("served", 5)))
+
+        async def __aenter__(self):
+            return self
+
+        async def __aexit__(self, *_):
+            for task in self.tasks:
+                await task
+
+    async def main():
+        async with Session() as session:
+            await wf.step(session.open)
+        return history.clock() > 5
+
+    assert await history.finish(main) is True
