@@ -56,7 +56,9 @@ async def commit(
 
 async def require_features(calls: Calls, tasks: Iterable[Task], request: AnyTxn | None, timeout: float | None) -> None:
     """Raise `UpgradeRequired` if older members would ignore an option of the tasks, or would not know a signal."""
-    level, feature = (levels.WORKFLOWS, "signals") if has_signals(request) else newest_option(tasks)
+    level, feature = newest_option(tasks)
+    if level < levels.WORKFLOWS and has_signals(request):
+        level, feature = levels.WORKFLOWS, "signals"
     if level:
         await calls.require_level(level, feature, timeout)
 

@@ -18,3 +18,6 @@ TRANSACTIONS: Final = 4
 WORKFLOWS: Final = 5
 # Level 6: a workflow run has a status, can be rerun from a step, and reports its compensation and its unread signals.
 RUN_STATUS: Final = 6
+# Level 7: tasks are indexed by the time of submission, have headers, and can be deleted once they have finished. All
+# that a queue stores counts in its quota, and a task that is pruned for lack of space keeps its id.
+TASK_INDEX: Final = 7

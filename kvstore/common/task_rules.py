@@ -23,6 +23,9 @@ PROGRESS_LENGTH_MAX: Final = 128  # the longest progress text that the cluster s
 HANDLER_BYTES_MAX: Final = 8 << 10
 HANDLER_DEPTH_MAX: Final = 3
 
+HEADERS_MAX: Final = 64  # for a task's headers, and again for its trace context
+HEADER_BYTES_MAX: Final = 16 << 10
+
 SIGNAL_NAME_BYTES_MAX: Final = 128
 STATUS_BYTES_MAX: Final = 4 << 10  # a run's status is sent with each task of a list
 # Limits on the entries that one checkpoint deletes from a journal.
@@ -48,8 +51,10 @@ def newest_option(tasks: Iterable[Task]) -> tuple[int, str]:
     """Return the feature level that the tasks need and the option that needs it, or (0, "")."""
     newest = (0, "")
     for task in tasks:
+        if task.headers:
+            return levels.TASK_INDEX, "the headers of tasks"
         if task.is_workflow:
-            return levels.WORKFLOWS, "workflows"
+            newest = levels.WORKFLOWS, "workflows"
         if task.HasField("on_failure"):
             newest = max(newest, (levels.TRANSACTIONS, "on_failure"), newest_option([task.on_failure]))
         elif task.deadline_ms or task.allow_failures:

@@ -23,7 +23,8 @@ FORMAT_WRITES: Final = 9  # the feature level LEVEL_WRITES
 FORMAT_TRANSACTIONS: Final = 10  # the feature level LEVEL_TRANSACTIONS
 FORMAT_WORKFLOWS: Final = 11  # the feature level LEVEL_WORKFLOWS
 FORMAT_RUN_STATUS: Final = 12  # the feature level LEVEL_RUN_STATUS
-FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_RUN_STATUS + 1))  # the formats that this version can open
+FORMAT_TASK_INDEX: Final = 13  # the feature level LEVEL_TASK_INDEX
+FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_TASK_INDEX + 1))  # the formats that this version can open
 
 # The format that each feature level needs.
 LEVEL_FORMATS: Final = (FORMAT_INITIAL, *FORMATS[FORMATS.index(FORMAT_FEATURE_LEVEL) :])
@@ -33,7 +34,8 @@ LEVEL_WRITES: Final = levels.WRITES
 LEVEL_TRANSACTIONS: Final = levels.TRANSACTIONS
 LEVEL_WORKFLOWS: Final = levels.WORKFLOWS
 LEVEL_RUN_STATUS: Final = levels.RUN_STATUS
-LEVEL_NEWEST: Final = LEVEL_RUN_STATUS
+LEVEL_TASK_INDEX: Final = levels.TASK_INDEX
+LEVEL_NEWEST: Final = LEVEL_TASK_INDEX
 
 REVISION_MAX: Final = 2**63 - 1
 RESTORED_REVISION_MAX: Final = REVISION_MAX - 2**50  # leaves room for 35 years of a million writes a second

@@ -117,6 +117,9 @@ class Task(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     IS_WORKFLOW_FIELD_NUMBER: _builtins.int
     PARENT_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    TRACE_CONTEXT_FIELD_NUMBER: _builtins.int
+    SUBMITTED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """If the id already exists, nothing is created, unless the new task replaces a cancelled one. Default: a random id.
     The prefix "kvstore/id/" is reserved for the cluster.
@@ -167,6 +170,8 @@ class Task(_message.Message):
     """
     is_workflow: _builtins.bool
     """The task is a workflow run: it has a journal, takes signals, and can be suspended. Needs feature level 5."""
+    submitted: _builtins.int
+    """Set by the cluster: when the task was created, in nanoseconds of log time. Use TaskStatus.submitted_ms."""
     @_builtins.property
     def on_failure(self) -> Global___Task:
         """The failure handler: a task that is submitted atomically when this task is dead-lettered. Maximum size: 8 KiB.
@@ -180,6 +185,16 @@ class Task(_message.Message):
     @_builtins.property
     def parent(self) -> Global___TaskParent:
         """Set by the cluster in a task that a workflow run has started as its child."""
+
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskHeader]:
+        """Metadata for workers, with distinct names. At most 64 headers with 16 KiB. Needs feature level 7."""
+
+    @_builtins.property
+    def trace_context(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskHeader]:
+        """The submitter's trace context, such as W3C's "traceparent". It has the same limits as `headers`. It is no part of
+        the task's meaning, so below feature level 7 the cluster drops it instead of refusing the task.
+        """
 
     def __init__(
         self,
@@ -208,16 +223,45 @@ class Task(_message.Message):
         failure: Global___TaskFailure | None = ...,
         is_workflow: _builtins.bool = ...,
         parent: Global___TaskParent | None = ...,
+        headers: _abc.Iterable[Global___TaskHeader] | None = ...,
+        trace_context: _abc.Iterable[Global___TaskHeader] | None = ...,
+        submitted: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "failure", b"failure", "on_failure", b"on_failure", "parent", b"parent", "retries", b"retries"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "allow_failures", b"allow_failures", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "deadline_ms", b"deadline_ms", "delay_ms", b"delay_ms", "failure", b"failure", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "id", b"id", "is_workflow", b"is_workflow", "keep_ms", b"keep_ms", "name", b"name", "on_failure", b"on_failure", "order", b"order", "parent", b"parent", "payload", b"payload", "priority", b"priority", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "start_time_ms", b"start_time_ms", "start_timeout_ms", b"start_timeout_ms", "then", b"then", "unique_key", b"unique_key", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retries", b"_retries", "allow_failures", b"allow_failures", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "deadline_ms", b"deadline_ms", "delay_ms", b"delay_ms", "failure", b"failure", "headers", b"headers", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "id", b"id", "is_workflow", b"is_workflow", "keep_ms", b"keep_ms", "name", b"name", "on_failure", b"on_failure", "order", b"order", "parent", b"parent", "payload", b"payload", "priority", b"priority", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "start_time_ms", b"start_time_ms", "start_timeout_ms", b"start_timeout_ms", "submitted", b"submitted", "then", b"then", "trace_context", b"trace_context", "unique_key", b"unique_key", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__retries: _TypeAlias = _typing.Literal["retries"]  # noqa: Y015
     _WhichOneofArgType__retries: _TypeAlias = _typing.Literal["_retries", b"_retries"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__retries) -> _WhichOneofReturnType__retries | None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class TaskHeader(_message.Message):
+    """One header of a task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Not empty."""
+    value: _builtins.str
+    """The cluster does not interpret it."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        value: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskHeader: _TypeAlias = TaskHeader  # noqa: Y015
 
 @_typing.final
 class TaskParent(_message.Message):
@@ -986,6 +1030,7 @@ class TaskCompleteRequest(_message.Message):
     KEYS_TXN_FIELD_NUMBER: _builtins.int
     CHECKPOINT_FIELD_NUMBER: _builtins.int
     RECEIVED_SIGNALS_FIELD_NUMBER: _builtins.int
+    TOOK_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     token: _builtins.int
@@ -996,6 +1041,8 @@ class TaskCompleteRequest(_message.Message):
     """For a workflow run: how many of the signals in its journal it has received. From feature level 6 on, the others are
     reported as unread.
     """
+    took_ms: _builtins.int
+    """How long the attempt has run, without its time in the worker's buffer. Unset: since it was assigned."""
     @_builtins.property
     def txn(self) -> _rpc_pb2.TxnRequest:
         """Committed with the completion. If a compare fails, the `failure` operations run and the attempt stays open."""
@@ -1023,14 +1070,20 @@ class TaskCompleteRequest(_message.Message):
         keys_txn: _keys_pb2.KeysTxnRequest | None = ...,
         checkpoint: Global___Checkpoint | None = ...,
         received_signals: _builtins.int | None = ...,
+        took_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals", "checkpoint", b"checkpoint", "keys_txn", b"keys_txn", "received_signals", b"received_signals", "txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals", "_took_ms", b"_took_ms", "checkpoint", b"checkpoint", "keys_txn", b"keys_txn", "received_signals", b"received_signals", "took_ms", b"took_ms", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals", "checkpoint", b"checkpoint", "id", b"id", "keys_txn", b"keys_txn", "received_signals", b"received_signals", "result", b"result", "tasks", b"tasks", "token", b"token", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals", "_took_ms", b"_took_ms", "checkpoint", b"checkpoint", "id", b"id", "keys_txn", b"keys_txn", "received_signals", b"received_signals", "result", b"result", "tasks", b"tasks", "token", b"token", "took_ms", b"took_ms", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__received_signals: _TypeAlias = _typing.Literal["received_signals"]  # noqa: Y015
     _WhichOneofArgType__received_signals: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals"]  # noqa: Y015
+    _WhichOneofReturnType__took_ms: _TypeAlias = _typing.Literal["took_ms"]  # noqa: Y015
+    _WhichOneofArgType__took_ms: _TypeAlias = _typing.Literal["_took_ms", b"_took_ms"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__received_signals) -> _WhichOneofReturnType__received_signals | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__took_ms) -> _WhichOneofReturnType__took_ms | None: ...
 
 Global___TaskCompleteRequest: _TypeAlias = TaskCompleteRequest  # noqa: Y015
 
@@ -1199,6 +1252,7 @@ class TaskFailRequest(_message.Message):
     DELAY_MS_FIELD_NUMBER: _builtins.int
     SUSPENSION_FIELD_NUMBER: _builtins.int
     IS_CANCELLED_FIELD_NUMBER: _builtins.int
+    TOOK_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     token: _builtins.int
@@ -1217,6 +1271,8 @@ class TaskFailRequest(_message.Message):
     """
     is_cancelled: _builtins.bool
     """The task is a workflow run that has stopped on request: finish it as CANCELLED."""
+    took_ms: _builtins.int
+    """As in TaskCompleteRequest."""
     @_builtins.property
     def suspension(self) -> Global___Suspension:
         """With `is_released`: suspend the task, if it is a workflow run."""
@@ -1233,14 +1289,20 @@ class TaskFailRequest(_message.Message):
         delay_ms: _builtins.int | None = ...,
         suspension: Global___Suspension | None = ...,
         is_cancelled: _builtins.bool = ...,
+        took_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "delay_ms", b"delay_ms", "suspension", b"suspension"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_took_ms", b"_took_ms", "delay_ms", b"delay_ms", "suspension", b"suspension", "took_ms", b"took_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "delay_ms", b"delay_ms", "error", b"error", "id", b"id", "is_cancelled", b"is_cancelled", "is_final", b"is_final", "is_leaving", b"is_leaving", "is_released", b"is_released", "suspension", b"suspension", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_took_ms", b"_took_ms", "delay_ms", b"delay_ms", "error", b"error", "id", b"id", "is_cancelled", b"is_cancelled", "is_final", b"is_final", "is_leaving", b"is_leaving", "is_released", b"is_released", "suspension", b"suspension", "token", b"token", "took_ms", b"took_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__delay_ms: _TypeAlias = _typing.Literal["delay_ms"]  # noqa: Y015
     _WhichOneofArgType__delay_ms: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms"]  # noqa: Y015
+    _WhichOneofReturnType__took_ms: _TypeAlias = _typing.Literal["took_ms"]  # noqa: Y015
+    _WhichOneofArgType__took_ms: _TypeAlias = _typing.Literal["_took_ms", b"_took_ms"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__delay_ms) -> _WhichOneofReturnType__delay_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__took_ms) -> _WhichOneofReturnType__took_ms | None: ...
 
 Global___TaskFailRequest: _TypeAlias = TaskFailRequest  # noqa: Y015
 
@@ -1279,22 +1341,29 @@ class TaskCancelRequest(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     DISMISS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    IF_STATE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     dismiss: _builtins.bool
-    """Delete a dead-lettered or cancelled task instead. Needs feature level 4."""
+    """Delete a finished task instead, with its payload, result and journal. Its id can then be used again. Needs feature
+    level 4, or 7 for a task that is DONE. While the task's group is unfinished, a task that is DONE is refused, and a
+    dead letter is only marked as cancelled.
+    """
     force: _builtins.bool
     """Cancel a workflow run like any other task. It cannot compensate, and its children continue."""
+    if_state: Global___TaskState.ValueType
+    """With `dismiss`: the task must be in this state. UNKNOWN: no check. Needs feature level 7."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         dismiss: _builtins.bool = ...,
         force: _builtins.bool = ...,
+        if_state: Global___TaskState.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dismiss", b"dismiss", "force", b"force", "id", b"id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dismiss", b"dismiss", "force", b"force", "id", b"id", "if_state", b"if_state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1451,6 +1520,10 @@ class TaskStatus(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
     HAS_COMPENSATED_FIELD_NUMBER: _builtins.int
+    IS_SUSPENDED_FIELD_NUMBER: _builtins.int
+    SUBMITTED_MS_FIELD_NUMBER: _builtins.int
+    STARTED_MS_FIELD_NUMBER: _builtins.int
+    IS_PRUNED_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     """The current state."""
     attempt: _builtins.int
@@ -1475,6 +1548,18 @@ class TaskStatus(_message.Message):
     """Number of acknowledged signals that the run had not received when it finished."""
     has_compensated: _builtins.bool
     """The run is FAILED or CANCELLED, and it or one of its children has compensated. Retry does not undo that."""
+    is_suspended: _builtins.bool
+    """The run is DELAYED because it sleeps or waits. `progress` says for what."""
+    submitted_ms: _builtins.int
+    """The next fields are set from feature level 7 on.
+    Unix time at which the task was created. For a task that is older than that level: the earliest time still known.
+    """
+    started_ms: _builtins.int
+    """Unix time at which the running or last attempt began; for a workflow run, its first attempt. 0: none is known."""
+    is_pruned: _builtins.bool
+    """The task is DONE, and its payload, result and journal were deleted early for lack of space. Its id stays taken
+    until `keep_ms` has passed. Only a list with `newest_first` returns such a task.
+    """
     @_builtins.property
     def task(self) -> Global___Task:
         """The definition, as it was submitted."""
@@ -1493,10 +1578,14 @@ class TaskStatus(_message.Message):
         status: _builtins.bytes = ...,
         unread_signals: _builtins.int = ...,
         has_compensated: _builtins.bool = ...,
+        is_suspended: _builtins.bool = ...,
+        submitted_ms: _builtins.int = ...,
+        started_ms: _builtins.int = ...,
+        is_pruned: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "has_compensated", b"has_compensated", "progress", b"progress", "result", b"result", "state", b"state", "status", b"status", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "has_compensated", b"has_compensated", "is_pruned", b"is_pruned", "is_suspended", b"is_suspended", "progress", b"progress", "result", b"result", "started_ms", b"started_ms", "state", b"state", "status", b"status", "submitted_ms", b"submitted_ms", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1513,6 +1602,13 @@ class TaskListRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
+    NEWEST_FIRST_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PARENT_FIELD_NUMBER: _builtins.int
+    ONLY_WORKFLOWS_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     """Only tasks of this queue. Empty: all queues."""
     state: Global___TaskState.ValueType
@@ -1523,6 +1619,22 @@ class TaskListRequest(_message.Message):
     """Maximum number of tasks, capped at 1,000. 0: 100."""
     prefix: _builtins.str
     """Only tasks whose ids have this prefix."""
+    newest_first: _builtins.bool
+    """Order by the time of submission, newest first, instead of by id. Of a subscription's messages, such a list has only
+    the dead letters. An index serves all filters except `prefix` and `text`. Each of the next fields implies this one.
+    """
+    name: _builtins.str
+    """Only tasks with this function name."""
+    parent: _builtins.str
+    """Only the children of the workflow run with this id."""
+    only_workflows: _builtins.bool
+    """Only workflow runs."""
+    since_ms: _builtins.int
+    """Only tasks that were submitted at or after this Unix time. 0: no limit."""
+    until_ms: _builtins.int
+    """Only tasks that were submitted before this Unix time. 0: no limit."""
+    text: _builtins.str
+    """Only tasks whose id or payload contains this text."""
     def __init__(
         self,
         *,
@@ -1531,10 +1643,17 @@ class TaskListRequest(_message.Message):
         after: _builtins.str = ...,
         limit: _builtins.int = ...,
         prefix: _builtins.str = ...,
+        newest_first: _builtins.bool = ...,
+        name: _builtins.str = ...,
+        parent: _builtins.str = ...,
+        only_workflows: _builtins.bool = ...,
+        since_ms: _builtins.int = ...,
+        until_ms: _builtins.int = ...,
+        text: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "limit", b"limit", "prefix", b"prefix", "queue", b"queue", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "limit", b"limit", "name", b"name", "newest_first", b"newest_first", "only_workflows", b"only_workflows", "parent", b"parent", "prefix", b"prefix", "queue", b"queue", "since_ms", b"since_ms", "state", b"state", "text", b"text", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1550,10 +1669,13 @@ class TaskListResponse(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    IS_NEWEST_FIRST_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """There may be more tasks after this page."""
     after: _builtins.str
     """An opaque cursor for the next page."""
+    is_newest_first: _builtins.bool
+    """The member has applied `newest_first` and its filters. A member of an older release ignores them."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1567,14 +1689,64 @@ class TaskListResponse(_message.Message):
         tasks: _abc.Iterable[Global___TaskStatus] | None = ...,
         more: _builtins.bool = ...,
         after: _builtins.str = ...,
+        is_newest_first: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "header", b"header", "more", b"more", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "header", b"header", "is_newest_first", b"is_newest_first", "more", b"more", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TaskListResponse: _TypeAlias = TaskListResponse  # noqa: Y015
+
+@_typing.final
+class TaskNamesRequest(_message.Message):
+    """The request of Tasks.Names."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskNamesRequest: _TypeAlias = TaskNamesRequest  # noqa: Y015
+
+@_typing.final
+class TaskNamesResponse(_message.Message):
+    """The response of Tasks.Names."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    more: _builtins.bool
+    """There may be other names."""
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In order, at most 1,000."""
+
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        more: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "more", b"more", "names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskNamesResponse: _TypeAlias = TaskNamesResponse  # noqa: Y015
 
 @_typing.final
 class TaskQueuesRequest(_message.Message):
@@ -1583,6 +1755,9 @@ class TaskQueuesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMES_FIELD_NUMBER: _builtins.int
+    WITH_FINISHED_FIELD_NUMBER: _builtins.int
+    with_finished: _builtins.bool
+    """Also the queues that have nothing but completed or cancelled tasks."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only these queues, at most 64. Empty: all queues."""
@@ -1591,10 +1766,11 @@ class TaskQueuesRequest(_message.Message):
         self,
         *,
         names: _abc.Iterable[_builtins.str] | None = ...,
+        with_finished: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "with_finished", b"with_finished"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1643,6 +1819,7 @@ class TaskQueue(_message.Message):
     RUNNING_FIELD_NUMBER: _builtins.int
     DEAD_FIELD_NUMBER: _builtins.int
     WORKERS_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The queue's name."""
     paused: _builtins.bool
@@ -1661,6 +1838,8 @@ class TaskQueue(_message.Message):
     """Number of dead letters (FAILED tasks)."""
     workers: _builtins.int
     """Number of workers that take tasks from the queue."""
+    stored_bytes: _builtins.int
+    """Size of the queue's tasks, results, journals and schedules, as quotas count it. Set from feature level 7 on."""
     def __init__(
         self,
         *,
@@ -1673,10 +1852,11 @@ class TaskQueue(_message.Message):
         running: _builtins.int = ...,
         dead: _builtins.int = ...,
         workers: _builtins.int = ...,
+        stored_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "dead", b"dead", "delayed", b"delayed", "name", b"name", "paused", b"paused", "rate", b"rate", "running", b"running", "waiting", b"waiting", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "dead", b"dead", "delayed", b"delayed", "name", b"name", "paused", b"paused", "rate", b"rate", "running", b"running", "stored_bytes", b"stored_bytes", "waiting", b"waiting", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2545,6 +2725,8 @@ class TaskCommand(_message.Message):
     FEED_FIELD_NUMBER: _builtins.int
     CHECKED_FIELD_NUMBER: _builtins.int
     ADD_DEAD_LETTER_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    PRUNE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def submit(self) -> Global___TaskSubmitRequest: ...
     @_builtins.property
@@ -2577,6 +2759,10 @@ class TaskCommand(_message.Message):
     def checked(self) -> Global___TasksChecked: ...
     @_builtins.property
     def add_dead_letter(self) -> Global___TaskAddDeadLetterRequest: ...
+    @_builtins.property
+    def index(self) -> Global___TasksIndex: ...
+    @_builtins.property
+    def prune(self) -> Global___TasksPrune: ...
     def __init__(
         self,
         *,
@@ -2596,16 +2782,57 @@ class TaskCommand(_message.Message):
         feed: Global___TasksFeed | None = ...,
         checked: Global___TasksChecked | None = ...,
         add_dead_letter: Global___TaskAddDeadLetterRequest | None = ...,
+        index: Global___TasksIndex | None = ...,
+        prune: Global___TasksPrune | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "mark", b"mark", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "index", b"index", "mark", b"mark", "prune", b"prune", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "mark", b"mark", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_dead_letter", b"add_dead_letter", "cancel", b"cancel", "checked", b"checked", "command", b"command", "complete", b"complete", "delete_schedule", b"delete_schedule", "delete_subscription", b"delete_subscription", "due", b"due", "fail", b"fail", "feed", b"feed", "index", b"index", "mark", b"mark", "prune", b"prune", "retry", b"retry", "set_queue", b"set_queue", "set_schedule", b"set_schedule", "set_subscription", b"set_subscription", "submit", b"submit", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["submit", "work", "complete", "fail", "cancel", "retry", "set_queue", "due", "set_schedule", "delete_schedule", "mark", "set_subscription", "delete_subscription", "feed", "checked", "add_dead_letter"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["submit", "work", "complete", "fail", "cancel", "retry", "set_queue", "due", "set_schedule", "delete_schedule", "mark", "set_subscription", "delete_subscription", "feed", "checked", "add_dead_letter", "index", "prune"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
 Global___TaskCommand: _TypeAlias = TaskCommand  # noqa: Y015
+
+@_typing.final
+class TasksIndex(_message.Message):
+    """Indexes the next tasks of those that are older than feature level 7."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TasksIndex: _TypeAlias = TasksIndex  # noqa: Y015
+
+@_typing.final
+class TasksPrune(_message.Message):
+    """Deletes the payloads, results and journals of completed tasks early, because a quota is nearly reached."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TasksPrune: _TypeAlias = TasksPrune  # noqa: Y015
 
 @_typing.final
 class TasksDue(_message.Message):
@@ -2659,7 +2886,9 @@ class TasksDue(_message.Message):
 
     @_builtins.property
     def early(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Deletion timers of finished tasks. They fire early because the storage quota is nearly reached."""
+        """Deletion timers of finished tasks. They fire early because the storage quota is nearly reached. From feature level 7
+        on, TasksPrune replaces them.
+        """
 
     def __init__(
         self,
@@ -2897,6 +3126,8 @@ class Delivery(_message.Message):
     EXCUSED_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
     ERROR_BYTES_FIELD_NUMBER: _builtins.int
+    LISTING_FIELD_NUMBER: _builtins.int
+    STARTED_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     item: _builtins.str
     """The task's id."""
@@ -2927,6 +3158,10 @@ class Delivery(_message.Message):
     """Attempts that do not count against the task's retries."""
     error_bytes: _builtins.int
     """Bytes of `task.error` that count towards the storage quota."""
+    listing: _builtins.bytes
+    """What the index needs to know about the task (index.py). Empty: the task is not indexed."""
+    started: _builtins.int
+    """As in TaskStatus. Set only with `listing`."""
     @_builtins.property
     def task(self) -> Global___TaskDelivery: ...
     def __init__(
@@ -2949,10 +3184,12 @@ class Delivery(_message.Message):
         excused: _builtins.int = ...,
         task: Global___TaskDelivery | None = ...,
         error_bytes: _builtins.int = ...,
+        listing: _builtins.bytes = ...,
+        started: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "attempt", b"attempt", "awaits_start", b"awaits_start", "error_bytes", b"error_bytes", "excused", b"excused", "hold_ms", b"hold_ms", "holder", b"holder", "is_behind", b"is_behind", "item", b"item", "losses", b"losses", "next", b"next", "number", b"number", "order", b"order", "priority", b"priority", "queue", b"queue", "since", b"since", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "attempt", b"attempt", "awaits_start", b"awaits_start", "error_bytes", b"error_bytes", "excused", b"excused", "hold_ms", b"hold_ms", "holder", b"holder", "is_behind", b"is_behind", "item", b"item", "listing", b"listing", "losses", b"losses", "next", b"next", "number", b"number", "order", b"order", "priority", b"priority", "queue", b"queue", "since", b"since", "started", b"started", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3037,6 +3274,7 @@ class JournalHead(_message.Message):
     SEEN_FIELD_NUMBER: _builtins.int
     HAS_COMPENSATED_FIELD_NUMBER: _builtins.int
     RECEIVED_SIGNALS_FIELD_NUMBER: _builtins.int
+    QUEUE_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """Part of the row keys of the entries."""
     last: _builtins.int
@@ -3057,6 +3295,8 @@ class JournalHead(_message.Message):
     """The run or a child has compensated since the run was started or resumed."""
     received_signals: _builtins.int
     """As its worker has last reported."""
+    queue: _builtins.str
+    """The queue in whose usage the journal counts. Empty: the run is not indexed."""
     def __init__(
         self,
         *,
@@ -3071,10 +3311,11 @@ class JournalHead(_message.Message):
         seen: _builtins.int = ...,
         has_compensated: _builtins.bool = ...,
         received_signals: _builtins.int = ...,
+        queue: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_compensated", b"has_compensated", "is_cancelled", b"is_cancelled", "last", b"last", "received_signals", b"received_signals", "record_bytes", b"record_bytes", "records", b"records", "seen", b"seen", "serial", b"serial", "signal_bytes", b"signal_bytes", "signals", b"signals", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_compensated", b"has_compensated", "is_cancelled", b"is_cancelled", "last", b"last", "queue", b"queue", "received_signals", b"received_signals", "record_bytes", b"record_bytes", "records", b"records", "seen", b"seen", "serial", b"serial", "signal_bytes", b"signal_bytes", "signals", b"signals", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3093,6 +3334,7 @@ class StagedGroup(_message.Message):
     QUEUE_FIELD_NUMBER: _builtins.int
     IS_DISCARDED_FIELD_NUMBER: _builtins.int
     TIMER_FIELD_NUMBER: _builtins.int
+    IS_COUNTED_FIELD_NUMBER: _builtins.int
     size: _builtins.int
     """Number of tasks, including the final task."""
     stored: _builtins.int
@@ -3106,6 +3348,8 @@ class StagedGroup(_message.Message):
     is_discarded: _builtins.bool
     timer: _builtins.bytes
     """Row key of the group's timer."""
+    is_counted: _builtins.bool
+    """The stored tasks count in the usage of their queues."""
     def __init__(
         self,
         *,
@@ -3116,10 +3360,11 @@ class StagedGroup(_message.Message):
         queue: _builtins.str = ...,
         is_discarded: _builtins.bool = ...,
         timer: _builtins.bytes = ...,
+        is_counted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_discarded", b"is_discarded", "queue", b"queue", "size", b"size", "stored", b"stored", "taken", b"taken", "timer", b"timer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_counted", b"is_counted", "is_discarded", b"is_discarded", "queue", b"queue", "size", b"size", "stored", b"stored", "taken", b"taken", "timer", b"timer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3232,21 +3477,29 @@ class LedgerTotals(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
     SCHEDULES_FIELD_NUMBER: _builtins.int
+    IS_INDEXED_FIELD_NUMBER: _builtins.int
+    INDEXED_UNTIL_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The last value of the counter for queue positions, fencing tokens and timers."""
     bytes: _builtins.int
     """Size of all tasks, for the storage quota."""
     schedules: _builtins.int
+    is_indexed: _builtins.bool
+    """All tasks and schedules are in the index and in the usage of their queues."""
+    indexed_until: _builtins.bytes
+    """Otherwise: the row from which indexing continues."""
     def __init__(
         self,
         *,
         number: _builtins.int = ...,
         bytes: _builtins.int = ...,
         schedules: _builtins.int = ...,
+        is_indexed: _builtins.bool = ...,
+        indexed_until: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "number", b"number", "schedules", b"schedules"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "indexed_until", b"indexed_until", "is_indexed", b"is_indexed", "number", b"number", "schedules", b"schedules"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3268,6 +3521,10 @@ class TaskEnd(_message.Message):
     TIMER_FIELD_NUMBER: _builtins.int
     UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
     ERROR_SIZE_FIELD_NUMBER: _builtins.int
+    LISTING_FIELD_NUMBER: _builtins.int
+    STARTED_FIELD_NUMBER: _builtins.int
+    PRUNABLE_BYTES_FIELD_NUMBER: _builtins.int
+    IS_PRUNED_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     token: _builtins.int
     """Fencing token of the attempt that finished the task."""
@@ -3281,6 +3538,13 @@ class TaskEnd(_message.Message):
     unread_signals: _builtins.int
     error_size: _builtins.int
     """Bytes of `error` that count towards the storage quota."""
+    listing: _builtins.bytes
+    """As in Delivery."""
+    started: _builtins.int
+    """As in Delivery."""
+    prunable_bytes: _builtins.int
+    """What pruning the task would free. 0: the task is never pruned."""
+    is_pruned: _builtins.bool
     def __init__(
         self,
         *,
@@ -3294,10 +3558,14 @@ class TaskEnd(_message.Message):
         timer: _builtins.int = ...,
         unread_signals: _builtins.int = ...,
         error_size: _builtins.int = ...,
+        listing: _builtins.bytes = ...,
+        started: _builtins.int = ...,
+        prunable_bytes: _builtins.int = ...,
+        is_pruned: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "error_size", b"error_size", "result", b"result", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "error_size", b"error_size", "is_pruned", b"is_pruned", "listing", b"listing", "prunable_bytes", b"prunable_bytes", "result", b"result", "started", b"started", "state", b"state", "time", b"time", "timer", b"timer", "token", b"token", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

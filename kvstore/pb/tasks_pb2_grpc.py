@@ -71,6 +71,11 @@ class TasksStub:
                 request_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskListRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskListResponse.FromString,
                 _registered_method=True)
+        self.Names = channel.unary_unary(
+                '/kvstore.v1.Tasks/Names',
+                request_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskNamesRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskNamesResponse.FromString,
+                _registered_method=True)
         self.Queues = channel.unary_unary(
                 '/kvstore.v1.Tasks/Queues',
                 request_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskQueuesRequest.SerializeToString,
@@ -195,8 +200,7 @@ class TasksServicer:
         still complete it. Cancelling a finished task has no effect, except that a subscription's dead letter is deleted.
         A workflow run that has begun is only asked to stop, by a CANCEL entry in its journal, unless `force` is set.
         Permission: write on the queue key.
-        Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task is neither
-        dead-lettered nor cancelled.
+        Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task cannot be deleted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -216,8 +220,8 @@ class TasksServicer:
     def Get(self, request, context):
         """Returns the status of a task, optionally after waiting for the task to finish.
         Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
-        Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if 20,000 calls are
-        already waiting on this member.
+        Errors: NOT_FOUND if there is no such task, if `keep_ms` has passed, or if the task is pruned (see TaskStatus).
+        RESOURCE_EXHAUSTED if 20,000 calls are already waiting on this member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -233,9 +237,19 @@ class TasksServicer:
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Returns a page of tasks, ordered by id. Tasks for which Get would be denied are omitted.
-        Permission: with `queue`, read on its queue key. With neither `queue` nor `prefix`, read on the prefix
-        "kvstore/tasks/". A request with only `prefix` needs no permission.
+        """Returns a page of tasks, ordered by id or newest first. Tasks for which Get would be denied are omitted.
+        Permission: with `queue`, read on its queue key. In id order with neither `queue` nor `prefix`, read on the prefix
+        "kvstore/tasks/". Other requests need no permission.
+        Errors: FAILED_PRECONDITION for `newest_first` below feature level 7, and until older tasks have been indexed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Names(self, request, context):
+        """Returns the function names of the completed and dead-lettered tasks in the queues that the caller may read.
+        Permission: none.
+        Errors: as for List with `newest_first`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -395,6 +409,11 @@ def add_TasksServicer_to_server(servicer, server):
                     servicer.List,
                     request_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskListRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskListResponse.SerializeToString,
+            ),
+            'Names': grpc.unary_unary_rpc_method_handler(
+                    servicer.Names,
+                    request_deserializer=kvstore_dot_v1_dot_tasks__pb2.TaskNamesRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_tasks__pb2.TaskNamesResponse.SerializeToString,
             ),
             'Queues': grpc.unary_unary_rpc_method_handler(
                     servicer.Queues,
@@ -728,6 +747,33 @@ class Tasks:
             '/kvstore.v1.Tasks/List',
             kvstore_dot_v1_dot_tasks__pb2.TaskListRequest.SerializeToString,
             kvstore_dot_v1_dot_tasks__pb2.TaskListResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Names(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Tasks/Names',
+            kvstore_dot_v1_dot_tasks__pb2.TaskNamesRequest.SerializeToString,
+            kvstore_dot_v1_dot_tasks__pb2.TaskNamesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -96,8 +96,7 @@ class TasksStub:
     still complete it. Cancelling a finished task has no effect, except that a subscription's dead letter is deleted.
     A workflow run that has begun is only asked to stop, by a CANCEL entry in its journal, unless `force` is set.
     Permission: write on the queue key.
-    Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task is neither
-    dead-lettered nor cancelled.
+    Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task cannot be deleted.
     """
     Retry: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskRetryRequest, _tasks_pb2.TaskRetryResponse]
     """Requeues a dead-lettered or cancelled task, and resets its retry count. It has no effect on an unfinished task.
@@ -109,8 +108,8 @@ class TasksStub:
     Get: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskGetRequest, _tasks_pb2.TaskGetResponse]
     """Returns the status of a task, optionally after waiting for the task to finish.
     Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
-    Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if 20,000 calls are
-    already waiting on this member.
+    Errors: NOT_FOUND if there is no such task, if `keep_ms` has passed, or if the task is pruned (see TaskStatus).
+    RESOURCE_EXHAUSTED if 20,000 calls are already waiting on this member.
     """
     Journal: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskJournalRequest, _tasks_pb2.TaskJournalResponse]
     """Returns a page of the journal of a workflow run.
@@ -118,9 +117,15 @@ class TasksStub:
     Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task is not a workflow run.
     """
     List: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskListRequest, _tasks_pb2.TaskListResponse]
-    """Returns a page of tasks, ordered by id. Tasks for which Get would be denied are omitted.
-    Permission: with `queue`, read on its queue key. With neither `queue` nor `prefix`, read on the prefix
-    "kvstore/tasks/". A request with only `prefix` needs no permission.
+    """Returns a page of tasks, ordered by id or newest first. Tasks for which Get would be denied are omitted.
+    Permission: with `queue`, read on its queue key. In id order with neither `queue` nor `prefix`, read on the prefix
+    "kvstore/tasks/". Other requests need no permission.
+    Errors: FAILED_PRECONDITION for `newest_first` below feature level 7, and until older tasks have been indexed.
+    """
+    Names: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskNamesRequest, _tasks_pb2.TaskNamesResponse]
+    """Returns the function names of the completed and dead-lettered tasks in the queues that the caller may read.
+    Permission: none.
+    Errors: as for List with `newest_first`.
     """
     Queues: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskQueuesRequest, _tasks_pb2.TaskQueuesResponse]
     """Returns the settings and task counts of queues, ordered by name. Queues that the caller may not read are omitted.
@@ -230,8 +235,7 @@ class TasksAsyncStub(TasksStub):
     still complete it. Cancelling a finished task has no effect, except that a subscription's dead letter is deleted.
     A workflow run that has begun is only asked to stop, by a CANCEL entry in its journal, unless `force` is set.
     Permission: write on the queue key.
-    Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task is neither
-    dead-lettered nor cancelled.
+    Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task cannot be deleted.
     """
     Retry: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskRetryRequest, _tasks_pb2.TaskRetryResponse]  # type: ignore[assignment]
     """Requeues a dead-lettered or cancelled task, and resets its retry count. It has no effect on an unfinished task.
@@ -243,8 +247,8 @@ class TasksAsyncStub(TasksStub):
     Get: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskGetRequest, _tasks_pb2.TaskGetResponse]  # type: ignore[assignment]
     """Returns the status of a task, optionally after waiting for the task to finish.
     Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
-    Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if 20,000 calls are
-    already waiting on this member.
+    Errors: NOT_FOUND if there is no such task, if `keep_ms` has passed, or if the task is pruned (see TaskStatus).
+    RESOURCE_EXHAUSTED if 20,000 calls are already waiting on this member.
     """
     Journal: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskJournalRequest, _tasks_pb2.TaskJournalResponse]  # type: ignore[assignment]
     """Returns a page of the journal of a workflow run.
@@ -252,9 +256,15 @@ class TasksAsyncStub(TasksStub):
     Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if the task is not a workflow run.
     """
     List: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskListRequest, _tasks_pb2.TaskListResponse]  # type: ignore[assignment]
-    """Returns a page of tasks, ordered by id. Tasks for which Get would be denied are omitted.
-    Permission: with `queue`, read on its queue key. With neither `queue` nor `prefix`, read on the prefix
-    "kvstore/tasks/". A request with only `prefix` needs no permission.
+    """Returns a page of tasks, ordered by id or newest first. Tasks for which Get would be denied are omitted.
+    Permission: with `queue`, read on its queue key. In id order with neither `queue` nor `prefix`, read on the prefix
+    "kvstore/tasks/". Other requests need no permission.
+    Errors: FAILED_PRECONDITION for `newest_first` below feature level 7, and until older tasks have been indexed.
+    """
+    Names: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskNamesRequest, _tasks_pb2.TaskNamesResponse]  # type: ignore[assignment]
+    """Returns the function names of the completed and dead-lettered tasks in the queues that the caller may read.
+    Permission: none.
+    Errors: as for List with `newest_first`.
     """
     Queues: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskQueuesRequest, _tasks_pb2.TaskQueuesResponse]  # type: ignore[assignment]
     """Returns the settings and task counts of queues, ordered by name. Queues that the caller may not read are omitted.
@@ -397,8 +407,7 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         still complete it. Cancelling a finished task has no effect, except that a subscription's dead letter is deleted.
         A workflow run that has begun is only asked to stop, by a CANCEL entry in its journal, unless `force` is set.
         Permission: write on the queue key.
-        Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task is neither
-        dead-lettered nor cancelled.
+        Errors: NOT_FOUND if there is no such task. FAILED_PRECONDITION if `dismiss` is set and the task cannot be deleted.
         """
 
     @_abc_1.abstractmethod
@@ -422,8 +431,8 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_tasks_pb2.TaskGetResponse, _abc.Awaitable[_tasks_pb2.TaskGetResponse]]:
         """Returns the status of a task, optionally after waiting for the task to finish.
         Permission: read on the queue key. For a message of a subscription, also read on the key that changed.
-        Errors: NOT_FOUND if there is no such task, or `keep_ms` has passed. RESOURCE_EXHAUSTED if 20,000 calls are
-        already waiting on this member.
+        Errors: NOT_FOUND if there is no such task, if `keep_ms` has passed, or if the task is pruned (see TaskStatus).
+        RESOURCE_EXHAUSTED if 20,000 calls are already waiting on this member.
         """
 
     @_abc_1.abstractmethod
@@ -443,9 +452,21 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         request: _tasks_pb2.TaskListRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskListResponse, _abc.Awaitable[_tasks_pb2.TaskListResponse]]:
-        """Returns a page of tasks, ordered by id. Tasks for which Get would be denied are omitted.
-        Permission: with `queue`, read on its queue key. With neither `queue` nor `prefix`, read on the prefix
-        "kvstore/tasks/". A request with only `prefix` needs no permission.
+        """Returns a page of tasks, ordered by id or newest first. Tasks for which Get would be denied are omitted.
+        Permission: with `queue`, read on its queue key. In id order with neither `queue` nor `prefix`, read on the prefix
+        "kvstore/tasks/". Other requests need no permission.
+        Errors: FAILED_PRECONDITION for `newest_first` below feature level 7, and until older tasks have been indexed.
+        """
+
+    @_abc_1.abstractmethod
+    def Names(
+        self,
+        request: _tasks_pb2.TaskNamesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_tasks_pb2.TaskNamesResponse, _abc.Awaitable[_tasks_pb2.TaskNamesResponse]]:
+        """Returns the function names of the completed and dead-lettered tasks in the queues that the caller may read.
+        Permission: none.
+        Errors: as for List with `newest_first`.
         """
 
     @_abc_1.abstractmethod

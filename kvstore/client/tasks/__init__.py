@@ -348,6 +348,7 @@ class TaskCalls:
         tasks: Sequence[Task] = (),
         *,
         received_signals: int | None = None,
+        took_ms: int | None = None,
         timeout: float | None = None,
     ) -> Completed:
         """Complete an attempt, atomically with its writes (`txn`) and follow-up `tasks`.
@@ -355,9 +356,12 @@ class TaskCalls:
         Raises `StaleAttempt` if `token` is no longer the task's current fencing token.
 
         received_signals: for workflow runs, as in `TaskCompleteRequest`.
+        took_ms: how long the attempt has run. By default, its time counts from its assignment.
         """
         if txn is None and not tasks:
-            request = pb.TaskCompleteRequest(id=id_, token=token, result=result, received_signals=received_signals)
+            request = pb.TaskCompleteRequest(
+                id=id_, token=token, result=result, received_signals=received_signals, took_ms=took_ms
+            )
             unread = (await self._completions.complete(request, timeout)).unread_signals
             return Completed(True, None, (), unread) if unread else _COMPLETED  # no comparison can have failed
         await require_features(self._calls, tasks, txn, timeout)
@@ -369,6 +373,7 @@ class TaskCalls:
             result=result,
             tasks=tasks,
             received_signals=received_signals,
+            took_ms=took_ms,
             **await self._field(txn, timeout),
         )
         # A transaction with a failure branch needs an idempotency key. That branch does not complete the attempt, so a
@@ -406,6 +411,7 @@ class TaskCalls:
         delay: float | None = None,
         is_cancelled: bool = False,
         suspension: pb.Suspension | None = None,
+        took_ms: int | None = None,
         timeout: float | None = None,
     ) -> str:
         """Report a failed attempt and return the task's new state.
@@ -415,9 +421,12 @@ class TaskCalls:
         is_leaving: assign no more tasks to this worker.
         delay: the seconds until the next attempt, instead of the backoff. A released task then shows `error`.
         is_cancelled, suspension: for workflow runs, as in `TaskFailRequest`.
+        took_ms: as in `complete`.
         """
         request = pb.TaskFailRequest(id=id_, token=token, error=error, suspension=suspension, is_cancelled=is_cancelled)
         request.is_final, request.is_released, request.is_leaving = is_final, is_released, is_leaving
+        if took_ms is not None:
+            request.took_ms = took_ms
         if delay is not None:
             request.delay_ms = max(round(delay * 1000), 0)
         return state_name((await self._write(lambda e: e.tasks.Fail, request, timeout)).state)
