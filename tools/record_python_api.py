@@ -45,7 +45,10 @@ SECTIONS: Final = {
         "kvstore.tasks.workflows.sync": "step sleep wait_for child Child gather now random uuid patched set_status",
         "kvstore.tasks.workflows.testing": "InlineRun",
     },
-    "Low-level task calls": {"kvstore.client.tasks": ""},
+    "Low-level task calls": {
+        "kvstore.client.tasks": "Submitted Completed TaskInfo JournalEntry QueueInfo ScheduleInfo SubscriptionInfo "
+        "TaskCalls"
+    },
     "Users and roles": {"kvstore.client.auth": ""},
     "History": {
         "kvstore.client.history": "PastKeys Differences Past Difference CaughtUp HistoryRetention",

@@ -51,8 +51,11 @@ MODULES: Final = {
     "lock": ("lock", "elect"),
     "topic": ("topic list", "topic publish", "topic follow", "topic limit"),
     "subscription": ("subscription list", "subscription set", "subscription dead-letters", "subscription delete"),
-    "task": tuple(f"task {one}" for one in ("submit", "list", "show", "watch", "signal", "cancel", "retry", "dismiss")),
-    "task_queue": ("task queue", "task schedule"),
+    "task.submit": ("task submit",),
+    "task.find": ("task list", "task show"),
+    "task.watch": ("task watch",),
+    "task.control": ("task signal", "task cancel", "task retry", "task dismiss"),
+    "task.queue": ("task queue", "task schedule"),
     "job": ("job run",),
     "member": (
         "member list",

@@ -11,7 +11,8 @@ import typer
 from kvstore.client.errors import DeadlineExceeded
 from kvstore.common.reserved import BACKUP_QUEUE
 from kvstore.kvctl.commands.check import check, write_labelled
-from kvstore.kvctl.commands.task import COMPLETED, State, note
+from kvstore.kvctl.commands.task.arguments import COMPLETED, State
+from kvstore.kvctl.commands.task.output import note
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped
 from kvstore.kvctl.session import NoFields

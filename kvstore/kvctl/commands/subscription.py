@@ -10,7 +10,7 @@ from kvstore.cli.options import duration_option
 from kvstore.client.errors import NotFound
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import point, when
-from kvstore.kvctl.commands.task import record_json
+from kvstore.kvctl.commands.task.output import record_json
 from kvstore.kvctl.commands.topic import message_json, message_line
 from kvstore.kvctl.failures import usage
 from kvstore.kvctl.formats import escaped, present, text_of, write, write_json, write_table

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.kvctl.commands.task import share
+from kvstore.kvctl.commands.task.watch import share
 from kvstore.tasks import App, Worker, current
 from tests.kvstore.kvctl.processes import Outcome, environment, program, run
 from tests.kvstore.services.member import RunningMember

@@ -5,7 +5,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvstore.kvctl.changes import iso_time
-from kvstore.kvctl.commands.task import Workflow, parse_arguments, show_record
+from kvstore.kvctl.commands.task.arguments import Workflow, parse_arguments
+from kvstore.kvctl.commands.task.output import show_record
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, write_table
 from kvstore.kvctl.session import Session

@@ -1,0 +1,167 @@
+"""The calls for queues, schedules and subscriptions."""
+
+from typing import Final
+
+from kvstore.client.commits import require_features
+from kvstore.client.durations import Duration, InvalidOption, duration_ms
+from kvstore.client.errors import NotFound, PreconditionFailed
+from kvstore.client.tasks.base import TaskCallsBase
+from kvstore.client.tasks.records import QueueInfo, ScheduleInfo, SubscriptionInfo
+from kvstore.common import levels
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.pb.tasks_pb2 import Task
+
+_PAUSE_TRIES: Final = 10  # attempts of `pause_schedule`, whose write fails if the schedule has changed or run
+
+
+class AdministrationCalls(TaskCallsBase):
+    """The part of `TaskCalls` that lists and changes queues, schedules and subscriptions."""
+
+    async def queues(self, *names: str, timeout: float | None = None) -> list[QueueInfo]:
+        """Return all queues, or those of `names` that exist, with their limits and task counts."""
+        response = await self._read(lambda e: e.tasks.Queues, pb.TaskQueuesRequest(names=names), timeout)
+        return [
+            QueueInfo(
+                name=one.name,
+                paused=one.paused,
+                concurrency=one.concurrency,
+                rate=one.rate,
+                waiting=one.waiting,
+                delayed=one.delayed,
+                running=one.running,
+                dead=one.dead,
+                workers=one.workers,
+            )
+            for one in response.queues
+            if not names or one.name in names  # an older member ignores `names` and returns all queues
+        ]
+
+    async def set_queue(
+        self,
+        name: str,
+        *,
+        paused: bool | None = None,
+        concurrency: int | None = None,
+        rate: float | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Pause a queue or change its limits. A limit of 0 means no limit, and omitted settings are unchanged."""
+        if concurrency is not None and not (isinstance(concurrency, int) and 0 <= concurrency < 2**32):
+            raise InvalidOption(f"concurrency must be a whole number of tasks, or 0 for no limit, not {concurrency!r}")
+        if isinstance(rate, str):
+            raise InvalidOption(f"rate must be a number of starts per second, not {rate!r}")
+        request = pb.TaskSetQueueRequest(name=name, paused=paused, concurrency=concurrency, rate=rate)
+        await self._write(lambda e: e.tasks.SetQueue, request, timeout)
+
+    async def schedules(self, *, name: str = "", owner: str = "", timeout: float | None = None) -> list[ScheduleInfo]:
+        """Return all schedules, the one with this `name`, or those that the app named `owner` has declared."""
+        return [ScheduleInfo.of(one) for one in await self._schedules(name, owner, timeout)]
+
+    async def _schedules(self, name: str, owner: str, timeout: float | None) -> list[pb.TaskSchedule]:
+        await self._require_owners(owner, timeout)
+        found: list[pb.TaskSchedule] = []
+        more = True
+        while more:
+            request = pb.TaskSchedulesRequest(after=found[-1].name if found else "", name=name, owner=owner)
+            response = await self._read(lambda e: e.tasks.Schedules, request, timeout)
+            found += response.schedules
+            more = response.more
+        return [one for one in found if name in ("", one.name)]  # an older member ignores `name`
+
+    async def _require_owners(self, owner: str, timeout: float | None) -> None:
+        if owner:
+            await self._calls.require_level(levels.TRANSACTIONS, "declared schedules", timeout)
+
+    async def pause_schedule(self, name: str, paused: bool = True, *, timeout: float | None = None) -> None:
+        """Pause or resume a schedule, and change nothing else. Raises `NotFound` if it does not exist."""
+        await self._calls.require_level(levels.TRANSACTIONS, "pause_schedule", timeout)
+        for tries_left in reversed(range(_PAUSE_TRIES)):
+            schedule = next((one for one in await self._schedules(name, "", timeout) if one.name == name), None)
+            if schedule is None:
+                raise NotFound("kvstore: there is no such schedule")
+            schedule.paused = paused
+            request = pb.TaskSetScheduleRequest(schedule=schedule, if_timer=schedule.timer)
+            try:
+                await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
+                return
+            except PreconditionFailed:
+                if not tries_left:
+                    raise
+
+    async def set_schedule(
+        self,
+        name: str,
+        task: Task,
+        *,
+        cron: str = "",
+        every: Duration = 0,
+        time_zone: str = "",
+        paused: bool = False,
+        may_overlap: bool = False,
+        owner: str = "",
+        timeout: float | None = None,
+    ) -> None:
+        """Create or replace a schedule that submits `task` repeatedly. An unchanged schedule keeps its next time.
+
+        cron, time_zone: a cron expression (minute hour day month weekday) and its time zone, by default UTC.
+        every: an interval in seconds or as a `timedelta`, instead of `cron`.
+        may_overlap: submit the task even if the previous run has not finished.
+        owner: the app that declares the schedule. An existing schedule must have this owner, and stays paused
+            if it is paused.
+        """
+        if not isinstance(task, Task):
+            raise InvalidOption(f"task must be a Task, such as report.task('sales'), not {task!r:.200}")
+        for option, text in (("name", name), ("cron", cron), ("time_zone", time_zone)):
+            if not isinstance(text, str | None):
+                raise InvalidOption(f"{option} must be text, not {text!r}")
+        for option, flag in (("paused", paused), ("may_overlap", may_overlap)):
+            if flag not in (True, False, None):
+                raise InvalidOption(f"{option} must be True or False, not {flag!r}")
+        schedule = pb.TaskSchedule(
+            name=name,
+            cron=cron,
+            every_ms=duration_ms("every", every),
+            time_zone=time_zone,
+            task=task,
+            paused=paused,
+            may_overlap=may_overlap,
+        )
+        schedule.task.id = ""  # each run gets its own id
+        await require_features(self._calls, [task], None, timeout)
+        await self._require_owners(owner, timeout)
+        request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner)
+        await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
+
+    async def delete_schedule(self, name: str, *, owner: str = "", timeout: float | None = None) -> None:
+        """Delete a schedule, but not the tasks that it has created. Raises `NotFound` if it does not exist.
+
+        owner: raise `PreconditionFailed` unless the app of this name has declared the schedule.
+        """
+        await self._require_owners(owner, timeout)
+        request = pb.TaskDeleteScheduleRequest(name=name, owner=owner)
+        await self._write(lambda e: e.tasks.DeleteSchedule, request, timeout)
+
+    async def subscriptions(self, *, timeout: float | None = None) -> list[SubscriptionInfo]:
+        """Return all consumer groups and ordered subscriptions."""
+        found: list[SubscriptionInfo] = []
+        more = True
+        while more:
+            request = pb.TaskSubscriptionsRequest(after=found[-1].name if found else "")
+            response = await self._read(lambda e: e.tasks.Subscriptions, request, timeout)
+            found += map(SubscriptionInfo.of, response.subscriptions)
+            more = response.more
+        return found
+
+    async def set_subscription(self, request: pb.TaskSetSubscriptionRequest, *, timeout: float | None = None) -> None:
+        """Send the request behind `Client.consume` and `Client.set_subscription`.
+
+        Raises `PreconditionFailed` if the request has `keep` set and the existing subscription reads other keys.
+        """
+        await self._write(lambda e: e.tasks.SetSubscription, request, timeout)
+
+    async def delete_subscription(self, name: str, *, timeout: float | None = None) -> None:
+        """Delete a subscription with its backlog and dead letters. The messages stay in their topic.
+
+        Raises `NotFound` if the subscription does not exist.
+        """
+        await self._write(lambda e: e.tasks.DeleteSubscription, pb.TaskDeleteSubscriptionRequest(name=name), timeout)

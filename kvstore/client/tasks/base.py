@@ -1,0 +1,13 @@
+"""The base of the classes that make up `TaskCalls`."""
+
+from kvstore.client.calls import Calls
+
+
+class TaskCallsBase:
+    """Holds the functions that send a request and retry it."""
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
+        self._read = calls.read
+        self._write = calls.repeat
+        self._write_without_key = calls.repeat_without_key

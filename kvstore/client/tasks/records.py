@@ -1,0 +1,218 @@
+"""What the task calls return."""
+
+from dataclasses import dataclass
+
+from kvstore.client.types import TxnResult
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.pb.tasks_pb2 import TaskState
+
+
+@dataclass(frozen=True, slots=True)
+class Submitted:
+    """The result of `TaskCalls.submit`."""
+
+    ids: tuple[str, ...]  # empty if the transaction's comparisons failed
+    repeated: bool  # the request was a duplicate
+    txn: TxnResult | None
+    duplicates: tuple[str, ...] = ()  # requested IDs of tasks skipped because their ID or unique key was taken
+
+
+@dataclass(frozen=True, slots=True)
+class Completed:
+    """The result of `TaskCalls.complete`."""
+
+    completed: bool  # False if the transaction's comparisons failed; the attempt is then still running
+    txn: TxnResult | None
+    duplicates: tuple[str, ...] = ()  # as in `Submitted`; empty after a retry or below feature level 4
+    unread_signals: int = 0  # as in `TaskInfo`
+
+
+@dataclass(frozen=True, slots=True)
+class TaskInfo:
+    """A task and its current state."""
+
+    id: str
+    queue: str
+    name: str
+    payload: bytes
+    priority: int
+    state: str  # "waiting", "delayed", "blocked", "running", "done", "failed" or "cancelled"
+    attempt: int
+    worker: int
+    progress: str
+    error: str
+    result: bytes
+    time_ms: int  # Unix time at which the task is due, or at which it finished
+    then: str = ""  # the id of the final task of its group
+    is_workflow: bool = False  # the task is a workflow run; while it is suspended, `progress` says what it waits for
+    parent: str = ""  # the id of the workflow run that has started the task as its child
+    status: bytes = b""  # what a workflow run has last passed to `set_status`, as JSON
+    unread_signals: int = 0  # the signals that a workflow run had not received when it finished
+    has_compensated: bool = False  # a workflow run that is failed or cancelled has compensated, or its child has
+
+    @staticmethod
+    def of(message: pb.TaskStatus) -> "TaskInfo":
+        task = message.task
+        return TaskInfo(
+            id=task.id,
+            queue=task.queue,
+            name=task.name,
+            payload=task.payload,
+            priority=task.priority,
+            state=state_name(message.state),
+            attempt=message.attempt,
+            worker=message.worker,
+            progress=message.progress,
+            error=message.error,
+            result=message.result,
+            time_ms=message.time_ms,
+            then=task.then,
+            is_workflow=task.is_workflow,
+            parent=task.parent.id,
+            status=message.status,
+            unread_signals=message.unread_signals,
+            has_compensated=message.has_compensated,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class JournalEntry:
+    """One event of a workflow run. The workflow reference explains each kind."""
+
+    number: int  # the position in the journal, from 1
+    time_ms: int  # Unix time
+    kind: str  # such as "step", "retry", "sleep", "wait", "signal", "child" or "child_end"
+    key: str  # the same in all entries of one operation
+    name: str  # the name of the step, signal or child
+    data: bytes  # a result or a signal's value as JSON, or a child's id
+    error: str
+    wait: float | None  # the seconds of a sleep, a timeout or a backoff
+    took: float  # the seconds for which a step has run
+    state: str  # how a child has finished
+    user: str  # who has sent a signal, or has cancelled or resumed the run
+
+    @staticmethod
+    def of(entry: pb.JournalEntry, offset_ms: int) -> "JournalEntry":
+        return JournalEntry(
+            number=entry.number,
+            time_ms=entry.time_ms - offset_ms,
+            kind=pb.JournalEntry.Kind.Name(entry.kind).lower(),
+            key=entry.key,
+            name=entry.name,
+            data=entry.data,
+            error=entry.error,
+            wait=entry.wait_ms / 1000 if entry.HasField("wait_ms") else None,
+            took=entry.took_ms / 1000,
+            state=state_name(entry.state) if entry.state else "",
+            user=entry.user,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class QueueInfo:
+    """A queue's limits and task counts. `dead` is the number of dead-lettered tasks."""
+
+    name: str
+    paused: bool
+    concurrency: int  # the maximum number of running tasks, or 0 for no limit
+    rate: float  # the maximum number of starts per second, or 0 for no limit
+    waiting: int
+    delayed: int
+    running: int
+    dead: int
+    workers: int
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleInfo:
+    """A schedule, which creates a recurring task."""
+
+    name: str
+    cron: str  # empty if the schedule has an interval
+    every: float  # the interval in seconds, or 0 if the schedule has a cron expression
+    time_zone: str
+    queue: str
+    task: str  # the task's name
+    payload: bytes
+    paused: bool
+    may_overlap: bool
+    next_ms: int  # Unix time of the next run, or 0 while the schedule is paused
+    last_id: str  # the id of the most recent task
+    skipped: int  # runs skipped because the previous task had not finished
+    owner: str = ""  # the name of the app that has declared the schedule
+
+    @staticmethod
+    def of(message: pb.TaskSchedule) -> "ScheduleInfo":
+        return ScheduleInfo(
+            name=message.name,
+            cron=message.cron,
+            every=message.every_ms / 1000,
+            time_zone=message.time_zone,
+            queue=message.task.queue,
+            task=message.task.name,
+            payload=message.task.payload,
+            paused=message.paused,
+            may_overlap=message.may_overlap,
+            next_ms=message.next_ms,
+            last_id=message.last_id,
+            skipped=message.skipped,
+            owner=message.owner,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionInfo:
+    """A consumer group or an ordered subscription, and its backlog."""
+
+    name: str
+    topic: str  # a name or pattern; empty if the group reads the keys from `key` to `range_end`
+    key: bytes
+    range_end: bytes
+    waiting: int  # unassigned messages; counts at most 1,000 queued plus 10,000 not yet queued
+    running: int  # messages assigned to consumers
+    delayed: int  # failed messages that wait for a retry
+    parked: int  # the former name of `dead_letters`
+    readers: int  # the former name of `consumers`
+    revision: int  # the offset: messages up to this revision are processed or in the group's queue
+    missed_revision: int  # unread messages before this revision were pruned; 0 if none were
+    is_ordered: bool = False  # if True and only older clients have used it, its key range and `waiting` are unknown
+    active_consumer: str = ""  # an ordered subscription's active subscriber: its host and process id, or its lease
+    retries: int | None = None  # this field, `backoff` and `run_timeout` are None if they are not set
+    backoff: float | None = None  # seconds
+    run_timeout: float | None = None  # seconds
+
+    @property
+    def dead_letters(self) -> int:
+        """The number of dead-lettered messages."""
+        return self.parked
+
+    @property
+    def consumers(self) -> int:
+        """The number of consumers in the group."""
+        return self.readers
+
+    @staticmethod
+    def of(message: pb.Subscription) -> "SubscriptionInfo":
+        queue = message.queue
+        return SubscriptionInfo(
+            name=message.name,
+            topic=message.pattern,
+            key=message.key,
+            range_end=message.range_end,
+            waiting=queue.waiting + message.unread,
+            running=queue.running,
+            delayed=queue.delayed,
+            parked=queue.dead,
+            readers=queue.workers,
+            revision=message.place.revision,
+            missed_revision=message.missed_revision,
+            is_ordered=message.is_ordered,
+            active_consumer=message.active_consumer,
+            retries=message.retries if message.HasField("retries") else None,
+            backoff=message.backoff_ms / 1000 or None,
+            run_timeout=message.run_timeout_ms / 1000 or None,
+        )
+
+
+def state_name(state: "TaskState.ValueType") -> str:
+    return TaskState.Name(state).lower()

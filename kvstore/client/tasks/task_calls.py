@@ -1,0 +1,243 @@
+"""`TaskCalls`, with the calls that submit a task and change its state."""
+
+import warnings
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, final
+
+from kvstore.client.calls import Calls
+from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.commits import require_features, txn_field, txn_result
+from kvstore.client.durations import InvalidOption
+from kvstore.client.errors import PreconditionFailed, Unimplemented
+from kvstore.client.task_ids import is_generated, new_id, warn_if_reused
+from kvstore.client.tasks.administration import AdministrationCalls
+from kvstore.client.tasks.completions import CompletionBatcher
+from kvstore.client.tasks.deleting import DeletingCalls
+from kvstore.client.tasks.groups import PART_TASKS, submit_in_parts
+from kvstore.client.tasks.records import (
+    Completed,
+    JournalEntry,
+    Submitted,
+    state_name,
+)
+from kvstore.client.tasks.work import WorkStream
+from kvstore.common import levels
+from kvstore.common.transactions import AnyTxn
+from kvstore.pb import tasks_pb2 as pb
+from kvstore.pb.keys_pb2 import KeysTxnRequest
+from kvstore.pb.tasks_pb2 import Task
+
+_COMPLETED: Final = Completed(True, None)
+
+
+def _first_entry(journal: Sequence[JournalEntry], step: str | int) -> int:
+    """Return the number of the first entry of a step or a child, given its name or the number of any of its entries."""
+    steps = [one for one in journal if one.kind in ("step", "retry", "child")]
+    first = {one.key: one.number for one in reversed(steps)}
+    found = sorted({first[one.key] for one in steps if step in (one.name, one.number)})
+    if len(found) != 1:
+        problem = f"several such steps; give one of the numbers {found[:20]}" if found else "no such step"
+        raise InvalidOption(f"from_step is {step!r}, but the run's journal has {problem}")
+    return found[0]
+
+
+@final
+class TaskCalls(DeletingCalls, AdministrationCalls):
+    """The low-level calls for tasks, queues, schedules and consumer groups, available as `client.tasks`."""
+
+    def __init__(self, calls: Calls, pool: EndpointPool) -> None:
+        super().__init__(calls)
+        self._pool = pool
+        self._completions = CompletionBatcher(calls)
+
+    async def submit(
+        self,
+        tasks: Sequence[Task],
+        txn: AnyTxn | None = None,
+        *,
+        timeout: float | None = None,
+    ) -> Submitted:
+        """Submit up to 1,000 tasks, atomically with `txn` if one is given. Tasks without an id are given one.
+
+        A task whose id already exists is skipped. If all ids exist, the request counts as a retry and `txn` does not
+        run. Nor does `txn` run if a task's unique key is taken.
+        """
+        await require_features(self._calls, tasks, txn, timeout)
+        write = self._write_without_key if txn is None else self._write
+        for task in tasks:
+            if not task.id:
+                task.id = new_id()
+            # For these tasks the ID does not reliably identify a retry: the cluster may already have forgotten the ID,
+            # or may report the retry as a duplicate task. So send an idempotency key.
+            if task.unique_key or task.keep_ms or not is_generated(task.id):
+                write = self._write
+        request = pb.TaskSubmitRequest(tasks=tasks, **await self._field(txn, timeout))
+        response = await write(lambda e: e.tasks.Submit, request, timeout)
+        ids = tuple(response.ids[:])
+        # Below feature level 4, the response does not list the duplicates.
+        duplicates = [tasks[at].id for at in response.duplicates] or [
+            task.id for task, id_ in zip(tasks, ids, strict=False) if response.repeated or not id_.endswith(task.id)
+        ]
+        return Submitted(ids, response.repeated, None if txn is None else txn_result(response), tuple(duplicates))
+
+    async def _field(self, txn: AnyTxn | None, timeout: float | None) -> dict[str, Any]:
+        if isinstance(txn, KeysTxnRequest):
+            await self._calls.require_level(levels.TRANSACTIONS, "TTLs and increments together with tasks", timeout)
+        return txn_field(txn)
+
+    async def submit_group(
+        self, tasks: Sequence[Task], last: Task, *, part_tasks: int = PART_TASKS, timeout: float | None = None
+    ) -> str:
+        """Submit a group atomically: `tasks`, and the final task `last`, which waits for them. Returns its id.
+
+        part_tasks: the maximum number of tasks in one request. `timeout` applies to each request.
+        """
+        return (await self._submit_group(tasks, last, part_tasks, timeout))[0]
+
+    async def _submit_group(
+        self, tasks: Sequence[Task], last: Task, part_tasks: int, timeout: float | None
+    ) -> tuple[str, bool]:
+        if any(task.unique_key for task in (last, *tasks)):
+            raise InvalidOption("a task of a group cannot have a unique key: if it were skipped, the group would hang")
+        last.id, last.waits_for = last.id or new_id(), len(tasks)
+        last.allow_failures &= bool(tasks)  # the final task of an empty group is an ordinary task
+        for task in tasks:
+            task.id, task.then = task.id or new_id(), last.id
+        if len({task.id for task in (last, *tasks)}) <= len(tasks):
+            raise InvalidOption("two tasks of the group have the same id")
+        await require_features(self._calls, (last, *tasks), None, timeout)
+        send = partial(self._write, lambda e: e.tasks.Submit, timeout=timeout)
+        return await submit_in_parts(send, [last, *tasks], part_tasks)
+
+    async def complete(
+        self,
+        id_: str,
+        token: int,
+        result: bytes = b"",
+        txn: AnyTxn | None = None,
+        tasks: Sequence[Task] = (),
+        *,
+        received_signals: int | None = None,
+        took_ms: int | None = None,
+        timeout: float | None = None,
+    ) -> Completed:
+        """Complete an attempt, atomically with its writes (`txn`) and follow-up `tasks`.
+
+        Raises `StaleAttempt` if `token` is no longer the task's current fencing token.
+
+        received_signals: for workflow runs, as in `TaskCompleteRequest`.
+        took_ms: how long the attempt has run. By default, its time counts from its assignment.
+        """
+        if txn is None and not tasks:
+            request = pb.TaskCompleteRequest(
+                id=id_, token=token, result=result, received_signals=received_signals, took_ms=took_ms
+            )
+            unread = (await self._completions.complete(request, timeout)).unread_signals
+            return Completed(True, None, (), unread) if unread else _COMPLETED  # no comparison can have failed
+        await require_features(self._calls, tasks, txn, timeout)
+        for task in tasks:
+            task.id = task.id or new_id()
+        request = pb.TaskCompleteRequest(
+            id=id_,
+            token=token,
+            result=result,
+            tasks=tasks,
+            received_signals=received_signals,
+            took_ms=took_ms,
+            **await self._field(txn, timeout),
+        )
+        # A transaction with a failure branch needs an idempotency key. That branch does not complete the attempt, so a
+        # retry would still be accepted, and would run the branch again.
+        if txn is not None and txn.failure:
+            response = await self._write(lambda e: e.tasks.Complete, request, timeout)
+        else:
+            response = await self._completions.complete(request, timeout)
+        duplicates = [tasks[at] for at in response.duplicates]
+        warn_if_reused(duplicates)
+        ids = tuple(task.id for task in duplicates)
+        return Completed(response.completed, txn_result(response), ids, response.unread_signals)
+
+    async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:
+        """Complete up to 1,000 attempts without writes, given as (id, token). Stale attempts are skipped."""
+        request = pb.TaskCompleteManyRequest(is_ack=True)
+        for id_, token in attempts:
+            request.attempts.add(id=id_, token=token)
+        with suppress(Unimplemented):  # the member predates CompleteMany
+            response = await self._write_without_key(lambda e: e.tasks.CompleteMany, request, None)
+            attempts = [one for one, found in zip(attempts, response.attempts, strict=False) if found.code]
+        for id_, token in attempts:
+            with suppress(PreconditionFailed):
+                await self.complete(id_, token)
+
+    async def fail(
+        self,
+        id_: str,
+        token: int,
+        error: str = "",
+        *,
+        is_final: bool = False,
+        is_released: bool = False,
+        is_leaving: bool = False,
+        delay: float | None = None,
+        is_cancelled: bool = False,
+        suspension: pb.Suspension | None = None,
+        took_ms: int | None = None,
+        timeout: float | None = None,
+    ) -> str:
+        """Report a failed attempt and return the task's new state.
+
+        is_final: dead-letter the task without further retries.
+        is_released: return the task to its queue without counting the attempt.
+        is_leaving: assign no more tasks to this worker.
+        delay: the seconds until the next attempt, instead of the backoff. A released task then shows `error`.
+        is_cancelled, suspension: for workflow runs, as in `TaskFailRequest`.
+        took_ms: as in `complete`.
+        """
+        request = pb.TaskFailRequest(id=id_, token=token, error=error, suspension=suspension, is_cancelled=is_cancelled)
+        request.is_final, request.is_released, request.is_leaving = is_final, is_released, is_leaving
+        if took_ms is not None:
+            request.took_ms = took_ms
+        if delay is not None:
+            request.delay_ms = max(round(delay * 1000), 0)
+        return state_name((await self._write(lambda e: e.tasks.Fail, request, timeout)).state)
+
+    async def cancel(self, id_: str, *, force: bool = False, timeout: float | None = None) -> str:
+        """Cancel a task and return its state, which stays "running" until its worker has stopped it.
+
+        force: stop a workflow run without letting it compensate or cancel its children.
+        """
+        request = pb.TaskCancelRequest(id=id_, force=force)
+        return state_name((await self._write(lambda e: e.tasks.Cancel, request, timeout)).state)
+
+    async def _checkpoint(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
+        if request.checkpoint.is_status:
+            await self._calls.require_level(levels.RUN_STATUS, "set_status", None)
+        if request.checkpoint.drop:
+            return await self._write_without_key(lambda e: e.tasks.Complete, request, None)
+        return await self._completions.complete(request, None)
+
+    async def retry(
+        self, id_: str, *, from_step: str | int | None = None, confirmed: bool = False, timeout: float | None = None
+    ) -> None:
+        """Requeue a failed or cancelled task. A workflow run resumes from the step at which it failed.
+
+        from_step: the name or the journal number of a step or a child. It runs again, and so does all that the workflow
+            run has begun after it. The run may also be done.
+        confirmed: do not warn if the run has compensated. Resuming a run does not undo its compensation.
+        """
+        request = pb.TaskRetryRequest(id=id_)
+        if from_step is not None:
+            await self._calls.require_level(levels.RUN_STATUS, "from_step", timeout)
+            request.from_entry = _first_entry(await self.journal(id_, timeout=timeout), from_step)
+        if (await self._write(lambda e: e.tasks.Retry, request, timeout)).has_compensated and not confirmed:
+            warnings.warn(f"the run {id_} was resumed although it has compensated; that is not undone", stacklevel=2)
+
+    def work(self, worker: int, queues: Sequence[str], capacity: int, *, reports_starts: bool = False) -> WorkStream:
+        """Return a stream of attempts for a worker. `worker` is the id of a lease that the caller keeps alive.
+
+        reports_starts: the caller calls `WorkStream.start` before each attempt. Timeouts then count from that call.
+            If the worker is lost, only the attempts whose start the cluster has stored count against their retries.
+        """
+        return WorkStream(self._pool, worker, queues, capacity, reports_starts=reports_starts)

@@ -1,0 +1,1 @@
+"""`kvctl task`: the subcommands for tasks, workflow runs, queues and schedules."""

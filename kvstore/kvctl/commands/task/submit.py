@@ -1,0 +1,147 @@
+"""`kvctl task submit`."""
+
+import asyncio
+import sys
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from kvstore.client.errors import Unavailable
+from kvstore.kvctl.commands.task.arguments import (
+    COMPLETED,
+    POLL_SECONDS,
+    State,
+    Workflow,
+    parse_arguments,
+)
+from kvstore.kvctl.commands.task.output import note, record_json
+from kvstore.kvctl.failures import Failure
+from kvstore.kvctl.formats import (
+    escaped,
+    present,
+    write,
+    write_json,
+)
+from kvstore.kvctl.session import Session, SimpleOrJson
+from kvstore.settings.values import seconds
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+    from kvstore.client.tasks import TaskInfo
+
+
+WAIT_SECONDS: Final = 30.0  # timeout of each request that waits for a task to complete
+
+
+async def task_submit(
+    session: SimpleOrJson,
+    name: Annotated[str, typer.Argument(help="The name of the task function to run.")],
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(
+            help="Arguments as JSON: a list of positional arguments, an object of keyword arguments, or both.",
+            show_default=False,
+        ),
+    ] = None,
+    queue: Annotated[str, typer.Option(help="The queue to submit the task to.")] = "default",
+    priority: Annotated[int, typer.Option(min=0, max=255, help="Tasks with a higher priority start first.")] = 0,
+    delay: Annotated[str, typer.Option(help="Delay before the task may start, such as 90s or 1h30m.")] = "0",
+    unique_key: Annotated[
+        str, typer.Option(help="Deduplication key: no new task is created while a task in the queue holds this key.")
+    ] = "",
+    retries: Annotated[
+        int | None, typer.Option(min=0, help="Number of retries after a failed attempt.", show_default="3")
+    ] = None,
+    backoff: Annotated[
+        str,
+        typer.Option(help="Delay before the first retry. Later delays grow.", show_default="1s"),
+    ] = "",
+    backoff_max: Annotated[str, typer.Option(help="Maximum delay before a retry.", show_default="10m")] = "",
+    run_timeout: Annotated[str, typer.Option(help="Time limit for each attempt; 0 means no limit.")] = "0",
+    heartbeat_timeout: Annotated[
+        str,
+        typer.Option(
+            help="Fail an attempt that sends no heartbeat for this long; 0 waits for as long as its worker is alive."
+        ),
+    ] = "0",
+    start_timeout: Annotated[
+        str, typer.Option(help="Fail the task if no worker starts it within this time; 0 means no limit.")
+    ] = "0",
+    deadline: Annotated[
+        str, typer.Option(help="Fail the task unless it is done this long after it is due; 0 means no limit.")
+    ] = "0",
+    on_failure: Annotated[
+        str, typer.Option(metavar="NAME", help="A task function to run in the same queue if the task is dead-lettered.")
+    ] = "",
+    keep: Annotated[
+        str,
+        typer.Option(
+            help="How long to retain the task and its result after it completes.", show_default="24h; failed: 168h"
+        ),
+    ] = "",
+    id_: Annotated[
+        str, typer.Option("--id", help="The task ID. No task is created if one has this ID and is not cancelled.")
+    ] = "",
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait for the task to complete, and print its result instead of its ID.")
+    ] = False,
+    workflow: Workflow = False,
+) -> None:
+    """Submit a task or a workflow run, and print its ID.
+
+    Examples:
+
+    kvctl task submit thumbnail '["cat.png"]' --queue images --wait
+
+    kvctl task submit report '{"month": 7}' --delay 1h30m
+    """
+    positional, named = parse_arguments("task submit", arguments or [])
+    from kvstore.tasks.function import TaskOptions, make_task
+
+    options = TaskOptions(
+        queue=queue,
+        priority=priority,
+        unique_key=unique_key,
+        delay=seconds(delay, "--delay"),
+        run_timeout=seconds(run_timeout, "--run-timeout"),
+        heartbeat_timeout=seconds(heartbeat_timeout, "--heartbeat-timeout"),
+        start_timeout=seconds(start_timeout, "--start-timeout"),
+        deadline=seconds(deadline, "--deadline"),
+        on_failure=make_task(on_failure, (), {}, {"queue": queue}) if on_failure else None,
+    )
+    if retries is not None:
+        options["retries"] = retries
+    if backoff:
+        options["backoff"] = seconds(backoff, "--backoff")
+    if backoff_max:
+        options["backoff_max"] = seconds(backoff_max, "--backoff-max")
+    if keep:
+        options["keep"] = seconds(keep, "--keep")
+    task = make_task(name, positional, named, options)
+    task.id, task.is_workflow = id_ or task.id, workflow
+    submitted = await session.client.tasks.submit([task])
+    made = submitted.ids[0]
+    # After a client retry, a task with a generated ID looks like a duplicate of itself. Do not report that.
+    duplicate = bool(submitted.duplicates) and bool(id_ or not submitted.repeated)
+    if duplicate:
+        print(f"no task was created: this is a duplicate of {escaped(made)}", file=sys.stderr)
+    if wait:
+        await _print_result(session, session.client, made)
+    else:
+        session.show(present(id=made, duplicate=duplicate), made)
+
+
+async def _print_result(session: Session, client: "Client", id_: str) -> None:
+    print(f"waiting for task {escaped(id_)}", file=sys.stderr)  # so that the user can look up the task after Ctrl-C
+    task: TaskInfo | None = None
+    while task is None or task.state not in COMPLETED:
+        try:
+            task = await client.tasks.get(id_, wait=True, timeout=WAIT_SECONDS)
+        except Unavailable:  # the task is stored, so an outage only delays its result
+            await asyncio.sleep(POLL_SECONDS)
+    if session.is_json:
+        write_json(record_json(task))
+    elif task.result:
+        write(task.result)
+    if task.state != State.DONE:
+        raise Failure(": ".join(filter(None, (f"task {escaped(id_)} {task.state}", note(task)))))

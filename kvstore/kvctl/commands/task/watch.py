@@ -1,0 +1,113 @@
+"""`kvctl task watch`."""
+
+import asyncio
+import re
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from kvstore.kvctl.commands.task.arguments import (
+    COMPLETED,
+    POLL_SECONDS,
+    State,
+    find,
+)
+from kvstore.kvctl.commands.task.output import note, show_record, task_row
+from kvstore.kvctl.failures import Failure
+from kvstore.kvctl.formats import (
+    escaped,
+    flush,
+)
+from kvstore.kvctl.session import NoTable, Session
+from kvstore.kvctl.settings import WriteOut
+
+if TYPE_CHECKING:
+    from kvstore.client.tasks import TaskInfo
+
+
+WATCHED_MAX: Final = 100  # maximum number of tasks that `task watch` shows if no ID is given
+_SHARE: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:%|(?:/|of) ?(\d+(?:\.\d+)?))")  # 40%, 4/10, 4 of 10
+
+
+async def task_watch(
+    session: NoTable,
+    ids: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[ID]...", help="The tasks to watch. Default: the tasks that are running now."),
+    ] = None,
+) -> None:
+    """Show the progress of tasks until they complete.
+
+    A terminal gets progress bars, and other outputs get one line per change. The exit code is 1 if a task failed or was
+    cancelled.
+
+    Examples:
+
+    kvctl task watch
+
+    kvctl task watch 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
+    """
+    unsuccessful = 0
+    if ids:
+        tasks: Sequence[TaskInfo] = await asyncio.gather(*[session.client.tasks.get(id_) for id_ in ids])
+    else:
+        tasks = [task async for task in find(session.client, "", State.RUNNING)][:WATCHED_MAX]
+    with _bars() if session.write_out is WriteOut.SIMPLE and sys.stdout.isatty() else _lines(session) as show:
+        while tasks:
+            for task in tasks:
+                show(task)
+            unsuccessful += sum(task.state in (State.FAILED, State.CANCELLED) for task in tasks)
+            tasks = [task for task in tasks if task.state not in COMPLETED]
+            if tasks:
+                await asyncio.sleep(POLL_SECONDS)
+                tasks = await asyncio.gather(*[session.client.tasks.get(task.id) for task in tasks])
+    if unsuccessful:
+        raise Failure(f"tasks that failed or were cancelled: {unsuccessful}; see `kvctl task show ID`")
+
+
+Show = Callable[["TaskInfo"], None]
+
+
+@contextmanager
+def _lines(session: Session) -> Iterator[Show]:
+    shown: dict[str, TaskInfo] = {}
+
+    def show(task: "TaskInfo") -> None:
+        if shown.get(task.id) != task:
+            shown[task.id] = task
+            show_record(session, task, "\t".join(task_row(task)))
+            flush()
+
+    yield show
+
+
+@contextmanager
+def _bars() -> Iterator[Show]:
+    from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
+
+    what, state = (TextColumn(f"{{task.fields[{field}]}}", markup=False) for field in ("what", "state"))
+    with Progress(what, BarColumn(20), state, TimeElapsedColumn()) as progress:
+        bars: dict[str, TaskID] = {}
+
+        def show(task: "TaskInfo") -> None:
+            state = " ".join(filter(None, (task.state, note(task))))
+            if task.id not in bars:
+                what = f"{escaped(task.id)} {escaped(task.name)}"
+                bars[task.id] = progress.add_task("", total=None, what=what, state=state)
+            done, total = (1, 1) if task.state == State.DONE else share(task.progress)
+            progress.update(bars[task.id], completed=done, total=total, state=state)
+            if task.state in COMPLETED:
+                progress.stop_task(bars[task.id])
+
+        yield show
+
+
+def share(progress: str) -> tuple[float, float | None]:
+    """Parse (completed, total) from a worker's progress text. The total is None if the text has no such numbers."""
+    found = _SHARE.search(progress)
+    if found is None:
+        return 0, None
+    return float(found[1]), float(found[2] or 100) or None
