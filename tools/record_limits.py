@@ -17,7 +17,7 @@ from kvstore.mvcc.watch.limits import WatchLimits
 from kvstore.rpc.options import ServerOptions
 from kvstore.rpc.server import rate_limits
 from kvstore.rpc.server.http1 import Http1Limits
-from kvstore.server import passwords, user_quotas
+from kvstore.server import lease_shares, passwords, user_quotas
 from kvstore.server.data import backups
 from kvstore.server.maintenance import alarms, history_retention, space_quota
 from kvstore.server.members import membership
@@ -85,7 +85,8 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "an expired key can be read | {} s": [store.EXPIRY_GRACE_NS / 1e9],
     "one log entry deletes | {} keys or {}": [expiry.EXPIRED_KEYS_MAX, size(expiry.EXPIRED_BYTES_MAX)],
     "for one put | {} | The first and the latest {}": [ttls.CHANGES_MAX, ttls.CHANGES_MAX - 1],
-    "| leases | {}": [lease.LEASES_MAX],
+    "| leases | {} | With authentication, each user may have {} %": [lease.LEASES_MAX, 100 // lease_shares.SHARE_PARTS],
+    "one lease for {} bytes": [lease.STORE_PARTS * lease.LEASE_BYTES],
     "a lease's TTL | {} s": [checks.LEASE_TTL_MAX],
     # Idempotency keys
     "to {} printable ASCII": [idempotency.KEY_LENGTH_MAX],

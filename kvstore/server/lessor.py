@@ -160,6 +160,9 @@ class Lessor:
     def __len__(self) -> int:
         return len(self._leases)
 
+    def __contains__(self, id_: int) -> bool:
+        return id_ in self._leases
+
     @property
     def size_bytes(self) -> int:
         """Roughly the memory that the leases take."""

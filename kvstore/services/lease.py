@@ -30,6 +30,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
+from kvstore.server.lease_shares import LeaseShares
 from kvstore.server.replica import try_linearizable
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
@@ -44,6 +45,7 @@ from kvstore.state.space_cost import LEASE_BYTES
 from raft.varint import varint
 
 LEASES_MAX: Final = 1_000_000  # maximum number of leases (about 190 MB of memory); further grants are refused
+STORE_PARTS: Final = 4  # where prefixes have quotas, leases may take 1/STORE_PARTS of the store
 QUEUED_BYTES_MAX: Final = 4 << 20  # the limit on a stream's unread responses
 CHECKING_MAX: Final = 1000  # maximum number of keep-alive batches per stream that await a permission check
 LISTED_MAX: Final = 4000  # leases encoded in one step
@@ -59,6 +61,7 @@ class LeaseService:
         self._leases = server.leases
         self._leader_streams = leader_streams
         self._background = background
+        self._shares = LeaseShares(server.leases.lessor)
 
     def register(self, rpc: RpcServer) -> None:
         rpc.add_calls("/etcdserverpb.Lease/LeaseGrant", self.grant)
@@ -80,7 +83,8 @@ class LeaseService:
 
     def _grant(self, calls: list[Call], request_id: str) -> None:
         granted: list[tuple[Call, bytes]] = []
-        room = LEASES_MAX - len(self._leases.lessor)
+        # With authentication, `_propose` applies the limit to each user.
+        room = len(calls) if self._server.store.auth.enabled else LEASES_MAX - len(self._leases.lessor)
         # Do not validate the requests here. Apply does so, after it has checked the alarms.
         good = parsed(calls, LeaseGrantRequest.FromString)
         if self._server.quota.tight and not request_id:
@@ -99,6 +103,12 @@ class LeaseService:
         if granted:
             self._propose(Op.LEASE_GRANT, granted, request_id)
 
+    @property
+    def _limit(self) -> int:
+        """The number of leases from which each user gets only a share. No prefix quota counts leases."""
+        store_bytes = self._server.quota.flag if self._server.store.quotas.prefixes else 0
+        return min(LEASES_MAX, store_bytes // STORE_PARTS // LEASE_BYTES) if store_bytes > 0 else LEASES_MAX
+
     def revoke(self, calls: list[Call]) -> None:
         """Revoke leases. Requests are re-encoded, so that a client cannot set fields reserved for the leader."""
         good = parsed(calls, LeaseRevokeRequest.FromString)
@@ -111,14 +121,17 @@ class LeaseService:
         auth = self._server.auth if self._server.store.auth.enabled else None
         who = NOBODY
         for call, raw in calls:
+            done = partial(self._writes.respond, call)
             try:
                 tag = idempotency_tag_of(call, bytes([op]), call.request)
                 if auth is not None:
                     who = auth.identify(call)
+                    if op is Op.LEASE_GRANT and len(self._leases.lessor) >= self._limit:
+                        self._shares.reserve(who.user, self._limit)
+                        done = partial(self._shares.granted, who.user, done)
             except KvError as error:
                 call.fail(error)
                 continue
-            done = partial(self._writes.respond, call)
             proposals.append(Proposal(op, raw, done, who.user, who.revision, request_id, tag=tag))
         self._server.propose(proposals)
 

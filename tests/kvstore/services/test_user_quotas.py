@@ -24,6 +24,7 @@ from kvstore.rpc import make_channel
 from kvstore.rpc.server import rate_limits
 from kvstore.rpc.server.session import ServerSession
 from kvstore.server.user_quotas import UNCOUNTED_STREAMS
+from kvstore.services import lease as lease_service
 from kvstore.state import quota_commands
 from tests.kvstore.server.live import Live, refused
 from tests.kvstore.services.member import RunningMember
@@ -310,3 +311,17 @@ def test_kvctl_sets_lists_and_removes_quotas_and_topic_limits(
         assert kvctl(f"topic limit {wrong}")[0]
     kvctl("topic limit clicks --max-age 0")
     assert kvctl("topic limit") == (0, "")
+
+
+async def test_each_user_has_a_share_beyond_the_limit_of_leases(
+    member: RunningMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lease_service, "LEASES_MAX", 3)
+    async with client_of(member, "ann") as ann, client_of(member, "bob") as bob:
+        granted = [await bob.lease_grant(60) for _ in range(4)]
+        with pytest.raises(errors.QuotaExceeded, match='limit of 3 leases has been reached, and user "bob" has 1 more'):
+            await bob.lease_grant(60)
+        await ann.lease_grant(60)
+        await bob.lease_revoke(granted[-1].id)
+        outcomes = await asyncio.gather(bob.lease_grant(60), bob.lease_grant(60), return_exceptions=True)
+        assert [isinstance(one, errors.QuotaExceeded) for one in outcomes].count(True) == 1

@@ -1,0 +1,39 @@
+"""Once the cluster has reached its limit of leases, each user still gets a few, so that one cannot lock out the others.
+
+A lease has no owner in the replicated state. Each member counts those that it has granted beyond the limit.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from typing import Final, final
+
+from kvstore.errors import KvError, quota_exceeded
+from kvstore.pb.rpc_pb2 import LeaseGrantResponse
+from kvstore.server.lessor import Lessor
+from kvstore.state.applier import Result
+
+SHARE_PARTS: Final = 100  # a user's share is 1/SHARE_PARTS of the limit
+
+
+@final
+class LeaseShares:
+    def __init__(self, lessor: Lessor) -> None:
+        self._lessor = lessor
+        self._pending: Counter[str] = Counter()
+        self._granted: dict[str, list[int]] = defaultdict(list)
+
+    def reserve(self, user: str, limit: int) -> None:
+        """Count a grant that is about to be proposed. Raises KvError if the user has used up its share."""
+        share, ids = limit // SHARE_PARTS + 1, self._granted[user]
+        if len(ids) + self._pending[user] >= share:
+            # Check only a few leases each time, in rotation, so that a flood of refused requests stays cheap.
+            ids[:] = ids[SHARE_PARTS:] + [id_ for id_ in ids[:SHARE_PARTS] if id_ in self._lessor]
+        if len(ids) + self._pending[user] >= share:
+            raise quota_exceeded(f'the limit of {limit} leases has been reached, and user "{user}" has {share} more')
+        self._pending[user] += 1
+
+    def granted(self, user: str, done: Callable[[Result], None], result: Result) -> None:
+        self._pending[user] -= 1
+        if not isinstance(result, KvError):
+            self._granted[user].append(LeaseGrantResponse.FromString(result.body).ID)
+        done(result)
