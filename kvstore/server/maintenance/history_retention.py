@@ -43,7 +43,9 @@ class HistoryPruner:
         self._replica = replica
         self._features = features
         self.subscriptions = SubscriptionRetention(replica, features)
-        self.held_bytes = 0  # history kept beyond the policy for subscriptions; known only on the leader
+        # The history that is kept beyond the policy for subscriptions, for all keys and for single prefixes. Only the
+        # leader knows these sizes.
+        self._held_bytes = self._prefix_bytes = 0
         # The measured size of the history. It is needed only if prefixes are pruned to different revisions.
         self._size: HistorySize | None = None
         self._refused = ""  # the error message of the last attempt to prune; "" if it succeeded
@@ -68,7 +70,12 @@ class HistoryPruner:
     def bytes(self) -> int:
         """The size of the retained history before the compact revision."""
         written = history_bytes(self._replica.store)
-        return written if self._size is None else min(written, self._size.bytes + self.held_bytes)
+        return written if self._size is None else min(written, self._size.bytes + self._held_bytes)
+
+    @property
+    def held_bytes(self) -> int:
+        """How much of `unread_bytes` is in use."""
+        return max(self._held_bytes, self._prefix_bytes)
 
     @property
     def unread_bytes(self) -> int:
@@ -109,7 +116,7 @@ class HistoryPruner:
             if self._replica.leads:
                 await self.prune()
             else:
-                self.held_bytes = 0
+                self._held_bytes = self._prefix_bytes = 0
                 await self._measure(self._replica.store.pruned)
             if self._replica.now() >= warned_at + WARN_SECONDS:
                 warned_at = self._replica.now()
@@ -130,11 +137,11 @@ class HistoryPruner:
                 return
         before, due = self.bytes, await self._due()
         if due.raised(store.horizon) == store.horizon:
-            self.held_bytes, self._holder = 0, ""
+            self._held_bytes, self._prefix_bytes, self._holder = 0, 0, ""
             return
         try:
             await self._features.require(RETENTION)
-            allowed = await self.subscriptions.prepare(due, floor_of(store, due, self.unread_bytes))
+            allowed = await self.subscriptions.prepare(due, floor_of(store, due, self.unread_bytes), self.unread_bytes)
             if allowed.raised(store.horizon) != store.horizon:
                 await self._replica.propose_one(Op.HISTORY, _command(allowed).SerializeToString())
                 log.info("pruned old history", first_revision=store.first_revision, bytes=self.bytes, before=before)
@@ -147,7 +154,9 @@ class HistoryPruner:
             self._note_held(due)
 
     def _note_held(self, due: Horizon) -> None:
-        self.held_bytes, holder = held_bytes(self._replica.store, due), self.subscriptions.oldest
+        prefixes, holder = self.subscriptions.prefixes, self.subscriptions.oldest
+        self._held_bytes = held_bytes(self._replica.store, prefixes.lowered(due, due))
+        self._prefix_bytes = prefixes.bytes
         if holder and holder != self._holder:
             log.info(
                 "keeping history beyond the retention policy for a subscription",

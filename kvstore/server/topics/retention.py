@@ -37,6 +37,7 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.server.members.features import FeatureGate
 from kvstore.server.replica import Replica
 from kvstore.server.topics.backlog import Search, may_hide_unread, oldest_dead_letter, queued, search_all
+from kvstore.server.topics.prefix_holds import Hold, PrefixHolds
 from kvstore.state.command import Op
 from kvstore.state.tasks.consumer_groups import next_revision
 from kvstore.state.tasks.ledger.assignment import Ledger
@@ -90,33 +91,36 @@ class SubscriptionRetention:
         self._behind: set[str] = set()  # the queues of the subscriptions that wait for `catch_up`
         self._catching_up = asyncio.Lock()
         self.oldest = ""  # the subscription that held back the most history at the last pruning
+        self.prefixes = PrefixHolds(replica.store)
 
     @property
     def _ledger(self) -> Ledger:
         return self._replica.tasks.ledger
 
-    async def prepare(self, due: Horizon, floor: Horizon) -> Horizon:
+    async def prepare(self, due: Horizon, floor: Horizon, prefix_bytes: int = 0) -> Horizon:
         """Return how far the history may be pruned, and record in the log which subscriptions lose changes as a result.
 
-        `due` is how far the policy wants to prune. Unread changes can lower that, but not below `floor`. If KvError is
-        raised, nothing may be pruned.
+        `due` is how far the policy wants to prune. Unread changes can lower that, but not below `floor`, except for
+        `prefix_bytes` of history under prefixes with a quota. If KvError is raised, nothing may be pruned.
         """
         store = self._replica.store
         strangers = await unregistered(store, self._ledger)
         ids = {queue: source.id for queue, source in self._ledger.sources.items()}
         found = await self._examine(ids, due.raised(store.horizon), LOOKAHEAD, floor)
-        holds = [(one.needed, *one.bounds, one.source.name) for one in found]
+        holds = [Hold(one.needed, *one.bounds, one.source.name) for one in found]
+        await self.prefixes.choose(holds, due, floor, prefix_bytes)
+        kept = {hold for found in self.prefixes.kept.values() for hold in found}
         # An unregistered subscription has no known key range, so keep the history of all keys from its offset on.
         # Offsets that are already pruned are ignored.
         offsets = [(next_revision(one.place), one.name) for one in strangers]
-        holds += [(revision, b"", None, name) for revision, name in offsets if revision >= store.first_revision]
+        holds += [Hold(revision, b"", None, name) for revision, name in offsets if revision >= store.first_revision]
         # A subscription that was created or moved meanwhile was not examined, so keep everything after its offset.
         for queue, source in self._ledger.sources.items():
             if ids.get(queue) != source.id:
                 revision = resume_revision(source, offset_of(store, source))
-                holds.append((revision, *range_bounds(source.key, source.range_end), source.name))
-        holds.sort(key=lambda hold: hold[0])
-        allowed = due.held([hold[:3] for hold in holds]).raised(floor)
+                holds.append(Hold(revision, *range_bounds(source.key, source.range_end), source.name))
+        holds.sort(key=lambda hold: hold.revision)
+        allowed = self.prefixes.lowered(due.held([hold[:3] for hold in holds if hold not in kept]).raised(floor), due)
         self.oldest = next((name for revision, low, high, name in holds if revision < due.highest(low, high)), "")
         horizon = allowed.raised(store.horizon)
         if await self._can_record(found, horizon):

@@ -302,3 +302,29 @@ async def test_unread_limit_and_retention_policy_are_set_independently(client: C
     assert (await client.history_retention()).unread_size == 2 << 30
     assert (await client.set_unread_retention(5)).size == 0
     assert (await client.set_history_retention(7)).unread_size == 5
+
+
+@both_kinds
+async def test_prefixes_with_quotas_keep_their_unread_messages_and_the_largest_is_given_up_first(
+    member: RunningMember, client: Client, kind: str
+) -> None:
+    store, history = member.server.store, member.server.history
+    await member.server.features.require_level("this test", schema.LEVEL_TRANSACTIONS)
+    await client.set_unread_retention(3 * MARK_BYTES)
+    for topic in ("orders", "clicks"):
+        await client.set_prefix_quota(f"kvstore/topics/{topic}/")
+    await client.set_subscription("stats", topic="clicks", ordered=True)
+    await read(client, kind, 0)
+    await client.publish("orders", "1".zfill(4000), key="ann")
+    for clicks, gaps_of_stats in ((1, 0), (1, 0), (2, 1)):
+        for _ in range(clicks):
+            await client.publish("clicks", bytes(MARK_BYTES))
+        for _ in range(6):
+            await client.put("other", bytes(MARK_BYTES))
+        revision = await prune(member, client)
+        assert member.server.tasks.ledger.sources["kvstore/subscription/stats"].gaps == gaps_of_stats
+        assert gaps_of_stats or (store.horizon.at(b"other") == revision and 0 < history.held_bytes < 3 * MARK_BYTES)
+    assert await read(client, kind, 1) == [1]
+    await client.tasks.delete_subscription("stats")
+    assert await prune(member, client) == store.first_revision
+    assert history.held_bytes == 0
