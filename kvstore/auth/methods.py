@@ -105,6 +105,7 @@ METHODS: Final[dict[str, Rule]] = {
     "/kvstore.v1.Keys/Expire": keys,
     "/kvstore.v1.Keys/TimeToLive": keys,
     "/kvstore.v1.Keys/FindTtl": keys,
+    "/kvstore.v1.Keys/Topics": keys,
     "/kvstore.v1.Keys/Txn": keys,
     "/etcdserverpb.Watch/Watch": by_message,
     "/etcdserverpb.Lease/LeaseGrant": any_user,

@@ -413,6 +413,60 @@ class FindTtlResponse(_message.Message):
 Global___FindTtlResponse: _TypeAlias = FindTtlResponse  # noqa: Y015
 
 @_typing.final
+class TopicsRequest(_message.Message):
+    """The request of Keys.Topics."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: _builtins.int
+    after: _builtins.bytes
+    """The last name of the previous page. Empty: the first page."""
+    def __init__(
+        self,
+        *,
+        after: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopicsRequest: _TypeAlias = TopicsRequest  # noqa: Y015
+
+@_typing.final
+class TopicsResponse(_message.Message):
+    """The response of Keys.Topics."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    more: _builtins.bool
+    """There are more topics after this page."""
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """At most 1,000, in the order of their keys."""
+
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        names: _abc.Iterable[_builtins.bytes] | None = ...,
+        more: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "more", b"more", "names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopicsResponse: _TypeAlias = TopicsResponse  # noqa: Y015
+
+@_typing.final
 class SignalRequest(_message.Message):
     """Appends a signal to the journal of a workflow run (tasks.proto), and wakes the run. The same request of Tasks.Submit
     or Tasks.Complete may create the run. A dead-lettered run keeps the signal until it is resumed. Needs feature level 5.

@@ -47,6 +47,11 @@ class KeysStub:
                 request_serializer=kvstore_dot_v1_dot_keys__pb2.FindTtlRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_keys__pb2.FindTtlResponse.FromString,
                 _registered_method=True)
+        self.Topics = channel.unary_unary(
+                '/kvstore.v1.Keys/Topics',
+                request_serializer=kvstore_dot_v1_dot_keys__pb2.TopicsRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_keys__pb2.TopicsResponse.FromString,
+                _registered_method=True)
         self.Txn = channel.unary_unary(
                 '/kvstore.v1.Keys/Txn',
                 request_serializer=kvstore_dot_v1_dot_keys__pb2.KeysTxnRequest.SerializeToString,
@@ -111,6 +116,14 @@ class KeysServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Topics(self, request, context):
+        """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
+        Permission: read on the prefix "kvstore/topics/".
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Txn(self, request, context):
         """Runs a transaction that may also contain TTLs, increments and signals.
         Permission and errors: as for KV.Txn and for each operation. If an operation fails, nothing is written.
@@ -151,6 +164,11 @@ def add_KeysServicer_to_server(servicer, server):
                     servicer.FindTtl,
                     request_deserializer=kvstore_dot_v1_dot_keys__pb2.FindTtlRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_keys__pb2.FindTtlResponse.SerializeToString,
+            ),
+            'Topics': grpc.unary_unary_rpc_method_handler(
+                    servicer.Topics,
+                    request_deserializer=kvstore_dot_v1_dot_keys__pb2.TopicsRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_keys__pb2.TopicsResponse.SerializeToString,
             ),
             'Txn': grpc.unary_unary_rpc_method_handler(
                     servicer.Txn,
@@ -321,6 +339,33 @@ class Keys:
             '/kvstore.v1.Keys/FindTtl',
             kvstore_dot_v1_dot_keys__pb2.FindTtlRequest.SerializeToString,
             kvstore_dot_v1_dot_keys__pb2.FindTtlResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Topics(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Keys/Topics',
+            kvstore_dot_v1_dot_keys__pb2.TopicsRequest.SerializeToString,
+            kvstore_dot_v1_dot_keys__pb2.TopicsResponse.FromString,
             options,
             channel_credentials,
             insecure,

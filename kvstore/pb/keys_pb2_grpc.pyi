@@ -67,6 +67,10 @@ class KeysStub:
     """Returns the first key with a TTL in a range. Programs that copy keys can use it to detect that TTLs would be lost.
     Permission: read on the range.
     """
+    Topics: _grpc.UnaryUnaryMultiCallable[_keys_pb2.TopicsRequest, _keys_pb2.TopicsResponse]
+    """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
+    Permission: read on the prefix "kvstore/topics/".
+    """
     Txn: _grpc.UnaryUnaryMultiCallable[_keys_pb2.KeysTxnRequest, _keys_pb2.KeysTxnResponse]
     """Runs a transaction that may also contain TTLs, increments and signals.
     Permission and errors: as for KV.Txn and for each operation. If an operation fails, nothing is written.
@@ -105,6 +109,10 @@ class KeysAsyncStub(KeysStub):
     FindTtl: _aio.UnaryUnaryMultiCallable[_keys_pb2.FindTtlRequest, _keys_pb2.FindTtlResponse]  # type: ignore[assignment]
     """Returns the first key with a TTL in a range. Programs that copy keys can use it to detect that TTLs would be lost.
     Permission: read on the range.
+    """
+    Topics: _aio.UnaryUnaryMultiCallable[_keys_pb2.TopicsRequest, _keys_pb2.TopicsResponse]  # type: ignore[assignment]
+    """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
+    Permission: read on the prefix "kvstore/topics/".
     """
     Txn: _aio.UnaryUnaryMultiCallable[_keys_pb2.KeysTxnRequest, _keys_pb2.KeysTxnResponse]  # type: ignore[assignment]
     """Runs a transaction that may also contain TTLs, increments and signals.
@@ -177,6 +185,16 @@ class KeysServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_keys_pb2.FindTtlResponse, _abc.Awaitable[_keys_pb2.FindTtlResponse]]:
         """Returns the first key with a TTL in a range. Programs that copy keys can use it to detect that TTLs would be lost.
         Permission: read on the range.
+        """
+
+    @_abc_1.abstractmethod
+    def Topics(
+        self,
+        request: _keys_pb2.TopicsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_keys_pb2.TopicsResponse, _abc.Awaitable[_keys_pb2.TopicsResponse]]:
+        """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
+        Permission: read on the prefix "kvstore/topics/".
         """
 
     @_abc_1.abstractmethod

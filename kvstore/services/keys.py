@@ -1,4 +1,4 @@
-"""kvstore.v1.Keys: TTLs on keys, and increments.
+"""kvstore.v1.Keys: TTLs on keys, increments, and the list of topics.
 
 Each write goes to the log as one field of a KeysOp. It passes the same checks as a write of etcd's KV service.
 """
@@ -11,10 +11,21 @@ from typing import Final, final
 from kvstore.auth.requests import refuse_txn
 from kvstore.auth.table import Identity
 from kvstore.common.key_ranges import range_bounds
+from kvstore.common.reserved import TOPIC_KEYS
+from kvstore.common.topics import topic_prefix
 from kvstore.errors import KEY_NOT_PROVIDED, KvError
+from kvstore.mvcc import schema
 from kvstore.mvcc.reads.meter import Meter
 from kvstore.mvcc.store import ReadView
-from kvstore.pb.keys_pb2 import FindTtlRequest, FindTtlResponse, KeysPutRequest, KeysTxnRequest, TimeToLiveRequest
+from kvstore.pb.keys_pb2 import (
+    FindTtlRequest,
+    FindTtlResponse,
+    KeysPutRequest,
+    KeysTxnRequest,
+    TimeToLiveRequest,
+    TopicsRequest,
+    TopicsResponse,
+)
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.background import Background
@@ -27,6 +38,8 @@ from kvstore.state.checks import check_put, check_ttl
 from kvstore.state.command import Op
 from kvstore.state.expiry import first_with_ttl, time_to_live
 from kvstore.state.txn import read_txn
+
+TOPICS_MAX: Final = 1000  # names in one response
 
 # The protobuf tags of the fields in KeysOp.request.
 _PUT: Final = b"\x12"
@@ -61,6 +74,7 @@ class KeysService:
         rpc.add_calls("/kvstore.v1.Keys/Expire", partial(self._write, _EXPIRE))
         rpc.add_calls("/kvstore.v1.Keys/TimeToLive", self._time_to_live)
         rpc.add_calls("/kvstore.v1.Keys/FindTtl", self._find_ttl)
+        rpc.add_calls("/kvstore.v1.Keys/Topics", self._topics)
         rpc.add_calls("/kvstore.v1.Keys/Txn", partial(self._write, _TXN))
 
     # Writes
@@ -94,10 +108,14 @@ class KeysService:
         for call, request in parsed(calls, FindTtlRequest.FromString, _check_key):
             self._background.start(self._read(call, partial(_find_ttl, request)))
 
+    def _topics(self, calls: list[Call]) -> None:
+        for call, request in parsed(calls, TopicsRequest.FromString):
+            self._background.start(self._read(call, partial(_list_topics, request)))
+
     async def _read(self, call: Call, read: LongRead) -> None:
         """Serve a linearizable read that may take long."""
         server = self._server
-        with fail_on_error(call, "could not read TTLs"):
+        with fail_on_error(call, "could not read keys"):
             await server.linearizable()
             async with self._long_reads:
                 await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
@@ -116,3 +134,20 @@ async def _find_ttl(request: FindTtlRequest, view: ReadView, who: Identity, _: M
     check(view.auth.refuse_read(who, request.key, request.range_end))
     key = await first_with_ttl(view, *range_bounds(request.key, request.range_end))
     return FindTtlResponse(key=key).SerializeToString()
+
+
+async def _list_topics(request: TopicsRequest, view: ReadView, who: Identity, meter: Meter) -> bytes:
+    """Read the first key of each topic, and skip the others."""
+    end, budget, names = schema.after(TOPIC_KEYS), view.budget(), list[bytes]()
+    check(view.auth.refuse_read(who, TOPIC_KEYS, end))
+    start = schema.after(TOPIC_KEYS + request.after + b"/") if request.after else TOPIC_KEYS
+    while len(names) <= TOPICS_MAX and (rows := view.scan(*schema.latest_rows(start, end)).keys(1)):
+        key = rows[0][1:]
+        meter.examine(1, len(key))
+        name, slash, _ = key.removeprefix(TOPIC_KEYS).partition(b"/")
+        is_live = view.get_unexpired(key) is not None
+        if is_live and name and topic_prefix(key):
+            names.append(name)
+        start = schema.after(TOPIC_KEYS + name + slash) if is_live and slash else key + b"\0"
+        await budget.pause_if_spent()
+    return TopicsResponse(names=names[:TOPICS_MAX], more=len(names) > TOPICS_MAX).SerializeToString()

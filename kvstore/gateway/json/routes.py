@@ -78,6 +78,7 @@ _PATHS: Final = {
         "Expire": "/v3/keys/expire",
         "TimeToLive": "/v3/keys/ttl",
         "FindTtl": "/v3/keys/ttl/find",
+        "Topics": "/v3/keys/topics",
         "Txn": "/v3/keys/txn",
     },
     "kvstore.v1.Peers": {

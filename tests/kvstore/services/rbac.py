@@ -356,6 +356,8 @@ def keys_cases() -> list[Case]:
     ]
     find = _unary(keys_pb2_grpc.KeysStub, "FindTtl", keys_pb2.FindTtlRequest(key=b"k2", range_end=b"k8"))
     cases = [Case("/kvstore.v1.Keys/FindTtl", "range", (("r", b"k2", b"k8"),), find)]
+    topics = _unary(keys_pb2_grpc.KeysStub, "Topics", keys_pb2.TopicsRequest())
+    cases.append(Case("/kvstore.v1.Keys/Topics", "all", (("r", b"kvstore/topics/", b"kvstore/topics0"),), topics))
     cases.append(Case("/kvstore.v1.Keys/PutMany", "one put", (write,), _put_many))
     cases.append(Case("/kvstore.v1.Keys/Txn", "signal", (point("w", QUEUE),), _signal))
     for number, (rpc, name, request, needs) in enumerate(ops):

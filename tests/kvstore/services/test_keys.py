@@ -4,6 +4,7 @@ import asyncio
 import json
 import urllib.error
 import urllib.request
+from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -175,3 +176,17 @@ async def test_leader_removes_cancelled_ttls_and_a_backlog_of_expired_keys(tmp_p
         running.cancel()
         assert store.scan(*schema.latest_rows(b"", None)).keys(9) == [b"lkept", b"lreplaced"]
         assert len(store.scan(schema.DEADLINE, schema.after(schema.DEADLINE)).keys(9)) == 1
+
+
+def test_topics_are_listed_in_pages(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def page(after: bytes) -> tuple[list[bytes], bool]:
+        body = json.dumps({"after": b64encode(after).decode()}).encode()
+        with urllib.request.urlopen(f"http://{address}/v3/keys/topics", body) as response:
+            found = json.load(response)
+        return [b64decode(name) for name in found["names"]], found.get("more", False)
+
+    monkeypatch.setattr("kvstore.services.keys.TOPICS_MAX", 2)
+    keys = ("/nameless", "a.b/", "a/1", "a/2", "a0/1", "a:ids/7", "b", "b/1")
+    with SyncClient(address) as client:
+        client.txn(then=[txn.put(f"kvstore/topics/{key}", "") for key in keys])
+    assert [page(b""), page(b"a")] == [([b"a.b", b"a"], True), ([b"a0", b"b"], False)]

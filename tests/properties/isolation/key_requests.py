@@ -117,6 +117,10 @@ def find_ttl(world: World, user: User) -> Request:
     return Request("Keys/FindTtl", message, user.may_read(message.key, message.range_end))
 
 
+def topics(world: World, user: User) -> Request:
+    return Request("Keys/Topics", keys_pb2.TopicsRequest(), user.may_read(b"kvstore/topics/", b"kvstore/topics0"))
+
+
 def grant_lease(world: World, user: User) -> Request:
     """Return a lease grant. Its ID comes from a small range, so that the IDs of expired leases get reused."""
     message = rpc.LeaseGrantRequest(ID=world.rng.randint(1, 16), TTL=world.rng.choice([5, 30, 600]))
@@ -191,6 +195,7 @@ WEIGHTS: Final = {
     txn: 3,
     use_ttl: 3,
     find_ttl: 0.5,
+    topics: 0.2,
     grant_lease: 4,
     revoke_lease: 1.5,
     keep_lease_alive: 1,
