@@ -37,9 +37,9 @@ MODULES: Final = {
     "kvstore/mvcc/watch": "catch_up encoding hub index",
     "kvstore/state": "applier checks command compares counters expiry operations origins plain_puts queue_commands "
     "receipts txn",
-    "kvstore/state/tasks/ledger": "assignment queue_state",
-    "kvstore/state/tasks": "attempts checkpoints consumer_groups fast_path journals lifecycle rows signals submission "
-    "timer_rows timers",
+    "kvstore/state/tasks/ledger": "assignment queue_state usage",
+    "kvstore/state/tasks": "attempts checkpoints consumer_groups fast_path index journals lifecycle quotas rows "
+    "signals submission timer_rows timers",
     "kvstore/state/topics": "dispatch selection",
     "kvstore/server": "leases lessor",
     "kvstore/server/members": "traffic",

@@ -1,32 +1,20 @@
 """The ids that a client generates for tasks, and the names that a program gives within a workflow run."""
 
-import os
-import re
 import time
 from collections.abc import Iterable
-from typing import Final
 
 from kvstore.client.durations import InvalidOption
 from kvstore.client.logs import Logger
-from kvstore.common.task_rules import SIGNAL_NAME_BYTES_MAX
+from kvstore.common.task_rules import GENERATED_NS_MAX, SIGNAL_NAME_BYTES_MAX, is_generated_at
+from kvstore.common.task_rules import new_id as new_id  # noqa: PLC0414
 from kvstore.pb.tasks_pb2 import Task
 
 log = Logger(__name__)
 
-_GENERATED: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
-# Maximum age at which `is_generated` recognizes an ID from `new_id`. Not recognizing an older ID is harmless.
-_GENERATED_NS_MAX: Final = 3600 * 10**9
 
-
-def new_id() -> str:
-    """Return a new task id. Ids start with the time, so that tasks that are queued together are adjacent on disk."""
-    return f"{time.time_ns() >> 8:014x}{os.urandom(9).hex()}"
-
-
-def is_generated(id_: str, age_ns_max: int = _GENERATED_NS_MAX) -> bool:
+def is_generated(id_: str, age_ns_max: int = GENERATED_NS_MAX) -> bool:
     """Whether the id comes from `new_id`, and was not chosen by the program."""
-    found = _GENERATED.fullmatch(id_)
-    return found is not None and abs(time.time_ns() - (int(found[1], 16) << 8)) <= age_ns_max
+    return is_generated_at(id_, time.time_ns(), age_ns_max)
 
 
 def warn_if_reused(duplicates: Iterable[Task]) -> None:

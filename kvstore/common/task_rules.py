@@ -1,5 +1,8 @@
 """Rules on which clients, workers and members must agree: task options, when a start is stored, and task ids."""
 
+import os
+import re
+import time
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
@@ -32,6 +35,21 @@ STATUS_BYTES_MAX: Final = 4 << 10  # a run's status is sent with each task of a 
 DROPPED_MAX: Final = 1000
 DROPPED_BYTES_MAX: Final = 4 << 20
 
+GENERATED_ID: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
+# How far the time in a generated id may be from the time at which it is used. Not recognizing an id is harmless.
+GENERATED_NS_MAX: Final = 3600 * 10**9
+
+
+def new_id() -> str:
+    """Return a new task id. Ids start with the time, so that tasks that are queued together are adjacent on disk."""
+    return f"{time.time_ns() >> 8:014x}{os.urandom(9).hex()}"
+
+
+def is_generated_at(id_: str, time_ns: int, age_ns_max: int = GENERATED_NS_MAX) -> bool:
+    """Whether the id comes from a call of `new_id` at about this time, and was not chosen by the program."""
+    found = GENERATED_ID.fullmatch(id_)
+    return found is not None and abs(time_ns - (int(found[1], 16) << 8)) <= age_ns_max
+
 
 def handler_problem(handler: Task) -> str:
     """Return why a task cannot be a failure handler, or "" if it can."""
@@ -54,7 +72,7 @@ def newest_option(tasks: Iterable[Task]) -> tuple[int, str]:
         if task.headers:
             return levels.TASK_INDEX, "the headers of tasks"
         if task.is_workflow:
-            newest = levels.WORKFLOWS, "workflows"
+            newest = max(newest, (levels.WORKFLOWS, "workflows"))
         if task.HasField("on_failure"):
             newest = max(newest, (levels.TRANSACTIONS, "on_failure"), newest_option([task.on_failure]))
         elif task.deadline_ms or task.allow_failures:

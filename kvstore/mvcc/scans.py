@@ -107,6 +107,14 @@ class Scan:
         self._advance(found[-1] if found else None, len(found) == count or size >= _KEYS_BYTES)
         return found
 
+    def first(self) -> bytes | None:
+        """Return the next key without moving past it, which would mean stepping over any deleted rows behind it."""
+        self._iterator.seek(self._at)
+        key: bytes | None = self._iterator.key()
+        if key is None:
+            self._engine.check(self._iterator, self._at)
+        return key if key is not None and key < self._high else None
+
     def skip_to(self, row: bytes) -> None:
         """Skip ahead to `row`, which must come after the last row read."""
         self._at = row

@@ -3479,6 +3479,7 @@ class LedgerTotals(_message.Message):
     SCHEDULES_FIELD_NUMBER: _builtins.int
     IS_INDEXED_FIELD_NUMBER: _builtins.int
     INDEXED_UNTIL_FIELD_NUMBER: _builtins.int
+    SUBMITTED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The last value of the counter for queue positions, fencing tokens and timers."""
     bytes: _builtins.int
@@ -3488,6 +3489,8 @@ class LedgerTotals(_message.Message):
     """All tasks and schedules are in the index and in the usage of their queues."""
     indexed_until: _builtins.bytes
     """Otherwise: the row from which indexing continues."""
+    submitted: _builtins.int
+    """The newest Task.submitted."""
     def __init__(
         self,
         *,
@@ -3496,10 +3499,11 @@ class LedgerTotals(_message.Message):
         schedules: _builtins.int = ...,
         is_indexed: _builtins.bool = ...,
         indexed_until: _builtins.bytes = ...,
+        submitted: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "indexed_until", b"indexed_until", "is_indexed", b"is_indexed", "number", b"number", "schedules", b"schedules"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "indexed_until", b"indexed_until", "is_indexed", b"is_indexed", "number", b"number", "schedules", b"schedules", "submitted", b"submitted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

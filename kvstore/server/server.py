@@ -56,6 +56,7 @@ from kvstore.server.maintenance.quota_backlog import BacklogMeter
 from kvstore.server.maintenance.quota_usage import count_usage
 from kvstore.server.maintenance.reclaim import Reclaimer
 from kvstore.server.maintenance.space_quota import Quota
+from kvstore.server.maintenance.task_pruning import prune_quotas
 from kvstore.server.maintenance.topic_limits import TopicLimiter
 from kvstore.server.members.admission import Admission
 from kvstore.server.members.autopilot_loop import AutopilotLoop
@@ -75,6 +76,7 @@ from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
 from kvstore.server.state_machine import Housekeeper, Machine, read_configuration
 from kvstore.server.tasks import schedule_check
+from kvstore.server.tasks.indexing import index_old_tasks
 from kvstore.server.tasks.timers import TaskClock
 from kvstore.server.timeout_advice import TimeoutAdvice
 from kvstore.server.user_quotas import UserQuotas
@@ -388,6 +390,8 @@ class KvServer:
         self._spawn(self.housekeeper.run_compaction())
         self._spawn(self.history.run())
         self._spawn(count_usage(self))
+        self._spawn(index_old_tasks(self))
+        self._spawn(prune_quotas(self))
         self._spawn(self._backlogs.run_reports())
         self._spawn(self._backlogs.run_scans())
         self._spawn(self._backlogs.run_tasks())

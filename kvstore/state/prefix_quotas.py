@@ -3,7 +3,8 @@
 Only the net effect counts, and only where it is growth. So a txn may replace one key by another in a full prefix, and
 a prefix that is above its quota can always shrink.
 
-New messages and tasks are also refused while the backlog is above the limit (server/maintenance/quota_backlog.py).
+New messages are also refused while the backlog is above the limit (server/maintenance/quota_backlog.py). The quotas of
+queues are in tasks/quotas.py.
 """
 
 from collections.abc import Iterable
@@ -12,7 +13,7 @@ from typing import Final, final
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.offsets import offset_key
-from kvstore.common.reserved import QUEUE_KEYS, TOPIC_KEYS
+from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.common.transactions import AnyOp
 from kvstore.mvcc import schema
 from kvstore.mvcc.overlay import add_interval, covers
@@ -21,9 +22,7 @@ from kvstore.mvcc.reads.meter import Allowance
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import PrefixQuota
-from kvstore.pb.tasks_pb2 import Task
 from kvstore.state.draining import OFFSET_BYTES_MAX, drains, is_progress
-from kvstore.state.tasks.options import with_handlers
 
 _CHUNK: Final = 256
 
@@ -51,19 +50,6 @@ def is_backlog_full(quota: PrefixQuota) -> bool:
     return 0 < quota.max_bytes < quota.backlog_bytes
 
 
-def has_full_queue(group: WriteGroup, tasks: Iterable[Task]) -> bool:
-    quotas = group.quotas
-    return quotas is not None and any(is_backlog_full(quotas.quota(one)) for one in _queue_prefixes(quotas, tasks))
-
-
-def check_tasks(group: WriteGroup, tasks: Iterable[Task]) -> None:
-    """Check the tasks that a submission would create, and their failure handlers. Raises KvError."""
-    quotas = group.quotas
-    if quotas is not None:
-        for prefix in _queue_prefixes(quotas, tasks):
-            _check_backlog(quotas, prefix)
-
-
 def check_new_offset(group: WriteGroup, name: str) -> None:
     """Raise KvError if a new subscription's offset key exceeds a quota. Later updates of the key are exempt."""
     quotas, key = group.quotas, offset_key(name)
@@ -72,11 +58,6 @@ def check_new_offset(group: WriteGroup, name: str) -> None:
             growth = _Growth(quotas, prefix)
             growth.keys, growth.size = 1, len(key) + OFFSET_BYTES_MAX
             _check(quotas, prefix, growth.exceeded())
-
-
-def _queue_prefixes(quotas: QuotaChanges, tasks: Iterable[Task]) -> list[bytes]:
-    queues = sorted({task.queue for task in with_handlers(tasks)})
-    return [prefix for queue in queues for prefix in quotas.covering(QUEUE_KEYS + queue.encode())]
 
 
 def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes | None]:
@@ -98,7 +79,7 @@ async def check_txn(
     messages = [key for key in [*[op.request_put.key for op in ops], *counters] if key.startswith(TOPIC_KEYS)]
     for prefix in sorted({prefix for key in messages for prefix in quotas.covering(key)}):
         if is_backlog_full(quotas.quota(prefix)) and not drains(group, prefix, ops, queue):
-            _check_backlog(quotas, prefix)
+            raise backlog_refusal(quotas, prefix)
     puts, deleted = _net_writes(group, ops, counters)
     growths: dict[bytes, _Growth] = {}
     budget = group.budget()
@@ -178,12 +159,19 @@ async def _subtract_deleted(
             await budget.pause_if_spent()
 
 
-def _check_backlog(quotas: QuotaChanges, prefix: bytes) -> None:
-    if is_backlog_full(quota := quotas.quota(prefix)):
-        _check(quotas, prefix, f"a backlog of {quota.max_bytes} bytes")
+def backlog_refusal(quotas: QuotaChanges, prefix: bytes) -> errors.KvError:
+    return _refusal(quotas, prefix, f"a backlog of {quotas.quota(prefix).max_bytes} bytes")
 
 
 def _check(quotas: QuotaChanges, prefix: bytes, limit: str) -> None:
     if limit:
-        quotas.count_refusal(prefix)
-        raise errors.quota_exceeded(f'prefix "{prefix.decode(errors="backslashreplace")}" may hold {limit}')
+        raise _refusal(quotas, prefix, limit)
+
+
+def _refusal(quotas: QuotaChanges, prefix: bytes, limit: str) -> errors.KvError:
+    quotas.count_refusal(prefix)
+    return errors.quota_exceeded(f"{shown_prefix(prefix)} may hold {limit}")
+
+
+def shown_prefix(prefix: bytes) -> str:
+    return f'prefix "{prefix.decode(errors="backslashreplace")}"'

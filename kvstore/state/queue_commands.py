@@ -1,6 +1,9 @@
 """Tasks: the entry point of apply for task queues. It checks each command, routes it, and reports the outcome.
 
     submission.py   submit, cancel and retry tasks
+    deletion.py     delete and prune finished tasks
+    indexing.py     index the tasks of an upgraded cluster
+    quotas.py       the quotas of queues
     dispatch.py     the messages of consumer groups
     gaps.py         what retention does to subscriptions
     staging.py      groups that are submitted in parts
@@ -35,7 +38,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSetScheduleRequest,
 )
 from kvstore.state.command import UnknownRequest
-from kvstore.state.tasks import attempts, checkpoints, signals, submission, timers
+from kvstore.state.tasks import attempts, checkpoints, deletion, indexing, quotas, signals, submission, timers
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.limits import check_room
 from kvstore.state.tasks.permissions import refuse, refuse_guarded
@@ -83,6 +86,7 @@ class Tasks:
         # No stored timer sorts before this row key. The leader advances it, so that its scans skip deleted timers.
         self.timers_from = TIMERS
         self._store = store
+        self._after_commit: list[Callable[[], None]] = []
         self._count()
         store.on_swap.append(self._reload)
 
@@ -101,6 +105,7 @@ class Tasks:
         self.lifecycle.has_transactions = group.feature_level >= schema.LEVEL_TRANSACTIONS
         self.lifecycle.counts_errors = group.feature_level >= schema.LEVEL_WRITES
         self.lifecycle.has_run_status = group.feature_level >= schema.LEVEL_RUN_STATUS
+        self.lifecycle.has_index = group.feature_level >= schema.LEVEL_TASK_INDEX
         if self.lifecycle.is_guarded:
             self.ledger.limit(STARTS_MAX, RUNNING_MAX)
 
@@ -128,12 +133,21 @@ class Tasks:
             for notify in self.on_assigned:
                 notify(self.ledger.assigned)
 
+    def when_committed(self, callback: Callable[[], None]) -> None:
+        """Call `callback`, which must not raise, as soon as the store has all changes of the ledger in memory."""
+        if self._rows.changes:
+            self._after_commit.append(callback)
+        else:
+            callback()
+
     def committed(self) -> None:
         """Notify the listeners. Call this once the write group is in the store."""
         if self.mark:
             mark, self.mark = self.mark, 0
             for marked in self.on_mark:
                 marked(mark)
+        while self._after_commit:
+            self._after_commit.pop()()
         if not self._rows.changes:
             return
         earlier = [row for row, value in self._rows.changes.items() if value and TIMERS < row < self.timers_from]
@@ -160,7 +174,7 @@ class Tasks:
         if request.HasField("time"):
             return timers.change_time(tasks, group, request.time)
         kind = command.WhichOneof("command")
-        if kind not in ("due", "mark", "feed", "checked"):
+        if kind not in ("due", "mark", "feed", "checked", "index", "prune"):
             self._check(group, command, who)
         body: bytes | KvError | None = None
         if kind == "submit":
@@ -177,6 +191,8 @@ class Tasks:
             body = await set_subscription(tasks, group, command.set_subscription)
         elif kind == "delete_subscription":
             await delete_subscription(tasks, group, command.delete_subscription.name)
+        elif kind == "due":
+            timers.fire(tasks, group, command.due)
         elif kind == "mark":
             self.mark = command.mark.id
         elif kind == "cancel":
@@ -208,6 +224,7 @@ class Tasks:
                 raise refused.fresh()
         if self.lifecycle.is_guarded:
             check_room(command, self._rows, self.ledger)
+        quotas.check_command(self.lifecycle, group, command)
 
 
 def _set_queue(tasks: Lifecycle, wanted: TaskSetQueueRequest, now: int) -> None:
@@ -227,19 +244,21 @@ def _set_schedule(tasks: Lifecycle, wanted: TaskSetScheduleRequest, _now: int) -
         before = tasks.schedules.get_own(wanted.schedule.name, wanted.owner)
         wanted.schedule.owner = wanted.owner
         wanted.schedule.paused |= before is not None and before.paused
-    tasks.schedules.set(wanted.schedule, tasks.ledger.totals, tasks.ledger.next_number())
+    tasks.note_if_empty()
+    tasks.schedules.set(wanted.schedule)
 
 
 def _delete_schedule(tasks: Lifecycle, wanted: TaskDeleteScheduleRequest, _now: int) -> None:
     if wanted.owner and tasks.has_transactions:
         tasks.schedules.get_own(wanted.name, wanted.owner)
-    tasks.schedules.delete(wanted.name, tasks.ledger.totals)
+    tasks.schedules.delete(wanted.name)
 
 
 # Handlers of the commands that are quick enough to be synchronous. Their last argument is the entry's time.
 _STEPS: Final[dict[str, Callable[[Lifecycle, Any, int], bytes | None]]] = {
     "fail": attempts.fail,
-    "due": timers.fire,
+    "index": indexing.index_more,
+    "prune": deletion.prune,
     "feed": dispatch.dispatch,
     "checked": gaps.apply_checks,
     "set_queue": _set_queue,

@@ -190,8 +190,8 @@ class _Loading:
             tasks = TaskRows(self._store)
             try:
                 # Building a Ledger validates the task rows. A member could not start with invalid rows.
-                ledger = Ledger(tasks)
-                totals = count_totals(tasks, ledger.totals.number)
+                Ledger(tasks)
+                totals = count_totals(tasks)
             except (AssertionError, DecodeError, KeyError, StructError, UnicodeDecodeError) as error:
                 raise BboltError(f"the rows of tasks are invalid: {error}") from error
             self._put(rows.TASK + TOTALS, totals.SerializeToString())

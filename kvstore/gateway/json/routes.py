@@ -112,6 +112,7 @@ _PATHS: Final = {
         "Get": "/v3/tasks/get",
         "Journal": "/v3/tasks/journal",
         "List": "/v3/tasks/list",
+        "Names": "/v3/tasks/names",
         "Queues": "/v3/tasks/queues",
         "SetQueue": "/v3/tasks/queue",
         "Schedules": "/v3/tasks/schedules",

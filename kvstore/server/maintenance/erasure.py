@@ -15,7 +15,7 @@ state that it was written for. After a snapshot has replaced that state, the fir
 """
 
 import asyncio
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final, final
 
 import structlog
@@ -40,6 +40,9 @@ from kvstore.server.members.peers import Peers
 from kvstore.server.recovery.shipper import LogShipper
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
+from kvstore.state.tasks.journals import read_entries
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.timer_rows import JOURNAL, TIMERS, timers_until
 from raft.storage.base import LogStorage
 
 log = structlog.get_logger(__name__)
@@ -51,6 +54,7 @@ ROOM_POLL_SECONDS: Final = 1.0
 # lagging member needs a snapshot, and the shipper needs a new base backup.
 CATCH_UP_SECONDS: Final = 5.0
 RESPONSE_SECONDS: Final = 1.5
+_TIMERS: Final = 256  # timers that are read at once
 
 
 @final
@@ -213,6 +217,7 @@ class Eraser:
         # their rows still hold values.
         while compactor.running or compactor.pending or any(store.ended.values()):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
+        await self._wait_for_journals()
         while problem := self._no_room().removeprefix("etcdserver: "):
             if not self._problem:
                 log.warning("cannot finish an erasure yet", reason=problem)
@@ -225,6 +230,18 @@ class Eraser:
             batch.put(schema.META_SCRUBBED, schema.pack_u64(number))
             store.write(batch)
             await store.flush()
+
+    async def _wait_for_journals(self) -> None:
+        """Wait until the timers have deleted the journals of the workflow runs that are deleted by now."""
+        store, budget, serials = self._store, self._store.budget(), list[int]()
+        with closing(store.view()) as view:
+            timers = view.scan(schema.TASK + TIMERS, schema.TASK + timers_until(store.last_entry_time))
+            while rows := timers.rows(_TIMERS):
+                serials += [int(value[1:]) for _, value in rows if value.startswith(JOURNAL)]
+                await budget.pause_if_spent()
+        for serial in serials:
+            while read_entries(TaskRows(store), serial, 0, 0):  # noqa: ASYNC110
+                await asyncio.sleep(POLL_SECONDS)
 
     async def _wait_for_old_files(self, state: str) -> None:
         """Wait until the snapshots, backups and reads that began earlier have removed their files.

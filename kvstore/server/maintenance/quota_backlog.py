@@ -33,9 +33,9 @@ from kvstore.state.command import Op
 from kvstore.state.prefix_quotas import is_backlog_full
 from kvstore.state.tasks.consumer_groups import is_subscription, message_offset
 from kvstore.state.tasks.groups import GROUPS
+from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.journals import HEADS, read_head
 from kvstore.state.tasks.ledger.assignment import DELIVERIES
-from kvstore.state.tasks.lifecycle import TASK_BYTES
 from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.topics.gaps import resume_revision, row_after
@@ -184,6 +184,11 @@ class BacklogMeter:
         """Update the sizes of the changed tasks. After a change of leader or quotas, recount all unfinished tasks."""
         prefixes = self._prefixes(QUEUE_KEYS) if self._replica.leads else frozenset()
         applied, rows, budget = self._replica.tasks.lifecycle.rows, TaskRows(self._store), self._store.budget()
+        if (ledger := self._replica.tasks.ledger).totals.is_indexed:  # apply counts the bytes, so only report them
+            applied.committed_rows, self._tasks = None, {}
+            self._task_bytes = {one: max(ledger.usage.under(one.removeprefix(QUEUE_KEYS)), 0) for one in prefixes}
+            self._report_due.set()
+            return
         changed, applied.committed_rows = applied.committed_rows, set() if prefixes else None
         if changed is None or prefixes != self._task_bytes.keys():
             changed, self._tasks = None, {}

@@ -1,7 +1,7 @@
 """Frees space before the quota is reached, so that a cluster with default settings can run indefinitely.
 
 The member first compacts, which loses nothing that the history's retention policy keeps. If the store is still nearly
-full, it deletes the oldest successful tasks early, except those with their own `keep` setting. Then it deletes the
+full, it prunes completed tasks, except those with their own `keep` setting (task_pruning.py). Then it deletes the
 topic keys with the oldest messages (topics/message_keys.py). Each member goes by its own quota. The leader begins at a
 lower fill level than the followers, so usually only the leader proposes.
 
@@ -21,6 +21,7 @@ from kvstore.mvcc.live import NO_MARK, mark_at
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType, CompactionRequest
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
 from kvstore.server.maintenance.space_quota import HIGH_SHARE, Quota
+from kvstore.server.maintenance.task_pruning import TARGET_SHARE, TASK_AGE_MS_MIN, prune_store
 from kvstore.server.replica import Replica
 from kvstore.server.topics.message_keys import TopicKeys
 from kvstore.state.command import Op
@@ -32,12 +33,10 @@ from kvstore.state.tasks.timers import may_expire_early
 log = structlog.get_logger(__name__)
 
 FOLLOWER_SHARE: Final = 0.9  # followers reclaim above this fraction of the quota; the leader above HIGH_SHARE
-TARGET_SHARE: Final = 0.7  # tasks are deleted until the store is down to this share of the quota
 # Topic keys are deleted until the store is down to this fraction of the quota. Each round reads all topic keys, so the
 # target is lower than TARGET_SHARE to make rounds less frequent.
 TOPIC_TARGET_SHARE: Final = 0.6
 RECENT_SHARE: Final = 0.25  # fraction of the free space in which compaction keeps recent revisions for watchers
-TASK_AGE_MS_MIN: Final = 60_000  # younger tasks are kept, so that their results can be fetched and retries recognised
 TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 PAUSE_SECONDS: Final = 0.05
 SCAN_SECONDS: Final = 5.0  # the pause between two searches for finished tasks
@@ -115,7 +114,22 @@ class Reclaimer:
         replica, store, quota = self._replica, self._replica.store, self._quota
         if store.feature_level < schema.LEVEL_DELIVERY or replica.now() < self._scan_at or not quota.is_high:
             return
-        before, budget = store.task_bytes, store.budget()
+        before = store.task_bytes
+        if store.feature_level < schema.LEVEL_TASK_INDEX:
+            await self._delete_oldest_tasks()
+        elif not await prune_store(
+            replica, quota.stored_bytes - int(TARGET_SHARE * quota.flag), quota.slack, self._compact
+        ):
+            self._scan_at = replica.now() + SCAN_SECONDS
+        if store.task_bytes < before:
+            log.warning(
+                "deleted finished tasks early because the quota is nearly reached", bytes=before - store.task_bytes
+            )
+
+    async def _delete_oldest_tasks(self) -> None:
+        """Below LEVEL_TASK_INDEX, tasks can only be deleted whole, and their holders are unknown."""
+        replica, store, quota = self._replica, self._replica.store, self._quota
+        budget = store.budget()
         first, end = TIMERS, timers_until(replica.log_time() + (KEEP_MS - TASK_AGE_MS_MIN) * MILLISECOND)
         while store.task_bytes > quota.slack and quota.stored_bytes > TARGET_SHARE * quota.flag:
             rows = store.scan(schema.TASK + first, schema.TASK + end).rows(TIMERS_MAX)
@@ -127,10 +141,6 @@ class Reclaimer:
                 await replica.propose_one(Op.TASK, TaskCommand(due=TasksDue(early=timers)).SerializeToString())
             await budget.pause_if_spent()
             await self._compact()  # a long search must not delay the compaction of keys
-        if store.task_bytes < before:
-            log.warning(
-                "deleted finished tasks early because the quota is nearly reached", bytes=before - store.task_bytes
-            )
 
     async def _delete_topic_keys(self) -> None:
         replica, quota, start = self._replica, self._quota, self._replica.now()

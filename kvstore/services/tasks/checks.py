@@ -1,6 +1,5 @@
 """Validates task requests and fills in their defaults, so that every member applies the same values."""
 
-import secrets
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -11,10 +10,13 @@ from kvstore.common.task_rules import (
     DROPPED_MAX,
     ERROR_LENGTH_MAX,
     FUNCTION_BYTES_MAX,
+    HEADER_BYTES_MAX,
+    HEADERS_MAX,
     NAME_BYTES_MAX,
     STATUS_BYTES_MAX,
     handler_problem,
     is_record,
+    new_id,
     newest_option,
 )
 from kvstore.common.transactions import TASKS_MAX, AnyTxn, txn_of
@@ -30,6 +32,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskCompleteRequest,
     TaskDeleteScheduleRequest,
     TaskFailRequest,
+    TaskHeader,
     TaskRetryRequest,
     TaskSchedule,
     TaskSetQueueRequest,
@@ -41,6 +44,7 @@ from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.lifecycle import unknown_tasks
 from kvstore.state.tasks.limits import check_room
+from kvstore.state.tasks.options import with_handlers
 from kvstore.state.tasks.permissions import refuse_guarded
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
@@ -90,6 +94,10 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
         raise KvError(
             Code.FAILED_PRECONDITION, f"{CANNOT_USE}{field} yet: it needs feature level {level}; upgrade all members"
         )
+    if store.feature_level < schema.LEVEL_TASK_INDEX:
+        for task in with_handlers([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task]):
+            if task.trace_context:  # clearing a field of an absent schedule would make the command set one
+                task.ClearField("trace_context")
     if store.feature_level >= schema.LEVEL_DELIVERY:
         return
     _check_not_dropped(TaskRows(store), command.submit.tasks)
@@ -111,6 +119,7 @@ def _newest_field(command: TaskCommand) -> tuple[int, str]:
         (schema.LEVEL_WORKFLOWS, "workflows"): command.complete.HasField("checkpoint"),
         (schema.LEVEL_RUN_STATUS, "the status of a run"): command.complete.checkpoint.is_status,
         (schema.LEVEL_RUN_STATUS, "from_entry"): bool(command.retry.from_entry),
+        (schema.LEVEL_TASK_INDEX, "if_state"): bool(command.cancel.if_state),
     }
     option = newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
     return max([option, *[field for field, is_used in used.items() if is_used]])
@@ -143,7 +152,7 @@ def fill_in(tasks: Sequence[Task]) -> None:
 def _fill_in_task(task: Task) -> None:
     id_, queue = task.id, task.queue
     if not id_:
-        id_ = task.id = secrets.token_hex(16)
+        id_ = task.id = new_id()
     check_name("a task's id", id_)
     if queue:
         check_name("the name of a queue", queue)
@@ -163,6 +172,11 @@ def _check_options(task: Task) -> None:
     task.ClearField("order")
     task.ClearField("failure")
     task.ClearField("parent")
+    task.submitted = 0
+    if task.headers:
+        _check_headers("headers", task.headers)
+    if task.trace_context:
+        _check_headers("trace context", task.trace_context)
     if task.HasField("on_failure"):
         if problem := handler_problem(task.on_failure):
             raise bad_request(problem)
@@ -185,6 +199,14 @@ def _check_options(task: Task) -> None:
     for name in _TIMES:
         if not 0 <= getattr(task, name) <= DURATION_MS_MAX:
             raise bad_request(f"{name} is {getattr(task, name)}: it must be from 0 to 100 years")
+
+
+def _check_headers(what: str, headers: Sequence[TaskHeader]) -> None:
+    size = sum([len(one.name.encode()) + len(one.value.encode()) for one in headers[: HEADERS_MAX + 1]])
+    if len(headers) > HEADERS_MAX or size > HEADER_BYTES_MAX:
+        raise bad_request(f"a task's {what} can have at most {HEADERS_MAX} entries with {HEADER_BYTES_MAX} bytes")
+    if len({one.name for one in headers if one.name}) < len(headers):
+        raise bad_request(f"the names in a task's {what} must be distinct and not empty")
 
 
 def fill_in_schedule(schedule: TaskSchedule) -> None:

@@ -9,12 +9,12 @@ from google.protobuf.message import Message
 
 from kvstore.auth.table import NOBODY, Identity
 from kvstore.common.reserved import QUEUE_KEYS
-from kvstore.errors import AUTH_OLD_REVISION, TOO_MANY_REQUESTS, KvError
+from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.keys_pb2 import KeysTxnRequest
-from kvstore.pb.tasks_pb2 import Task, TaskState
+from kvstore.pb.tasks_pb2 import TaskState
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.auth import Login
@@ -41,7 +41,7 @@ from kvstore.services.tasks.checks import (
     txns_of,
 )
 from kvstore.services.tasks.completions import Completions
-from kvstore.services.tasks.cursors import Cursors
+from kvstore.services.tasks.lists import PAGE_TASKS, Lists
 from kvstore.services.tasks.space import admit
 from kvstore.services.tasks.workers import Workers
 from kvstore.services.writes import Writes, request_id_of
@@ -51,18 +51,19 @@ from kvstore.state.queue_commands import TaskEvents
 from kvstore.state.tasks.journals import NOT_A_RUN, read_entries, read_head
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.permissions import refuse_queue, refuse_task
-from kvstore.state.tasks.reads import PAGE_BYTES, list_tasks, queue_of, read_status
+from kvstore.state.tasks.reads import NO_TASK, PAGE_BYTES, queue_of, read_options, read_status
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import list_schedules, read_schedule
-from kvstore.state.tasks.submission import NO_TASK
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 WAITING_MAX: Final = 20_000  # calls that wait for a task to finish
-LISTED_MAX: Final = 1000  # maximum number of tasks per List response
-PAGE_TASKS: Final = 100  # tasks that are read in one step
-LOOKED_MAX: Final = 20_000  # maximum number of tasks examined per List request
 WAIT_SECONDS: Final = 10.0  # after this time a waiting call gets the current status, and the client calls again
 TICK_SECONDS: Final = 0.5
+
+PRUNED: Final = KvError(
+    Code.NOT_FOUND,
+    "kvstore: the task has completed, but its result was deleted early because a quota was nearly reached",
+)
 
 _ENDED: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
 
@@ -81,7 +82,7 @@ class TaskService:
         self._writes = writes
         self._waiting: dict[str, list[Waiter]] = {}  # by task id: the calls that wait for the task to finish
         self._waiter_count = 0  # the number of calls in `_waiting`
-        self._cursors = Cursors()
+        self._lists = Lists(server, self.identify)
         self._background = background
         server.tasks.on_events.append(self._on_events)
         server.store.on_swap.append(self._swapped)
@@ -105,6 +106,7 @@ class TaskService:
         self.add_method(rpc, "Get", pb.TaskGetRequest, self._get)
         self.add_method(rpc, "Journal", pb.TaskJournalRequest, self._journal)
         self.add_method(rpc, "List", pb.TaskListRequest, self._list)
+        self.add_method(rpc, "Names", pb.TaskNamesRequest, self._names)
         self.add_method(rpc, "Queues", pb.TaskQueuesRequest, self._queues)
         self.add_method(rpc, "Schedules", pb.TaskSchedulesRequest, self._schedules)
         rpc.add_stream("/kvstore.v1.Tasks/Work", self._workers.open)
@@ -204,8 +206,9 @@ class TaskService:
         check(self._server.store.auth.refuse_read(who, QUEUE_KEYS, schema.after(QUEUE_KEYS)))
         return who
 
-    def _may_see(self, who: Identity, task: Task) -> KvError | None:
-        return refuse_task(self._server.store.auth, who, task, self._server.store)
+    def _may_get(self, who: Identity, status: pb.TaskStatus) -> KvError | None:
+        refused = refuse_task(self._server.store.auth, who, status.task, self._server.store)
+        return refused or (PRUNED.fresh() if status.is_pruned else None)
 
     def reply(self, call: Call, response: Message) -> None:
         call.reply(self._server.header(self._server.store.current_revision) + response.SerializeToString())
@@ -216,7 +219,7 @@ class TaskService:
         if status is None:
             raise NO_TASK.fresh()
         login = Login(self._server.auth, call)
-        check(self._may_see(login.identity(), status.task))
+        check(self._may_get(login.identity(), status))
         if status.state in _ENDED or not request.wait:
             self.reply(call, pb.TaskGetResponse(status=status))
         elif self._waiter_count >= WAITING_MAX:
@@ -234,7 +237,7 @@ class TaskService:
             queue = queue_of(rows, request.id)
             check(NO_TASK if queue is None else refuse_queue(store.auth, self.identify(call), queue))
         if head is None:
-            raise NOT_A_RUN.fresh()
+            raise (PRUNED if read_options(rows, request.id).is_workflow else NOT_A_RUN).fresh()
         entries = read_entries(rows, head.serial, request.after, PAGE_BYTES) if request.after < head.last else []
         response = pb.TaskJournalResponse(
             entries=entries,
@@ -247,46 +250,10 @@ class TaskService:
         self.reply(call, response)
 
     async def _list(self, call: Call, request: pb.TaskListRequest) -> None:
-        """List a page of tasks. Tasks that the caller may not see are left out."""
-        await self._server.linearizable()
-        store = self._server.store
-        if request.queue:
-            check(refuse_queue(store.auth, self.identify(call), request.queue))
-        elif not request.prefix:
-            self._may_list_all(call)
-        wanted = min(request.limit or 100, LISTED_MAX)
-        found: list[pb.TaskStatus] = []
-        seen, after = self._cursors.read(request.after)
-        # A hidden position is known only to the member that made the cursor. If that was another member (`after` is
-        # None), end the page at a visible task. Otherwise, a client that switches members could get stuck at hidden
-        # tasks.
-        may_end_hidden = after is not None
-        after, looked, size = after or seen, 0, 0
-        budget, is_full, auth = store.budget(), False, store.auth
-        following = partial(list_tasks, store, prefix=request.prefix, state=request.state)
-        page = following(after, PAGE_TASKS)
-        who = self.identify(call)
-        while page and not is_full and not call.cancelled:
-            for status in page:
-                after, looked = status.task.id, looked + 1
-                if not auth.enabled or self._may_see(who, status.task) is None:
-                    seen = after
-                    if request.queue in ("", status.task.queue) and request.state in (TaskState.UNKNOWN, status.state):
-                        found.append(status)
-                        size += status.ByteSize()
-                has_looked = looked >= LOOKED_MAX and (may_end_hidden or seen == after)
-                is_full = len(found) == wanted or size >= PAGE_BYTES or has_looked
-                if is_full:
-                    break
-            # The next page is read before yielding to the event loop, so that a short list shows one consistent state.
-            page = following(after, 1 if is_full else PAGE_TASKS)
-            if page and not is_full:
-                await budget.pause_if_spent()
-            if store.auth is not auth:
-                # The permissions have changed and may now hide tasks that were found. Clients retry on this error.
-                raise AUTH_OLD_REVISION.fresh()
-        cursor = self._cursors.make(seen, after) if page else seen
-        self.reply(call, pb.TaskListResponse(tasks=found, more=bool(page), after=cursor))
+        self.reply(call, await self._lists.tasks(call, request))
+
+    async def _names(self, call: Call, _: pb.TaskNamesRequest) -> None:
+        self.reply(call, await self._lists.names(call))
 
     async def _schedules(self, call: Call, request: pb.TaskSchedulesRequest) -> None:
         await self._server.linearizable()
@@ -319,7 +286,8 @@ class TaskService:
         who = self.identify(call) if request.names else self._may_list_all(call)
         for name in request.names:
             check(refuse_queue(table, who, name))
-        wanted = ledger.queues.keys() & (request.names or ledger.queues)
+        known = ledger.queues.keys() | (ledger.usage.stored if request.with_finished else ())
+        wanted = known.intersection(request.names) if request.names else known
         names = [name for name in sorted(wanted) if refuse_queue(table, who, name) is None]
         self.reply(call, pb.TaskQueuesResponse(queues=[queue_info(ledger, name) for name in names]))
 
@@ -348,7 +316,7 @@ class TaskService:
         response = header + pb.TaskGetResponse(status=status).SerializeToString()
         for call, login, _ in waiters:
             try:
-                check(self._may_see(login.identity(), status.task))
+                check(self._may_get(login.identity(), status))
             except KvError as error:
                 call.fail(error)
             else:
@@ -393,9 +361,12 @@ def _refuse(calls: list[Call], error: KvError) -> None:
 
 def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:
     """Return the settings and counts of a queue."""
-    queue = ledger.queues[name]
+    queue, stored_bytes = ledger.queues.get(name), max(ledger.usage.stored.get(name, 0), 0)
+    if queue is None:
+        return pb.TaskQueue(name=name, stored_bytes=stored_bytes)
     return pb.TaskQueue(
         name=name,
+        stored_bytes=stored_bytes,
         paused=queue.row.paused,
         concurrency=queue.row.concurrency,
         rate=queue.row.rate,

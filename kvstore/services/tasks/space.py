@@ -16,7 +16,7 @@ from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
 from kvstore.state.space_cost import task_cost
 from kvstore.state.tasks.attempts import is_completed
-from kvstore.state.tasks.lifecycle import TASK_BYTES
+from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import read_schedule
 

@@ -32,7 +32,8 @@ from kvstore.state.tasks.consumer_groups import (
     is_subscription,
 )
 from kvstore.state.tasks.ids import isolate
-from kvstore.state.tasks.lifecycle import TASK_BYTES, Lifecycle, unknown_tasks
+from kvstore.state.tasks.index import TASK_BYTES, is_run
+from kvstore.state.tasks.lifecycle import Lifecycle, unknown_tasks
 from kvstore.state.tasks.losses import COUNT_MAX, attempt_lost
 from kvstore.state.tasks.permissions import refuse_work, refuse_work_guarded
 from kvstore.state.tasks.reads import TASKS, read_end
@@ -147,9 +148,16 @@ def finish(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> int:
     head = tasks.journals.head(wanted.id) if wanted.HasField("received_signals") and tasks.has_run_status else None
     unread = 0 if head is None else max(head.signals - wanted.received_signals, 0)
     delivery = tasks.ledger.settle(wanted.token)
+    _note_start(delivery, wanted, now)
     tasks.ledger.queues[delivery.queue].completed += 1
     tasks.end(delivery, DONE, now, result=wanted.result, unread_signals=unread)
     return unread
+
+
+def _note_start(delivery: Delivery, report: TaskCompleteRequest | TaskFailRequest, now: int) -> None:
+    """Correct the start of an attempt that has waited in its worker's buffer."""
+    if report.HasField("took_ms") and (listing := delivery.listing) and not is_run(listing):
+        delivery.started = max(delivery.started, now - report.took_ms * MILLISECOND)
 
 
 def acknowledge(
@@ -187,6 +195,7 @@ def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
         worker = tasks.ledger.workers[tasks.ledger.held[wanted.token].holder]
         tasks.ledger.join(worker.id, worker.queues, 0, worker.row.stream)
     delivery = tasks.ledger.settle(wanted.token)
+    _note_start(delivery, wanted, now)
     error = wanted.error[:ERROR_LENGTH_MAX]
     delay_ms = min(wanted.delay_ms, DURATION_MS_MAX) if tasks.has_delivery and wanted.HasField("delay_ms") else None
     head = tasks.journals.head(wanted.id) if wanted.is_cancelled or wanted.HasField("suspension") else None

@@ -9,9 +9,10 @@ from typing import Final
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import message_prefixes
 from kvstore.pb.tasks_pb2 import Delivery
+from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.ledger.assignment import DELIVERIES
 from kvstore.state.tasks.ledger.queue_state import Queue
-from kvstore.state.tasks.lifecycle import TASK_BYTES, Lifecycle
+from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.timer_rows import CLEAR, STEP_BYTES
 

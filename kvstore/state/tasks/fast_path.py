@@ -5,10 +5,10 @@ from typing import Final
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest
-from kvstore.state.prefix_quotas import has_full_queue
 from kvstore.state.tasks.attempts import finish, held_attempt
 from kvstore.state.tasks.checkpoints import try_checkpoint
 from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.quotas import full_prefix, growing_queues, queues_of
 from kvstore.state.txn import AppliedResult
 
 COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
@@ -20,7 +20,11 @@ def try_task(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> Appli
     Call this only if auth is off and no alarm is active. Returns None, and changes nothing, for any other command.
     """
     kind, now = command.WhichOneof("command"), group.entry_time
-    if kind == "submit" and (group.quotas is None or not has_full_queue(group, command.submit.tasks)):
+    if group.quotas is not None:
+        queues = queues_of(command.submit.tasks) + growing_queues(tasks, command)
+        if full_prefix(tasks, group, queues) is not None:
+            return None
+    if kind == "submit":
         response = _try_submit(tasks, command.submit, now)
     elif kind == "complete":
         response = _try_complete(tasks, command.complete, now)

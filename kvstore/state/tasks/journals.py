@@ -71,13 +71,23 @@ class Journals:
     def head(self, id_: str) -> JournalHead | None:
         return read_head(self._rows, id_)
 
-    def open(self, id_: str) -> None:
-        self.write(id_, JournalHead(serial=self._ledger.next_number()))
+    def open(self, id_: str, queue: str) -> None:
+        """`queue` is the queue in whose usage the journal counts, if any."""
+        self.write(id_, JournalHead(serial=self._ledger.next_number(), queue=queue))
+
+    def count_in(self, id_: str, queue: str) -> None:
+        """Add an existing journal to the usage of a queue."""
+        if (head := self.head(id_)) is not None:
+            head.queue = queue
+            self._ledger.usage.add(queue, journal_bytes(head))
+            self.write(id_, head)
 
     def close(self, id_: str) -> int:
         """Delete a run's head. Returns the serial number for `delete_some`, or 0 if the journal has no entries."""
         head = self.head(id_)
         self._rows.put(HEADS + id_.encode(), None)
+        if head is not None and head.queue:
+            self._ledger.usage.add(head.queue, -journal_bytes(head))
         return head.serial if head is not None and head.last else 0
 
     def last_with_key(self, head: JournalHead, key: str) -> int:
@@ -92,7 +102,7 @@ class Journals:
         if is_record(entry):
             self._rows.put(_last_row(head.serial, entry.key), pack_u64(entry.number))
         self._ledger.totals.bytes += entry.ByteSize() + ENTRY_BYTES
-        _count(head, entry, 1)
+        self._count(head, entry, 1)
         self.write(id_, head)
 
     def drop(self, id_: str, head: JournalHead, numbers: Iterable[int]) -> None:
@@ -103,7 +113,7 @@ class Journals:
             if encoded is not None:
                 entry = JournalEntry.FromString(encoded)
                 self._delete(head.serial, entry)
-                _count(head, entry, -1)
+                self._count(head, entry, -1)
                 size += len(encoded)
                 if size >= DROPPED_BYTES_MAX:
                     break
@@ -124,17 +134,24 @@ class Journals:
         if is_record(entry) and self._rows.get(_last_row(serial, entry.key)) == pack_u64(entry.number):
             self._rows.put(_last_row(serial, entry.key), None)
 
+    def _count(self, head: JournalHead, entry: JournalEntry, sign: int) -> None:
+        size, count = sign * entry.ByteSize(), sign
+        if entry.kind == JournalEntry.SIGNAL:
+            head.signals += count
+            head.signal_bytes += size
+        else:
+            count = sign if is_record(entry) else 0
+            head.records += count
+            head.record_bytes += size
+        if queue := head.queue:
+            self._ledger.usage.add(queue, size + count * ENTRY_BYTES)
+
     def write(self, id_: str, head: JournalHead) -> None:
         self._rows.put_large(HEADS + id_.encode(), head.SerializeToString())  # unlike `put`, this caches the row
 
 
-def _count(head: JournalHead, entry: JournalEntry, sign: int) -> None:
-    if entry.kind == JournalEntry.SIGNAL:
-        head.signals += sign
-        head.signal_bytes += sign * entry.ByteSize()
-    else:
-        head.records += sign if is_record(entry) else 0
-        head.record_bytes += sign * entry.ByteSize()
+def journal_bytes(head: JournalHead) -> int:
+    return head.record_bytes + head.signal_bytes + ENTRY_BYTES * (head.records + head.signals)
 
 
 def _last_row(serial: int, key: str) -> bytes:

@@ -15,6 +15,7 @@ from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import backoff_ms, retries
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
+    BLOCKED,
     CANCELLED,
     DELAYED,
     DONE,
@@ -35,7 +36,8 @@ from kvstore.state.tasks.consumer_groups import (
     is_subscription,
 )
 from kvstore.state.tasks.groups import Groups
-from kvstore.state.tasks.journals import RECORD_BYTES_MAX, Journals
+from kvstore.state.tasks.index import PRUNABLE, TASK_BYTES, is_run, listing_of, prunable_definition_bytes, write_rows
+from kvstore.state.tasks.journals import RECORD_BYTES_MAX, Journals, journal_bytes
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.limits import has_room_later
 from kvstore.state.tasks.options import keep_ms
@@ -43,8 +45,6 @@ from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import Schedules
 from kvstore.state.tasks.timer_rows import DEADLINE, DELETE, GROUP_FAILED, JOURNAL, LATE, MILLISECOND, timer_row
-
-TASK_BYTES: Final = 300  # the size of a task's rows, apart from what the client provided
 
 _UNIQUE: Final = b"u"
 
@@ -58,12 +58,13 @@ class Lifecycle:
         self.ledger = Ledger(rows)
         self.groups = Groups(rows)
         self.journals = Journals(rows, self.ledger)
-        self.schedules = Schedules(rows)
+        self.schedules = Schedules(rows, self.ledger)
         self.is_guarded = False  # whether the current entry is applied by the rules of LEVEL_GUARDED
         self.has_delivery = False  # whether the rules of LEVEL_DELIVERY apply
         self.has_transactions = False  # whether the rules of LEVEL_TRANSACTIONS apply
         self.counts_errors = False  # whether error texts count towards the quota (from LEVEL_WRITES on)
         self.has_run_status = False  # whether the rules of LEVEL_RUN_STATUS apply
+        self.has_index = False  # whether the rules of LEVEL_TASK_INDEX apply
         # Finished tasks that have an ordering key. `match` enqueues the next task of each such key.
         self.gone: list[Delivery] = []
         # The events of the current write group (TaskEvents).
@@ -73,6 +74,12 @@ class Lifecycle:
     def isolates(self, group: WriteGroup) -> bool:
         """Whether to isolate the task ids and workers of different queues, which may belong to different users."""
         return self.is_guarded and group.auth.table.enabled
+
+    def note_if_empty(self) -> None:
+        """Call this before adding a task or a schedule. A store without any needs no indexing."""
+        totals = self.ledger.totals
+        if self.has_index and not totals.bytes:
+            totals.is_indexed = True
 
     def match(self, now: int) -> None:
         if self.gone:
@@ -143,18 +150,30 @@ class Lifecycle:
             if other is not None:
                 return other.decode()
             self.rows.put(unique_row(task.queue, task.unique_key), id_.encode())
+        totals, queue = self.ledger.totals, task.queue
+        is_indexed = self.has_index and not is_subscription(queue)
+        if is_indexed:
+            self.note_if_empty()
+            task.submitted = totals.submitted = max(now, totals.submitted + 1)  # orders the tasks of one entry
         definition = task.SerializeToString()
         self.rows.put_large(TASKS + id_.encode(), definition)
-        self.ledger.totals.bytes += len(definition) + TASK_BYTES
+        totals.bytes += len(definition) + TASK_BYTES
+        if is_indexed:
+            self.ledger.usage.add(queue, len(definition) + TASK_BYTES)
         if task.is_workflow:
-            self.journals.open(id_)
+            self.journals.open(id_, queue if is_indexed else "")
         if task.waits_for:
+            self.index_blocked(task, b"")
             self.groups.open(task, f"\0{self.ledger.next_number()}" if self.has_transactions else "")
         elif not (self.has_transactions and task.HasField("failure") and self._cancel_if_no_room(task, now)):
             self._begin(task, now)
-        if task.queue in self.ledger.queues:  # a group's final task is not enqueued yet, so its queue may not exist
-            self.ledger.queues[task.queue].submitted += 1
+        if queue in self.ledger.queues:  # a group's final task is not enqueued yet, so its queue may not exist
+            self.ledger.queues[queue].submitted += 1
         return id_
+
+    def index_blocked(self, task: Task, value: bytes | None) -> None:
+        """Add the index rows of a final task that waits for its group, or remove them if `value` is None."""
+        write_rows(self.rows, new_delivery(task).listing, task.queue, task.id, BLOCKED, value)
 
     def _begin(self, task: Task, now: int) -> None:
         start = task.start_time_ms and task.start_time_ms * MILLISECOND + cluster_time.time_offset(self.rows)
@@ -162,6 +181,8 @@ class Lifecycle:
 
     def offer(self, task: Task, now: int, at: int) -> None:
         delivery = new_delivery(task)
+        if task.waits_for:
+            self.index_blocked(task, None)
         if task.start_timeout_ms:
             latest = max(now, at) + task.start_timeout_ms * MILLISECOND
             delivery.task.late = self.set_timer(latest, LATE, task.id)
@@ -204,6 +225,8 @@ class Lifecycle:
         if self.counts_errors:
             size = len(error.encode())
             self.ledger.totals.bytes += size - delivery.error_bytes
+            if delivery.listing:
+                self.ledger.usage.add(delivery.queue, size - delivery.error_bytes)
             delivery.error_bytes = size
 
     def end(
@@ -236,6 +259,8 @@ class Lifecycle:
             end.result, end.error = result, error
             end.error_size = len(error.encode()) if self.counts_errors else 0
             self.ledger.totals.bytes += len(result) + end.error_size - delivery.error_bytes
+        if self.has_index:
+            self._index_finished(delivery, end)
         self.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         if state == FAILED:
             self.ledger.touch(delivery.queue).dead += 1
@@ -249,6 +274,42 @@ class Lifecycle:
         if state == FAILED and self.has_transactions and not is_subscription(delivery.queue):
             self._submit_handler(read_options(self.rows, id_), end)
         return state
+
+    def _index_finished(self, delivery: Delivery, end: TaskEnd) -> None:
+        queue, id_, listing = delivery.queue, delivery.item, delivery.listing
+        if listing:
+            if not delivery.number:  # the task was never enqueued
+                write_rows(self.rows, listing, queue, id_, BLOCKED, None)
+            if delivery.holder or is_run(listing):
+                end.started = delivery.started
+            if delivery.error_bytes:
+                self.ledger.usage.add(queue, -delivery.error_bytes)
+            end.listing = listing
+        elif end.state == FAILED and is_subscription(queue):
+            end.listing = listing_of(read_options(self.rows, id_), 0, end.time)
+        self.index_end(queue, id_, end, is_kept=bool(delivery.task.keep_ms))
+
+    def index_end(self, queue: str, id_: str, end: TaskEnd, *, is_kept: bool = True) -> None:
+        """Add a finished task to the index, and its outcome to the usage. The caller then writes `end`.
+
+        is_kept: the task must not be pruned.
+        """
+        listing = end.listing
+        if not listing:
+            return
+        size, prunable = _outcome_bytes(queue, end), 0
+        if end.state == DONE and not is_kept:
+            head = self.journals.head(id_) if is_run(listing) else None
+            prunable = size + prunable_definition_bytes(listing) + (0 if head is None else journal_bytes(head))
+            # A result is not given up for less space than its task would go on using.
+            prunable = end.prunable_bytes = prunable if prunable >= TASK_BYTES else 0
+        write_rows(self.rows, listing, queue, id_, PRUNABLE if prunable else end.state, b"")
+        self.ledger.usage.add(queue, size, prunable)
+
+    def unindex_end(self, queue: str, id_: str, end: TaskEnd) -> None:
+        if listing := end.listing:
+            write_rows(self.rows, listing, queue, id_, PRUNABLE if end.prunable_bytes else end.state, None)
+            self.ledger.usage.add(queue, -_outcome_bytes(queue, end), -end.prunable_bytes)
 
     def notify(self, id_: str, head: JournalHead, entry: JournalEntry, now: int) -> None:
         """Append an entry to the journal of a workflow run, and wake the run if it is suspended."""
@@ -335,6 +396,7 @@ class Lifecycle:
     def delete_end(self, task: Task, end: TaskEnd) -> None:
         self.rows.delete_large(ENDS + task.id.encode(), end.ByteSize())
         self.ledger.totals.bytes -= len(end.result) + end.error_size
+        self.unindex_end(task.queue, task.id, end)
         if end.state == FAILED:
             self.ledger.touch(task.queue).dead -= 1
         if end.state != DONE:
@@ -346,10 +408,21 @@ class Lifecycle:
             self.groups.remove(task.id)
         if task.then:
             self.groups.unbind(task.id)
-        if task.is_workflow and (serial := self.journals.close(task.id)):
-            self.set_timer(now, JOURNAL, str(serial))
+        if task.is_workflow:
+            self.close_journal(task.id, now)
         size = self.rows.delete_large(TASKS + task.id.encode(), task.ByteSize())
         self.ledger.totals.bytes -= size + TASK_BYTES
+        if task.submitted:
+            self.ledger.usage.add(task.queue, -size - TASK_BYTES)
+
+    def close_journal(self, id_: str, now: int) -> None:
+        if serial := self.journals.close(id_):
+            self.set_timer(now, JOURNAL, str(serial))
+
+
+def _outcome_bytes(queue: str, end: TaskEnd) -> int:
+    """Return what finishing adds to the usage of a task's queue. A message counts only once it is dead-lettered."""
+    return len(end.result) + end.error_size + (TASK_BYTES if is_subscription(queue) else 0)
 
 
 def new_delivery(task: Task) -> Delivery:
@@ -363,6 +436,8 @@ def new_delivery(task: Task) -> Delivery:
         delivery.task.CopyFrom(note)
     if task.HasField("parent"):
         delivery.task.parent.CopyFrom(task.parent)
+    if submitted := task.submitted:
+        delivery.listing = listing_of(task, task.ByteSize(), submitted)
     return delivery
 
 

@@ -18,6 +18,6 @@ def with_handlers(tasks: Iterable[Task]) -> list[Task]:
     return found
 
 
-def keep_ms(task: TaskDelivery, state: "TaskState.ValueType") -> int:
+def keep_ms(task: Task | TaskDelivery, state: "TaskState.ValueType") -> int:
     """Return how long a finished task is kept."""
     return task.keep_ms or (KEEP_DEAD_LETTER_MS if state == FAILED else KEEP_MS)

@@ -2,10 +2,12 @@
 
 from typing import Final
 
+from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskEnd, TaskState, TaskStatus
 from kvstore.state.cluster_time import time_offset
 from kvstore.state.tasks.groups import GROUPS, Groups
+from kvstore.state.tasks.index import is_run
 from kvstore.state.tasks.journals import read_head, read_run_status
 from kvstore.state.tasks.ledger.assignment import DELIVERIES, HELD, Ledger
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
@@ -16,6 +18,8 @@ TASKS: Final = b"i"  # row prefixes; the task id follows
 ENDS: Final = b"e"
 UNSUCCESSFUL: Final = b"x"  # dead-lettered or cancelled
 PAGE_BYTES: Final = 1 << 20  # a page of tasks or schedules ends once it reaches this size
+
+NO_TASK: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such task")
 
 _ID, _QUEUE, _NAME, _PAYLOAD = 0x0A, 0x12, 0x1A, 0x22  # the tags of the first fields of a Task
 _FIELD_HEAD_BYTES: Final = 6  # a tag and a length
@@ -102,7 +106,12 @@ def _status(rows: TaskRows, id_: str) -> TaskStatus:
 
 
 def _task_status(rows: TaskRows, id_: str) -> TaskStatus:
-    task, end = read_task(rows, id_), read_end(rows, id_)
+    task, end, offset = read_task(rows, id_), read_end(rows, id_), time_offset(rows)
+
+    def unix_ms(time: int) -> int:
+        return 0 if time in (0, NEVER) else (time - offset) // MILLISECOND
+
+    submitted_ms = unix_ms(task.submitted)
     if end is not None:
         return TaskStatus(
             task=task,
@@ -112,13 +121,17 @@ def _task_status(rows: TaskRows, id_: str) -> TaskStatus:
             error=end.error,
             result=end.result,
             unread_signals=end.unread_signals,
-            time_ms=(end.time - time_offset(rows)) // MILLISECOND,
+            time_ms=unix_ms(end.time),
+            submitted_ms=submitted_ms or unix_ms(end.time if end.listing else 0),
+            started_ms=unix_ms(end.started),
+            is_pruned=end.is_pruned,
         )
     delivery = Ledger.read(rows, id_)
     if delivery is None:
         left = Groups(rows).left(id_)
         assert left is not None, f"task {id_} has neither a delivery nor an end"
-        return TaskStatus(task=task, state=TaskState.BLOCKED, progress=f"{task.waits_for - left}/{task.waits_for}")
+        progress = f"{task.waits_for - left}/{task.waits_for}"
+        return TaskStatus(task=task, state=TaskState.BLOCKED, progress=progress, submitted_ms=submitted_ms)
     return TaskStatus(
         task=task,
         state=_state(delivery),
@@ -126,7 +139,10 @@ def _task_status(rows: TaskRows, id_: str) -> TaskStatus:
         worker=delivery.holder,
         progress=delivery.task.progress,
         error=delivery.task.error,
-        time_ms=0 if delivery.at in (0, NEVER) else (delivery.at - time_offset(rows)) // MILLISECOND,
+        time_ms=unix_ms(delivery.at),
+        submitted_ms=submitted_ms,
+        started_ms=unix_ms(delivery.started if delivery.holder or is_run(delivery.listing) else 0),
+        is_suspended=delivery.task.is_suspended,
     )
 
 

@@ -11,8 +11,9 @@ from typing import Final, final
 
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import EngineReader
-from kvstore.pb.tasks_pb2 import LedgerTotals, Task, TaskSchedule
+from kvstore.pb.tasks_pb2 import Task, TaskSchedule
 from kvstore.state.cluster_time import time_offset
+from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.reads import PAGE_BYTES
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row, timer_time
@@ -49,8 +50,9 @@ def list_schedules(store: EngineReader, after: str, count: int) -> list[TaskSche
 
 @final
 class Schedules:
-    def __init__(self, rows: TaskRows) -> None:
+    def __init__(self, rows: TaskRows, ledger: Ledger) -> None:
         self._rows = rows
+        self._ledger = ledger
 
     def get(self, name: str) -> TaskSchedule | None:
         return read_schedule(self._rows, name)
@@ -70,20 +72,20 @@ class Schedules:
         if found is None or found.timer != timer:
             raise KvError(Code.FAILED_PRECONDITION, f"kvstore: the schedule {name} has changed since it was read")
 
-    def set(self, wanted: TaskSchedule, totals: LedgerTotals, number: int) -> None:
-        """Create or replace a schedule. `number` identifies its timer."""
+    def set(self, wanted: TaskSchedule) -> None:
+        """Create or replace a schedule."""
         before = self.get(wanted.name)
         if before is not None:
-            self._remove(before, totals)
+            self._remove(before)
             wanted.last_id, wanted.skipped, wanted.owner = before.last_id, before.skipped, before.owner
-        totals.schedules += 1
-        self._write(wanted, totals, number)
+        self._ledger.totals.schedules += 1
+        self._write(wanted)
 
-    def delete(self, name: str, totals: LedgerTotals) -> None:
+    def delete(self, name: str) -> None:
         before = self.get(name)
         if before is None:
             raise NO_SCHEDULE.fresh()
-        self._remove(before, totals)
+        self._remove(before)
 
     def due(self, timer: bytes, name: str, next_ms: int) -> tuple[TaskSchedule, Task] | None:
         """Handle a fired timer. Returns the schedule and the task to create; the caller then calls `made`."""
@@ -99,8 +101,8 @@ class Schedules:
         schedule.next_ms = next_ms
         return schedule, task
 
-    def made(self, schedule: TaskSchedule, id_: str, task: Task, totals: LedgerTotals, number: int) -> None:
-        """Record a run of the schedule, and set its next timer, whose id is `number`.
+    def made(self, schedule: TaskSchedule, id_: str, task: Task) -> None:
+        """Record a run of the schedule, and set its next timer.
 
         `id_` is the id returned when `task` was created. If it differs from `task.id`, the run counts as skipped.
         """
@@ -108,21 +110,27 @@ class Schedules:
             schedule.last_id = id_
         else:
             schedule.skipped = min(schedule.skipped + 1, _COUNT_MAX)
-        totals.bytes -= self._rows.delete_large(_row(schedule.name))
-        self._write(schedule, totals, number)
+        self._count(schedule, -self._rows.delete_large(_row(schedule.name)))
+        self._write(schedule)
 
-    def _write(self, schedule: TaskSchedule, totals: LedgerTotals, number: int) -> None:
-        schedule.timer = number
+    def _write(self, schedule: TaskSchedule) -> None:
+        number = schedule.timer = self._ledger.next_number()
         if schedule.paused:
             schedule.next_ms = 0
         if schedule.next_ms:
             self._rows.put(timer_row(schedule.next_ms * MILLISECOND, number), TIMER + schedule.name.encode())
         raw = schedule.SerializeToString()
         self._rows.put_large(_row(schedule.name), raw)
-        totals.bytes += len(raw)
+        self._count(schedule, len(raw))
 
-    def _remove(self, schedule: TaskSchedule, totals: LedgerTotals) -> None:
+    def _remove(self, schedule: TaskSchedule) -> None:
         if schedule.next_ms:
             self._rows.drop(timer_row(schedule.next_ms * MILLISECOND, schedule.timer))
-        totals.bytes -= self._rows.delete_large(_row(schedule.name))
-        totals.schedules -= 1
+        self._count(schedule, -self._rows.delete_large(_row(schedule.name)))
+        self._ledger.totals.schedules -= 1
+
+    def _count(self, schedule: TaskSchedule, size: int) -> None:
+        totals = self._ledger.totals
+        totals.bytes += size
+        if totals.is_indexed or _row(schedule.name) < totals.indexed_until:
+            self._ledger.usage.add(schedule.task.queue, size)

@@ -8,10 +8,10 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import FAILED, JournalEntry, JournalHead, Task
-from kvstore.state.prefix_quotas import check_tasks
 from kvstore.state.tasks.journals import NOT_A_RUN, SIGNAL_BYTES_MAX, SIGNALS_MAX
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.permissions import refuse_change
+from kvstore.state.tasks.quotas import check_new, hold_back
 from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, queue_of, read_end
 
 
@@ -53,7 +53,8 @@ def _open_journal(tasks: Lifecycle, group: WriteGroup, id_: str) -> JournalHead:
             raise KvError(Code.FAILED_PRECONDITION, f"kvstore: the run {id_} has finished, and takes no more signals")
     # A backlog of suspended runs may need signals to drain, so its quota refuses only the signals to other runs.
     if group.quotas is not None and not ((delivery := tasks.ledger.find(id_)) and delivery.task.is_suspended):
-        check_tasks(group, [Task(queue=queue)])
+        check_new(tasks, group, [Task(queue=queue)])
+    hold_back(tasks, group, [queue])
     return head
 
 

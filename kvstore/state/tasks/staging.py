@@ -16,11 +16,12 @@ from typing import Final
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import FAILED, StagedGroup, Task, TaskSubmitRequest, TaskSubmitResponse
-from kvstore.state.prefix_quotas import check_tasks
 from kvstore.state.tasks.groups import GROUP_TAKEN
 from kvstore.state.tasks.ids import id_in_queue
-from kvstore.state.tasks.lifecycle import TASK_BYTES, Lifecycle, new_delivery
+from kvstore.state.tasks.index import TASK_BYTES
+from kvstore.state.tasks.lifecycle import Lifecycle, new_delivery
 from kvstore.state.tasks.limits import has_room_later
+from kvstore.state.tasks.quotas import check_new
 from kvstore.state.tasks.reads import read_end, read_options
 from kvstore.state.tasks.timer_rows import SECOND, STAGED, STEP_BYTES, timer_row
 
@@ -51,15 +52,19 @@ def submit_part(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, 
             return b""  # timers have already created the remaining tasks
         if offset:
             return None
-        staged = StagedGroup(size=wanted.tasks[0].waits_for + 1, queue=wanted.tasks[0].queue)
+        staged = StagedGroup(
+            size=wanted.tasks[0].waits_for + 1, queue=wanted.tasks[0].queue, is_counted=tasks.has_index
+        )
     if offset > staged.stored or offset + len(wanted.tasks) > staged.size or (staged.is_discarded and not staged.id):
         raise PART_LOST.fresh()
     is_repeated, isolates, now = offset < staged.stored, tasks.isolates(group), group.entry_time
     if wanted.tasks and not is_repeated:
-        check_tasks(group, wanted.tasks)
+        check_new(tasks, group, wanted.tasks)
         _check_ids(tasks, key, wanted, isolates)
         part = TaskSubmitRequest(tasks=wanted.tasks).SerializeToString()
         tasks.rows.put_large(_part_row(key, offset), part)
+        tasks.note_if_empty()
+        _count(tasks, staged, wanted.tasks, 1)
         tasks.ledger.totals.bytes += len(part) + TASK_BYTES * len(wanted.tasks)
         staged.stored += len(wanted.tasks)
     has_advanced = staged.stored == staged.size and _take_part(tasks, key, staged, isolates, now)
@@ -105,17 +110,22 @@ def _take_part(tasks: Lifecycle, key: str, staged: StagedGroup, isolates: bool, 
     tasks.rows.large_bytes += STEP_BYTES * len(part)
     if staged.id and tasks.group_identity(staged.id) != staged.queue:
         staged.is_discarded = True  # the group's final task was cancelled and has been deleted
-    if not staged.is_discarded:
-        if all(has_room_later(tasks.ledger, task.queue) for task in part):
-            _create(tasks, staged, part, isolates, now)
-        elif staged.id:
+    if not (staged.is_discarded or all(has_room_later(tasks.ledger, task.queue) for task in part)):
+        if staged.id:
             return False
-        else:
-            staged.is_discarded = True
+        staged.is_discarded = True
+    _count(tasks, staged, part, -1)
+    if not staged.is_discarded:
+        _create(tasks, staged, part, isolates, now)
     tasks.rows.delete_large(row, len(encoded))
     tasks.ledger.totals.bytes -= len(encoded) + TASK_BYTES * len(part)
     staged.taken += len(part)
     return True
+
+
+def _count(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], sign: int) -> None:
+    for task in part if staged.is_counted else ():
+        tasks.ledger.usage.add(task.queue, sign * (task.ByteSize() + TASK_BYTES))
 
 
 def _create(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], isolates: bool, now: int) -> None:

@@ -1,4 +1,4 @@
-"""The commands that add tasks to a queue or take them back: submit, cancel, dismiss and retry.
+"""The commands that add tasks to a queue or take them back: submit, cancel and retry.
 
 r DIGEST                                   a receipt: a request with these task ids has run its transaction
 """
@@ -30,25 +30,23 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.state.draining import advanced_queue
 from kvstore.state.tasks import signals
 from kvstore.state.tasks.consumer_groups import is_subscription
+from kvstore.state.tasks.deletion import dismiss
 from kvstore.state.tasks.groups import GROUP_TAKEN
 from kvstore.state.tasks.ids import isolate
 from kvstore.state.tasks.journals import NOT_A_RUN
 from kvstore.state.tasks.lifecycle import Lifecycle, first_by_unique_key, new_delivery, unique_row, unknown_tasks
-from kvstore.state.tasks.reads import ENDS, TASKS, is_needed, read_end, read_options, read_task
+from kvstore.state.tasks.quotas import hold_back, queues_of
+from kvstore.state.tasks.reads import NO_TASK, TASKS, read_end, read_options, read_task
 from kvstore.state.tasks.rows import PIECE_BYTES
 from kvstore.state.tasks.staging import PART_LOST, submit_part
 from kvstore.state.tasks.timer_rows import MILLISECOND, RECEIPT
 from kvstore.state.tasks.txns import run_txn, txn_field, with_txn
 
-NO_TASK: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such task")
 NOT_RETRYABLE: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be retried"
 )
 IS_CLEARING: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: the subscription is still removing its old messages; try again in a moment"
-)
-NOT_DISMISSIBLE: Final = KvError(
-    Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be dismissed"
 )
 REPLACED_MAX: Final = 16  # maximum number of large cancelled tasks that one request may replace
 # How long the cluster remembers that a submission's txn has run. This is longer than clients keep retrying.
@@ -84,6 +82,8 @@ async def submit(
             return with_txn(response, txn_field(wanted, b""))
     is_limited = group.quotas is not None and not _moves_offset(group, wanted)
     limited = [task for task in new if not tasks.unique_key_owner(task)] if is_limited else []
+    if group.quotas is not None and not is_limited:
+        hold_back(tasks, group, queues_of(new))
     tasks.groups.check(new)
     if len(new) < len(wanted.tasks):
         finals = {task.id for task in new if task.waits_for}
@@ -173,24 +173,10 @@ def check_replaced(tasks: Lifecycle, wanted: Sequence[Task]) -> None:
             raise KvError(Code.INVALID_ARGUMENT, text)
 
 
-def _dismiss(tasks: Lifecycle, id_: str, now: int) -> bytes:
-    end = read_end(tasks.rows, id_)
-    if end is None or end.state == DONE:
-        raise (NOT_DISMISSIBLE if tasks.is_known(id_) else NO_TASK).fresh()
-    task = read_task(tasks.rows, id_)
-    if not (task.then and is_needed(tasks.rows, task.then)):
-        tasks.remove(task, end, now)
-    elif end.state == FAILED:  # the task's group still needs it, so mark it cancelled instead of deleting it
-        end.state = CANCELLED
-        tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
-        tasks.ledger.touch(task.queue).dead -= 1
-    return TaskCancelResponse(state=CANCELLED).SerializeToString()
-
-
 def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int, user: str = "") -> bytes:
     id_ = wanted.id
     if wanted.dismiss and tasks.has_transactions:
-        return _dismiss(tasks, id_, now)
+        return TaskCancelResponse(state=dismiss(tasks, wanted, now)).SerializeToString()
     delivery = tasks.ledger.find(id_)
     if delivery is None:
         end = read_end(tasks.rows, id_)
@@ -264,6 +250,8 @@ def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int, user: str) -> by
             task.unique_key = ""  # another task owns the key now, and keeps it
     if tasks.groups.left(id_) is None:
         tasks.offer(task, now, now)
+    else:
+        tasks.index_blocked(task, b"")
     return response.SerializeToString()
 
 

@@ -20,6 +20,7 @@ from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.ids import id_in_queue
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.permissions import is_job_queue
+from kvstore.state.tasks.quotas import HELD_BACK_SHARE, full_prefix
 from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, is_needed, read_end, read_options, read_task
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import (
@@ -53,12 +54,12 @@ def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> Ap
         schedule = tasks.schedules.get(moved.name)
         if schedule is not None and schedule.timer == moved.timer:
             schedule.next_ms = moved.next_ms
-            tasks.schedules.set(schedule, tasks.ledger.totals, tasks.ledger.next_number())
+            tasks.schedules.set(schedule)
     return AppliedResult(group.latest_revision, b"")
 
 
-def fire(tasks: Lifecycle, found: TasksDue, now: int) -> None:
-    enough = tasks.rows.large_bytes + DUE_BYTES_MAX
+def fire(tasks: Lifecycle, group: WriteGroup, found: TasksDue) -> None:
+    now, enough = group.entry_time, tasks.rows.large_bytes + DUE_BYTES_MAX
     for timer in found.timers:
         if tasks.is_guarded and tasks.rows.large_bytes >= enough:
             break
@@ -74,10 +75,10 @@ def fire(tasks: Lifecycle, found: TasksDue, now: int) -> None:
         elif kind == LATE:
             _start_timed_out(tasks, id_, timer_number(timer), now)
         elif kind == schedules.TIMER:
-            _scheduled(tasks, timer, id_, found.next[id_], found.is_full, now)
+            _scheduled(tasks, group, timer, id_, found)
         elif kind in _BY_NAME:
             _BY_NAME[kind](tasks, id_, now)
-    if tasks.has_delivery:
+    if tasks.has_delivery and not tasks.has_index:
         _expire_early(tasks, found.early, enough, now)
     for token in found.tokens:
         delivery = tasks.ledger.held.get(token)
@@ -118,8 +119,8 @@ def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
     return not (task.keep_ms or is_subscription(task.queue) or (task.then and is_needed(rows, task.then)))
 
 
-def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, is_full: bool, now: int) -> None:
-    found = tasks.schedules.due(timer, name, next_ms)
+def _scheduled(tasks: Lifecycle, group: WriteGroup, timer: bytes, name: str, due: TasksDue) -> None:
+    found = tasks.schedules.due(timer, name, due.next[name])
     if found is not None:
         schedule, task = found
         if tasks.is_guarded:
@@ -127,11 +128,12 @@ def _scheduled(tasks: Lifecycle, timer: bytes, name: str, next_ms: int, is_full:
         # A lagging member may schedule a run that has already happened. That run's task may be deleted by now, so
         # detect the duplicate by comparing with `last_id`.
         is_repeated = tasks.is_guarded and task.id == schedule.last_id
+        is_full = due.is_full or full_prefix(tasks, group, [task.queue], HELD_BACK_SHARE) is not None
         if is_full and tasks.has_delivery and not is_job_queue(task.queue):  # a full store still runs backups
             id_ = ""
         else:
-            id_ = task.id if is_repeated else tasks.create_all([task], now)[0]
-        tasks.schedules.made(schedule, id_, task, tasks.ledger.totals, tasks.ledger.next_number())
+            id_ = task.id if is_repeated else tasks.create_all([task], group.entry_time)[0]
+        tasks.schedules.made(schedule, id_, task)
 
 
 def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None:

@@ -3,20 +3,20 @@
 from collections.abc import Iterator
 
 from kvstore.pb.tasks_pb2 import Delivery, LedgerTotals, TaskEnd, TaskSubmitRequest
+from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.journals import ENTRIES, ENTRY_BYTES
-from kvstore.state.tasks.ledger.assignment import DELIVERIES
+from kvstore.state.tasks.ledger.assignment import DELIVERIES, TOTALS
 from kvstore.state.tasks.ledger.storage import all_rows
-from kvstore.state.tasks.lifecycle import TASK_BYTES
 from kvstore.state.tasks.reads import ENDS, TASKS
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.state.tasks.schedules import SCHEDULES
 from kvstore.state.tasks.staging import PARTS
 
 
-def count_totals(rows: TaskRows, number: int) -> LedgerTotals:
+def count_totals(rows: TaskRows) -> LedgerTotals:
     """Compute the totals by reading all tasks, which is too slow for apply.
 
-    `number` is the newest fencing token. It is passed in because it cannot be derived from the other rows.
+    What cannot be derived from the other rows, such as the newest fencing token, is taken from the stored totals.
     """
     schedules = [len(schedule) for schedule in _values(rows, SCHEDULES)]
     size = sum(schedules)
@@ -25,7 +25,9 @@ def count_totals(rows: TaskRows, number: int) -> LedgerTotals:
     size += sum(len(end.result) + end.error_size for end in map(TaskEnd.FromString, _values(rows, ENDS)))
     size += sum(Delivery.FromString(delivery).error_bytes for _, delivery in all_rows(rows, DELIVERIES))
     size += sum(len(entry) + ENTRY_BYTES for entry in _values(rows, ENTRIES))
-    return LedgerTotals(number=number, bytes=size, schedules=len(schedules))
+    totals = LedgerTotals.FromString(rows.get(TOTALS) or b"")
+    totals.bytes, totals.schedules = size, len(schedules)
+    return totals
 
 
 def _values(rows: TaskRows, kind: bytes) -> Iterator[bytes]:

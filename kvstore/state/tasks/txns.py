@@ -8,9 +8,9 @@ from kvstore.errors import KvError
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
-from kvstore.state.prefix_quotas import check_tasks
 from kvstore.state.tasks import signals
 from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.quotas import check_new
 from kvstore.state.txn import txn
 
 
@@ -29,7 +29,7 @@ async def run_txn(
     """
     request = txn_of(wanted)
     if request is None:
-        check_tasks(group, new)
+        check_new(tasks, group, new)
         return True, b"", []
     succeeded, result, ops = await txn(group, request, answer, partial(_check, tasks, group, wanted.tasks, new), queue)
     return succeeded, result if isinstance(result, KvError) else txn_field(wanted, result.body), ops
@@ -39,7 +39,7 @@ def _check(
     tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task], new: Sequence[Task], succeeded: bool, ops: list[AnyOp]
 ) -> None:
     if succeeded:
-        check_tasks(group, new)
+        check_new(tasks, group, new)
     signals.check(tasks, group, wanted, succeeded, ops)
 
 

@@ -12,8 +12,9 @@ from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task, TaskCommand, TaskFailure
 from kvstore.services.tasks.checks import check_early, fill_in
 from kvstore.state.tasks.attempts import STALE_ATTEMPT
-from kvstore.state.tasks.reads import list_tasks, read_status
-from kvstore.state.tasks.submission import NO_TASK, NOT_DISMISSIBLE, REPLACED_MAX
+from kvstore.state.tasks.deletion import NOT_DISMISSIBLE
+from kvstore.state.tasks.reads import NO_TASK, list_tasks, read_status
+from kvstore.state.tasks.submission import REPLACED_MAX
 from tests.kvstore.state.test_tasks import WORKER, Cluster
 
 HANDLER = Task(queue="alerts")

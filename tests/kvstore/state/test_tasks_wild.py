@@ -16,6 +16,7 @@ from kvstore.services.tasks.checks import fill_in
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.totals import count_totals
+from tests.kvstore.state.task_index import assert_index_matches
 from tests.kvstore.state.test_tasks import MAIL, WORKER, Cluster, ack, cluster, feed_of_two  # noqa: F401
 from tests.support.seed import tiered
 
@@ -63,7 +64,7 @@ def steps(cluster: Cluster, rng):  # noqa: F811
         yield lambda: cluster.ask(work={"starting": [held.number], "is_beat": True})
         yield lambda: cluster.ask(work={"stalled": [held.number], "is_beat": True})
     timers = [row[1:] for row, _ in cluster.state.store.scan(b"qt", b"qu").rows(5)]
-    yield lambda: cluster.ask(due={"early": timers})
+    yield lambda: cluster.ask(**rng.choice([{"due": {"early": timers}}, {"index": {}}, {"prune": {"ids": IDS}}]))
     yield lambda: cluster.ask(work={"worker": WORKER, "queues": ["q", MAIL], "capacity": 3, "reports_starts": True})
 
 
@@ -71,15 +72,20 @@ def steps(cluster: Cluster, rng):  # noqa: F811
 async def test_queue_counters_match_the_tasks_under_random_requests(cluster: Cluster, seed):  # noqa: F811
     rng = Random(seed)
     await feed_of_two(cluster)
-    await cluster.state.apply(FeatureLevel(level=seed % 2 * schema.LEVEL_NEWEST))
-    for _ in range(2000):
+    await cluster.state.apply(FeatureLevel(level=seed % 2 * schema.LEVEL_RUN_STATUS))
+    for step in range(2000):
+        if step == 1000 - seed % 2 * 800:
+            await cluster.state.apply(FeatureLevel(level=schema.LEVEL_NEWEST))
         await rng.choice(list(steps(cluster, rng)))()
         states = [one.state for one in list_tasks(cluster.state.store, "", 1000)]
         queues = cluster.state.applier.tasks.ledger.queues.values()
         assert states.count(FAILED) == sum(one.row.dead for one in queues)
         assert states.count(RUNNING) == sum(one.running for one in queues)
         assert states.count(WAITING) == sum(one.row.waiting + one.row.behind for one in queues)
-    assert count_totals(TaskRows(cluster.state.store), 0).bytes == cluster.state.store.task_bytes
+        if step % 10 == 0:
+            assert_index_matches(cluster.state.store)
+    assert cluster.state.applier.tasks.ledger.totals.is_indexed
+    assert count_totals(TaskRows(cluster.state.store)).bytes == cluster.state.store.task_bytes
 
 
 async def test_a_completed_message_is_not_deleted_early(cluster: Cluster):  # noqa: F811

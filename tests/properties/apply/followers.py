@@ -20,6 +20,7 @@ from kvstore.state.tasks.totals import count_totals
 from raft.types import Entry
 from tests.kvstore.state.recount import assert_exact
 from tests.kvstore.state.support import Sinks, state_hash
+from tests.kvstore.state.task_index import assert_index_matches
 from tests.properties.apply.leader import store_options
 
 ROWS = {
@@ -110,7 +111,8 @@ class Followers:
 
 async def hashes(store: MvccStore, ledger: Ledger) -> dict[str, object]:
     """Return a hash or summary of each part of the state. None depends on the progress of background work."""
-    assert ledger.totals == count_totals(TaskRows(store), ledger.totals.number), "a restore would count other totals"
+    assert ledger.totals == count_totals(TaskRows(store)), "a restore would count other totals"
+    assert_index_matches(store)
     found: dict[str, object] = {
         "state": store.state,
         "seen": dict(store.seen),

@@ -33,9 +33,11 @@ from struct import Struct
 from typing import Final, final
 
 from kvstore.mvcc.encoding import field
-from kvstore.pb.tasks_pb2 import Delivery, LedgerHolder, LedgerQueue, LedgerTotals, Subscription
+from kvstore.pb.tasks_pb2 import DELAYED, WAITING, Delivery, LedgerHolder, LedgerQueue, LedgerTotals, Subscription
+from kvstore.state.tasks.index import is_run, write_rows
 from kvstore.state.tasks.ledger.queue_state import Queue, Worker
 from kvstore.state.tasks.ledger.storage import Rows, all_rows
+from kvstore.state.tasks.ledger.usage import Usage
 from kvstore.state.tasks.timer_rows import DELIVERY, MILLISECOND, timer_row
 from raft.varint import varint
 
@@ -93,6 +95,7 @@ class Ledger:
         """Rebuild the state in memory from the rows."""
         totals = self._rows.get(TOTALS)
         self.totals = LedgerTotals() if totals is None else LedgerTotals.FromString(totals)
+        self.usage = Usage(self._rows)
         self.queues: dict[str, Queue] = {}
         self.workers: dict[int, Worker] = {}
         self.held: dict[int, Delivery] = {}
@@ -151,6 +154,10 @@ class Ledger:
         """Store a delivery whose fields have changed."""
         self._rows.put(DELIVERIES + delivery.item.encode(), delivery.SerializeToString())
 
+    def _index(self, delivery: Delivery, state: int, value: bytes | None) -> None:
+        if listing := delivery.listing:
+            write_rows(self._rows, listing, delivery.queue, delivery.item, state, value)
+
     # -- waiting items -------------------------------------------------------------------------------
 
     def offer(self, delivery: Delivery, now: int) -> None:
@@ -164,6 +171,7 @@ class Ledger:
         if delivery.at > now:
             queue.row.delayed += 1
             self._rows.put(timer_row(delivery.at, number), DELIVERY + delivery.item.encode())
+            self._index(delivery, DELAYED, b"")
             self.write(delivery)
             return
         delivery.at, delivery.since = 0, now
@@ -174,6 +182,7 @@ class Ledger:
             self._assign(delivery, queue, worker, now)
             return
         queue.add_waiting(self._rows, delivery)
+        self._index(delivery, WAITING, b"")
         self.write(delivery)
 
     def offer_new(self, name: str, items: list[str], hold_ms: int, now: int) -> None:
@@ -243,8 +252,10 @@ class Ledger:
         elif delivery.at:
             queue.row.delayed -= 1
             self._rows.drop(timer_row(delivery.at, delivery.number))
+            self._index(delivery, DELAYED, None)
         else:
             queue.remove_waiting(self._rows, delivery)
+            self._index(delivery, WAITING, None)
         self._rows.put(DELIVERIES + delivery.item.encode(), None)
 
     def due(self, timer: bytes, item: str, now: int) -> None:
@@ -253,6 +264,7 @@ class Ledger:
         if delivery is None or delivery.holder or timer != timer_row(delivery.at, delivery.number):
             return
         self._touch(delivery.queue).row.delayed -= 1
+        self._index(delivery, DELAYED, None)
         self.offer(delivery, now)
 
     def next_since(self, queue: Queue) -> int:
@@ -341,6 +353,8 @@ class Ledger:
     def _assign(self, delivery: Delivery, queue: Queue, worker: Worker, now: int) -> None:
         token = delivery.number = queue.row.served = self.next_number()
         delivery.attempt += 1
+        if (listing := delivery.listing) and not (is_run(listing) and delivery.started):
+            delivery.started = now
         _set_holder(delivery, worker, now)
         if queue.row.rate:
             queue.row.next = max(queue.row.next, now) + queue.interval
@@ -407,6 +421,7 @@ class Ledger:
         delivery = self.read(self._rows, item)
         assert delivery is not None, f"a waiting item has no delivery: {item}"
         self._touched[queue.name] = queue
+        self._index(delivery, WAITING, None)
         self._assign(delivery, queue, worker, now)
 
     def _next_queue(self, worker: Worker, now: int) -> Queue | None:
@@ -463,5 +478,9 @@ class Ledger:
         for id_ in sorted(self._dirty_workers):
             worker = self.workers.get(id_)
             self._rows.put(_worker_row(id_), None if worker is None else worker.encode())
-        self._rows.put(TOTALS, self.totals.SerializeToString())
+        self.usage.flush()
+        self.write_totals()
         self._dirty_queues, self._dirty_workers = set(), set()
+
+    def write_totals(self) -> None:
+        self._rows.put(TOTALS, self.totals.SerializeToString())

@@ -113,7 +113,7 @@ async def _restore_twice(path: Path, has_messages: bool) -> bool:
         first = _restored(path)
     except BboltError:
         return False
-    assert first.store.task_bytes == count_totals(TaskRows(first.store), 0).bytes
+    assert first.store.task_bytes == count_totals(TaskRows(first.store)).bytes
     await save(first.store, path)
     second = _restored(path)
     assert second.store.current_revision == first.store.current_revision

@@ -27,6 +27,7 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND
 from kvstore.state.tasks.totals import count_totals
 from tests.kvstore.state.support import MEMBER, Entry, State, state_hash
+from tests.kvstore.state.task_index import assert_index_matches
 from tests.kvstore.state.test_auth import op_of
 from tests.kvstore.state.test_tasks import Cluster
 
@@ -62,7 +63,8 @@ def journal_of(store: MvccStore, id_: str) -> list[JournalEntry]:
 
 def assert_counters_match(store: MvccStore) -> None:
     """Check the store's total of task bytes, and the head of each journal, against the rows."""
-    assert count_totals(TaskRows(store), 0).bytes == store.task_bytes
+    assert count_totals(TaskRows(store)).bytes == store.task_bytes
+    assert_index_matches(store)
     for row, value in all_rows(TaskRows(store), HEADS):
         head, entries = JournalHead.FromString(value), journal_of(store, row[1:].decode())
         signals = [one.ByteSize() for one in entries if one.kind == Kind.SIGNAL]

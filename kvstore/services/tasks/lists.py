@@ -1,0 +1,222 @@
+"""Tasks.List and Tasks.Names. Tasks that the caller may not see are left out."""
+
+import asyncio
+import json
+import re
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import Final, final
+
+from kvstore.auth.table import AuthTable, Identity
+from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_QUEUE
+from kvstore.common.task_rules import message_prefixes
+from kvstore.errors import AUTH_OLD_REVISION, CANNOT_USE, Code, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.history.time_corrections import read_offset
+from kvstore.pb.tasks_pb2 import DONE, FAILED, TaskListRequest, TaskListResponse, TaskNamesResponse, TaskStatus
+from kvstore.rpc.server.base import Call
+from kvstore.server.server import KvServer
+from kvstore.server.tasks.indexing import POLL_SECONDS, has_index
+from kvstore.services.permissions import check
+from kvstore.services.tasks.checks import bad_request
+from kvstore.services.tasks.cursors import Cursors
+from kvstore.services.tasks.search import END, id_at, search
+from kvstore.state.tasks import index
+from kvstore.state.tasks.consumer_groups import is_subscription
+from kvstore.state.tasks.journals import read_head
+from kvstore.state.tasks.permissions import refuse_queue, refuse_task
+from kvstore.state.tasks.reads import PAGE_BYTES, list_tasks, queue_of, read_options, read_status
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.timer_rows import MILLISECOND
+
+LISTED_MAX: Final = 1000  # maximum number of tasks or names per response
+PAGE_TASKS: Final = 100  # tasks that are read in one step
+LOOKED_MAX: Final = 20_000  # maximum number of tasks examined per request
+LOOKED_BYTES_MAX: Final = 64 << 20
+SORTED_MAX: Final = 5000  # in id order, a queue with at most this many tasks is read from the index and sorted
+INDEX_POLLS: Final = 4  # how often a request looks whether the index is complete, since a small store's soon is
+
+_CURSOR: Final = re.compile(r"([0-9a-f]{16})/(.+)", re.DOTALL)
+
+Pages = Callable[[str, int], list[TaskStatus]]  # given an id and a count, returns the next tasks in id order
+
+
+@final
+class Lists:
+    def __init__(self, server: KvServer, identify: Callable[[Call], Identity]) -> None:
+        self._server = server
+        self._store = server.store
+        self._identify = identify
+        self._cursors = Cursors()
+
+    async def tasks(self, call: Call, request: TaskListRequest) -> TaskListResponse:
+        filters = (request.name, request.parent, request.only_workflows, request.since_ms, request.until_ms)
+        is_newest_first = request.newest_first or request.text or any(filters)
+        await self._server.linearizable()
+        auth, who = self._store.auth, self._identify(call)
+        if request.queue:
+            check(refuse_queue(auth, who, request.queue))
+        elif not (request.prefix or is_newest_first):
+            check(auth.refuse_read(who, QUEUE_KEYS, schema.after(QUEUE_KEYS)))
+        response = await (self._newest_first if is_newest_first else self._by_id)(call, request, who)
+        self._check_unchanged(auth)
+        return response
+
+    def _check_unchanged(self, auth: AuthTable) -> None:
+        if self._store.auth is not auth:
+            # The permissions have changed and may now hide tasks that were found. Clients retry on this error.
+            raise AUTH_OLD_REVISION.fresh()
+
+    def _may_see(self, who: Identity, status: TaskStatus) -> bool:
+        return not self._store.auth.enabled or refuse_task(self._store.auth, who, status.task, self._store) is None
+
+    # -- newest first --------------------------------------------------------------------------------
+
+    async def _readable_queues(self, who: Identity) -> Callable[[str], bool]:
+        """Return a test for the queues that the user may see. Raises KvError if the index cannot be used."""
+        auth = self._store.auth
+        check(auth.refuse_stale(who) if auth.enabled else None)
+        if self._store.feature_level < schema.LEVEL_TASK_INDEX:
+            raise _no_index(f"they need feature level {schema.LEVEL_TASK_INDEX}; upgrade all members")
+        for _ in range(INDEX_POLLS):
+            if has_index(self._server):
+                return cache(lambda queue: refuse_queue(auth, who, queue) is None)
+            await asyncio.sleep(POLL_SECONDS)
+        raise _no_index("the cluster is still indexing the tasks from before its upgrade")
+
+    async def _newest_first(self, call: Call, request: TaskListRequest, who: Identity) -> TaskListResponse:
+        may_read, wanted = await self._readable_queues(who), min(request.limit or 100, LISTED_MAX)
+        low, high = _bounds(request, read_offset(self._store))
+        parent = read_head(TaskRows(self._store), request.parent) if request.parent else None
+        response, looked, looked_bytes, size = TaskListResponse(is_newest_first=True), 0, 0, 0
+        async with search(self._server, request.queue, request.state) as found:
+            async for position in found.newest_first(_selection(request), low, high, may_read):
+                has_looked = looked >= LOOKED_MAX or looked_bytes >= LOOKED_BYTES_MAX or call.cancelled
+                if len(response.tasks) == wanted or size >= PAGE_BYTES or has_looked:
+                    response.more = True
+                    break
+                id_, looked = id_at(position), looked + 1
+                response.after = f"{position[: index.TIME.size].hex()}/{id_}"
+                # The status is newer than the index. The task may have changed its state, or have been deleted.
+                status = read_status(self._store, id_) if id_.startswith(request.prefix) else None
+                if status is None:
+                    continue
+                looked_bytes += status.ByteSize()
+                is_own = parent is None or status.task.parent.serial == parent.serial  # not of an earlier run
+                if is_own and _matches(request, status) and self._may_see(who, status):
+                    response.tasks.append(status)
+                    size += status.ByteSize()
+        return response
+
+    async def names(self, call: Call) -> TaskNamesResponse:
+        await self._server.linearizable()
+        auth, budget, names = self._store.auth, self._store.budget(), set[str]()
+        may_read = await self._readable_queues(self._identify(call))
+        async with search(self._server) as found:
+            for state in (index.PRUNABLE, DONE, FAILED):
+                for _, queue, position in found.stored_series(index.state_rows(state) + index.BY_NAME):
+                    rows, id_ = TaskRows(self._store), id_at(position)
+                    if may_read(queue) and not is_subscription(queue) and queue_of(rows, id_) == queue:
+                        names.add(read_options(rows, id_).name)
+                    if len(names) > LISTED_MAX or call.cancelled:
+                        break
+                    await budget.pause_if_spent()
+        self._check_unchanged(auth)
+        return TaskNamesResponse(names=sorted(names)[:LISTED_MAX], more=len(names) > LISTED_MAX)
+
+    # -- in id order ---------------------------------------------------------------------------------
+
+    async def _pages(self, request: TaskListRequest) -> Pages:
+        """Return the cheapest way to read all tasks that the request may ask for."""
+        prefixes: Sequence[str] = [request.prefix]
+        if is_subscription(request.queue) and not request.prefix:
+            prefixes = sorted(message_prefixes(request.queue.removeprefix(SUBSCRIPTION_QUEUE)))
+        elif request.queue and not request.prefix and has_index(self._server):
+            async with search(self._server, request.queue, request.state) as found:
+                if (ids := await found.ids(SORTED_MAX)) is not None:
+                    return partial(self._read_ids, ids)
+
+        def scan(after: str, count: int) -> list[TaskStatus]:
+            pages = (list_tasks(self._store, after, count, prefix, request.state) for prefix in prefixes)
+            return next(filter(None, pages), [])
+
+        return scan
+
+    def _read_ids(self, ids: list[str], after: str, count: int) -> list[TaskStatus]:
+        found, size = list[TaskStatus](), 0
+        for at in range(bisect_right(ids, after), len(ids)):
+            if (status := read_status(self._store, ids[at])) is not None:
+                found.append(status)
+                size += status.ByteSize()
+            if len(found) == count or size >= PAGE_BYTES:
+                break
+        return found
+
+    async def _by_id(self, call: Call, request: TaskListRequest, who: Identity) -> TaskListResponse:
+        auth, wanted = self._store.auth, min(request.limit or 100, LISTED_MAX)
+        found: list[TaskStatus] = []
+        seen, after = self._cursors.read(request.after)
+        # A hidden position is known only to the member that made the cursor. If that was another member (`after` is
+        # None), end the page at a visible task. Otherwise, a client that switches members could get stuck at hidden
+        # tasks.
+        may_end_hidden = after is not None
+        after, looked, size = after or seen, 0, 0
+        budget, is_full, following = self._store.budget(), False, await self._pages(request)
+        page = following(after, PAGE_TASKS)
+        while page and not is_full and not call.cancelled:
+            for status in page:
+                after, looked = status.task.id, looked + 1
+                if self._may_see(who, status):
+                    seen = after
+                    # Clients that predate pruning would take the missing result for an empty one.
+                    if _matches(request, status) and not status.is_pruned:
+                        found.append(status)
+                        size += status.ByteSize()
+                has_looked = looked >= LOOKED_MAX and (may_end_hidden or seen == after)
+                is_full = len(found) == wanted or size >= PAGE_BYTES or has_looked
+                if is_full:
+                    break
+            # The next page is read before yielding to the event loop, so that a short list shows one consistent state.
+            page = following(after, 1 if is_full else PAGE_TASKS)
+            if page and not is_full:
+                await budget.pause_if_spent()
+            self._check_unchanged(auth)
+        cursor = self._cursors.make(seen, after) if page else seen
+        return TaskListResponse(tasks=found, more=bool(page), after=cursor)
+
+
+def _no_index(reason: str) -> KvError:
+    return KvError(Code.FAILED_PRECONDITION, f"{CANNOT_USE}lists of the newest tasks yet: {reason}")
+
+
+def _selection(request: TaskListRequest) -> bytes:
+    if request.parent:
+        return index.selection(index.BY_PARENT, request.parent)
+    if request.name:
+        return index.selection(index.BY_NAME, request.name)
+    return index.WORKFLOWS if request.only_workflows else index.ALL
+
+
+def _bounds(request: TaskListRequest, offset: int) -> tuple[bytes, bytes]:
+    """Return the interval [low, high) of the positions that the request asks for. Raises KvError."""
+    low = index.inverted(request.until_ms * MILLISECOND + offset - 1) if request.until_ms else b""
+    high = index.inverted(request.since_ms * MILLISECOND + offset - 1) if request.since_ms else END
+    if request.after:
+        if (cursor := _CURSOR.fullmatch(request.after)) is None:
+            raise bad_request("`after` must come from the previous page of a list with the newest tasks first")
+        low = max(low, bytes.fromhex(cursor[1]) + cursor[2].encode() + b"\0")
+    return low, high
+
+
+def _matches(request: TaskListRequest, status: TaskStatus) -> bool:
+    task, text = status.task, request.text
+    if text and not (text in task.id or any(one.encode() in task.payload for one in (text, json.dumps(text)[1:-1]))):
+        return False
+    return (
+        request.queue in ("", task.queue)
+        and request.state in (0, status.state)
+        and request.name in ("", task.name)
+        and request.parent in ("", task.parent.id)
+        and (task.is_workflow or not request.only_workflows)
+    )

@@ -1,0 +1,114 @@
+"""Reads the index of tasks (state/tasks/index.py) as it was at one moment."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, closing
+from heapq import heapify, heappop, heapreplace
+from typing import Final, final
+
+from kvstore.mvcc import schema
+from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, DONE, FAILED, RUNNING, WAITING
+from kvstore.server.replica import Replica
+from kvstore.state.tasks import index
+from kvstore.state.tasks.timer_rows import NEVER
+
+_STORED: Final = (WAITING, DELAYED, DONE, FAILED, CANCELLED, BLOCKED, index.PRUNABLE)
+_QUEUE_AT: Final = len(schema.TASK + index.series(DONE, index.ALL, "")) - 1  # where a row's queue begins
+END: Final = b"\xff"  # sorts after every position
+
+
+@final
+class Search:
+    """The tasks of one queue or of all queues, in one state or in all states."""
+
+    def __init__(self, replica: Replica, queue: str, state: int) -> None:
+        ledger = replica.tasks.ledger
+        self._view, self._queue = replica.store.view(), queue
+        self._budget = self._view.budget()
+        self._states = [one for one in _STORED if state in (0, DONE if one == index.PRUNABLE else one)]
+        self._running = list(ledger.held.values()) if state in (0, RUNNING) else []
+        # A queue that has drained leaves many deleted rows behind. Its counts tell when to stop looking for rows.
+        queues = ledger.queues.values() if not queue else [ledger.queues[queue]] if queue in ledger.queues else []
+        self._counts: dict[int, dict[str, int]] = {
+            WAITING: {one.name: one.row.waiting for one in queues if one.row.waiting},
+            DELAYED: {one.name: one.row.delayed for one in queues if one.row.delayed},
+        }
+
+    def close(self) -> None:
+        self._view.close()
+
+    def _first(self, low: bytes, high: bytes) -> bytes | None:
+        return self._view.scan(low, high).first()
+
+    def stored_series(self, head: bytes) -> Iterator[tuple[bytes, str, bytes]]:
+        """Yield each series whose rows begin with `head`: its prefix, its queue, and its newest position."""
+        low, high = schema.TASK + head, schema.after(schema.TASK + head)
+        while (row := self._first(low, high)) is not None:
+            end = row.index(0, _QUEUE_AT)
+            yield row[: end + 1], row[_QUEUE_AT:end].decode(), row[end + 1 :]
+            low = row[:end] + b"\x01"
+
+    def _series(self, selected: bytes) -> Iterator[tuple[bytes, str, int]]:
+        """Yield the series to read: its prefix, its queue, and the greatest number of rows that it can have."""
+        for state in self._states:
+            if state in self._counts:
+                for queue, count in self._counts[state].items():
+                    yield schema.TASK + index.series(state, selected, queue), queue, count
+            elif self._queue:
+                yield schema.TASK + index.series(state, selected, self._queue), self._queue, NEVER
+            else:
+                for series, queue, _ in self.stored_series(index.state_rows(state) + selected):
+                    yield series, queue, NEVER
+
+    async def _running_positions(self, selected: bytes, may_read: Callable[[str], bool]) -> list[bytes]:
+        found = []
+        for one in self._running:
+            if self._queue in ("", one.queue) and selected in index.selections(one.listing) and may_read(one.queue):
+                found.append(index.position(one.listing, one.item))
+            await self._budget.pause_if_spent()
+        return found
+
+    async def newest_first(
+        self, selected: bytes, low: bytes, high: bytes, may_read: Callable[[str], bool]
+    ) -> AsyncIterator[bytes]:
+        """Yield the positions in [low, high) of a selection's tasks. It costs a seek for each series and each task."""
+        heap = [(one, b"", 1) for one in await self._running_positions(selected, may_read) if low <= one < high]
+        for series, queue, count in self._series(selected):
+            if may_read(queue) and (row := self._first(series + low, series + high)) is not None:
+                heap.append((row[len(series) :], series, count))
+            await self._budget.pause_if_spent()
+        heapify(heap)
+        while heap:
+            position, series, count = heap[0]
+            yield position
+            if count > 1 and (row := self._first(series + position + b"\0", series + high)) is not None:
+                heapreplace(heap, (row[len(series) :], series, count - 1))
+            else:
+                heappop(heap)
+            await self._budget.pause_if_spent()
+
+    async def ids(self, count_max: int) -> list[str] | None:
+        """Return the ids of all tasks in id order, or None if there are more than `count_max`."""
+        found = await self._running_positions(index.ALL, lambda _: True)
+        for series, _, count in self._series(index.ALL):
+            rows = self._view.scan(series, series + END).keys(min(count, count_max + 1 - len(found)))
+            found += [row[len(series) :] for row in rows]
+        return None if len(found) > count_max else sorted(map(id_at, found))
+
+
+def id_at(position: bytes) -> str:
+    return position[index.TIME.size :].decode()
+
+
+@asynccontextmanager
+async def search(replica: Replica, queue: str = "", state: int = 0) -> AsyncIterator[Search]:
+    """Begin a search between two write groups, when the ledger in memory agrees with the store."""
+    begun: asyncio.Future[Search] = asyncio.get_running_loop().create_future()
+
+    def begin() -> None:
+        if not begun.cancelled():
+            begun.set_result(Search(replica, queue, state))
+
+    replica.tasks.when_committed(begin)
+    with closing(await begun) as found:
+        yield found

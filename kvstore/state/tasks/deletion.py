@@ -1,0 +1,89 @@
+"""Deleting finished tasks before their time: on request, or by pruning when a quota is nearly reached.
+
+Pruning frees the payload, the result and the journal of a completed task. If the program has chosen the task's id, the
+rest of the task stays for its whole `keep_ms`, so that submitting the id again still does nothing.
+"""
+
+from typing import Final
+
+from kvstore.common.task_rules import is_generated_at
+from kvstore.errors import Code, KvError
+from kvstore.pb.tasks_pb2 import CANCELLED, DONE, FAILED, Task, TaskCancelRequest, TaskEnd, TasksPrune, TaskState
+from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.options import keep_ms
+from kvstore.state.tasks.reads import ENDS, NO_TASK, TASKS, is_needed, read_end, read_task
+from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row
+
+PRUNED_BYTES_MAX: Final = 16 << 20  # one command stops after reading this much; the leader proposes the rest again
+
+NOT_DISMISSIBLE: Final = KvError(
+    Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be dismissed"
+)
+
+
+def _refusal(reason: str) -> KvError:
+    return KvError(Code.FAILED_PRECONDITION, f"kvstore: the task cannot be deleted, because {reason}")
+
+
+def dismiss(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> "TaskState.ValueType":
+    """Delete a finished task, and return the state to report. Raises KvError."""
+    id_, end = wanted.id, read_end(tasks.rows, wanted.id)
+    if not tasks.is_known(id_):
+        raise NO_TASK.fresh()
+    if not tasks.has_index and (end is None or end.state == DONE):
+        raise NOT_DISMISSIBLE.fresh()
+    if end is None:
+        raise _refusal("it has not finished; cancel it first")
+    if tasks.has_index and wanted.if_state not in (TaskState.UNKNOWN, end.state):
+        raise _refusal("its state has changed")
+    task = read_task(tasks.rows, id_)
+    if not (task.then and is_needed(tasks.rows, task.then)):
+        _delete(tasks, task, end, now)
+    elif end.state == DONE:
+        raise _refusal("its group has not completed")
+    elif end.state == FAILED:  # the task's group still needs it, so mark it cancelled instead of deleting it
+        tasks.unindex_end(task.queue, id_, end)
+        end.state = CANCELLED
+        tasks.index_end(task.queue, id_, end)
+        tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
+        tasks.ledger.touch(task.queue).dead -= 1
+    return DONE if end.state == DONE else CANCELLED
+
+
+def _delete(tasks: Lifecycle, task: Task, end: TaskEnd, now: int) -> None:
+    if tasks.has_index:
+        tasks.rows.drop(timer_row(end.time + keep_ms(task, end.state) * MILLISECOND, end.timer))
+    tasks.remove(task, end, now)
+
+
+def prune(tasks: Lifecycle, wanted: TasksPrune, now: int) -> None:
+    enough = tasks.rows.large_bytes + PRUNED_BYTES_MAX
+    for id_ in wanted.ids:
+        if tasks.rows.large_bytes >= enough:
+            break
+        end = read_end(tasks.rows, id_)
+        if end is None or not end.prunable_bytes:
+            continue
+        task = read_task(tasks.rows, id_)
+        if task.then and is_needed(tasks.rows, task.then):
+            continue
+        if is_generated_at(id_, task.submitted):
+            _delete(tasks, task, end, now)
+        else:
+            _keep_only_id(tasks, task, end, now)
+
+
+def _keep_only_id(tasks: Lifecycle, task: Task, end: TaskEnd, now: int) -> None:
+    row = task.id.encode()
+    tasks.delete_end(task, end)
+    if task.is_workflow:
+        tasks.close_journal(task.id, now)
+    before = tasks.rows.delete_large(TASKS + row, task.ByteSize())
+    for name in ("payload", "headers", "trace_context", "on_failure"):
+        task.ClearField(name)
+    tasks.rows.put_large(TASKS + row, task.SerializeToString())
+    tasks.ledger.totals.bytes += task.ByteSize() - before
+    tasks.ledger.usage.add(task.queue, task.ByteSize() - before)
+    end.result, end.prunable_bytes, end.is_pruned = b"", 0, True
+    tasks.index_end(task.queue, task.id, end, is_kept=True)
+    tasks.rows.put_large(ENDS + row, end.SerializeToString())

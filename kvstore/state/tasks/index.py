@@ -1,0 +1,88 @@
+"""The index by which tasks are listed newest first. From LEVEL_TASK_INDEX on.
+
+    y STATE SELECTION QUEUE 0 ~TIME ID
+
+A task has one row in each of its *selections*: all tasks, the tasks with its name, the children of its parent, and the
+workflow runs. The rows that share everything before the time are a *series*, and a list merges series
+(services/tasks/search.py). A running task has no rows, because the ledger has it in memory; so a task that starts at
+once is written to the index only when it finishes. A subscription's message is indexed only while it is a dead letter.
+
+A task's *listing* has all that is needed to move its rows without reading its definition.
+"""
+
+from struct import Struct
+from typing import Final
+from zlib import crc32
+
+from kvstore.common.task_rules import is_generated_at
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.state.tasks.ledger.storage import Rows
+from kvstore.state.tasks.timer_rows import NEVER
+
+TASK_BYTES: Final = 300  # the size of a task's rows, apart from what the client provided
+PRUNABLE: Final = 8  # in the index, the state of the completed tasks that may be pruned
+
+ALL: Final = b"a\0\0\0\0"  # selections
+WORKFLOWS: Final = b"w\0\0\0\0"
+BY_NAME: Final = b"n"  # a hash follows
+BY_PARENT: Final = b"p"
+
+TIME: Final = Struct(">Q")
+_HASH: Final = Struct(">I")
+_HEAD: Final = Struct(">QI")  # of a listing: the inverted time, and the bytes of the definition that pruning frees
+_SELECTION_BYTES: Final = len(ALL)
+_STATES: Final = [b"y" + bytes((state,)) for state in range(PRUNABLE + 1)]
+
+
+def selection(kind: bytes, text: str) -> bytes:
+    """Return the selection for a name or a parent's id. Different texts may share one, so readers check the task."""
+    return kind + _HASH.pack(crc32(text.encode()))
+
+
+def state_rows(state: int) -> bytes:
+    return _STATES[state]
+
+
+def series(state: int, selected: bytes, queue: str) -> bytes:
+    return b"%b%b%b\0" % (_STATES[state], selected, queue.encode())
+
+
+def inverted(time: int) -> bytes:
+    """Encode a time so that later times sort first."""
+    return TIME.pack(NEVER - min(max(time, 0), NEVER))
+
+
+def listing_of(task: Task, size: int, submitted: int) -> bytes:
+    """Return the listing of a task whose definition has `size` bytes."""
+    id_, name = task.id, task.name
+    prunable = size + TASK_BYTES if is_generated_at(id_, submitted) else max(size - len(id_) - len(name), 0)
+    listing = _HEAD.pack(NEVER - submitted, prunable) + ALL + selection(BY_NAME, name)
+    if task.HasField("parent"):
+        listing += selection(BY_PARENT, task.parent.id)
+    return listing + WORKFLOWS if task.is_workflow else listing
+
+
+def is_run(listing: bytes) -> bool:
+    return listing.endswith(WORKFLOWS)
+
+
+def selections(listing: bytes) -> list[bytes]:
+    return [listing[at : at + _SELECTION_BYTES] for at in range(_HEAD.size, len(listing), _SELECTION_BYTES)]
+
+
+def prunable_definition_bytes(listing: bytes) -> int:
+    size: int = _HEAD.unpack_from(listing)[1]
+    return size
+
+
+def position(listing: bytes, id_: str) -> bytes:
+    """Return the end of a task's rows, by which the tasks of all series are ordered."""
+    return listing[: TIME.size] + id_.encode()
+
+
+def write_rows(rows: Rows, listing: bytes, queue: str, id_: str, state: int, value: bytes | None) -> None:
+    """Add a task's rows in a state (`value` is empty), or remove them (None). A task without a listing has none."""
+    if listing:
+        head, tail = _STATES[state], b"%b\0%b%b" % (queue.encode(), listing[:8], id_.encode())
+        for at in range(_HEAD.size, len(listing), _SELECTION_BYTES):
+            rows.put(head + listing[at : at + _SELECTION_BYTES] + tail, value)

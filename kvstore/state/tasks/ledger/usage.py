@@ -1,0 +1,57 @@
+"""How many bytes each queue stores, for the quotas of queues. From LEVEL_TASK_INDEX on.
+
+    v QUEUE               -> BYTES PRUNABLE
+
+The bytes are those of the queue's indexed tasks with their results, errors and journals, of its schedules, and of its
+tasks in staged groups. The prunable bytes are the part that pruning (deletion.py) could free.
+"""
+
+from struct import Struct
+from typing import Final, final
+
+from kvstore.state.tasks.ledger.storage import Rows, all_rows
+
+_USAGE: Final = b"v"
+_SIZES: Final = Struct(">qq")
+_SUMS_MAX: Final = 4096  # the sums of removed quotas are forgotten only when there are this many
+
+
+@final
+class Usage:
+    def __init__(self, rows: Rows) -> None:
+        self._rows = rows
+        self.stored: dict[str, int] = {}  # by queue; queues that store nothing are absent
+        self.prunable: dict[str, int] = {}
+        self.changed: set[str] = set()  # the queues whose rows `flush` must write
+        self._sums: dict[bytes, int] = {}  # caches `under`
+        self._lengths: set[int] = set()  # of the prefixes in `_sums`
+        for row, value in all_rows(rows, _USAGE):
+            queue = row[1:].decode()
+            self.stored[queue], self.prunable[queue] = _SIZES.unpack(value)
+
+    def add(self, queue: str, size: int, prunable: int = 0) -> None:
+        self.stored[queue] = self.stored.get(queue, 0) + size
+        self.prunable[queue] = self.prunable.get(queue, 0) + prunable
+        self.changed.add(queue)
+        if self._sums:
+            name = queue.encode()
+            for length in self._lengths:
+                if length <= len(name) and name[:length] in self._sums:
+                    self._sums[name[:length]] += size
+
+    def under(self, prefix: bytes) -> int:
+        """Return the bytes of all queues whose names begin with `prefix`."""
+        if prefix not in self._sums:
+            if len(self._sums) == _SUMS_MAX:
+                self._sums, self._lengths = {}, set()
+            self._sums[prefix] = sum([size for name, size in self.stored.items() if name.encode().startswith(prefix)])
+            self._lengths.add(len(prefix))
+        return self._sums[prefix]
+
+    def flush(self) -> None:
+        for queue in self.changed:
+            stored, prunable = self.stored[queue], self.prunable[queue]
+            self._rows.put(_USAGE + queue.encode(), _SIZES.pack(stored, prunable) if stored or prunable else None)
+            if not (stored or prunable):
+                del self.stored[queue], self.prunable[queue]
+        self.changed = set()

@@ -1,0 +1,86 @@
+"""Applies the prefix quotas under kvstore/tasks/ to the queues.
+
+Above a quota's limit, new work is refused. Work that is under way goes on, so that the queues can drain, but it may add
+steps, results and follow-up tasks without end. So above twice the limit it is *held back*: it gets the error of a rate
+limit, after which workers wait and try again instead of failing the attempt.
+
+Until all tasks are indexed, the usage is what the leader has measured (server/maintenance/quota_backlog.py), and
+nothing is held back.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from kvstore.common.reserved import QUEUE_KEYS
+from kvstore.errors import rate_limited
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.tasks_pb2 import Task, TaskCommand
+from kvstore.state.prefix_quotas import backlog_refusal, is_backlog_full, shown_prefix
+from kvstore.state.tasks.index import TASK_BYTES
+from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.options import with_handlers
+
+HELD_BACK_SHARE: Final = 2
+RETRY_MS: Final = 1000
+SHORT_ERROR_LENGTH: Final = 200  # how much of an error is stored while its queue is held back
+
+
+def full_prefix(tasks: Lifecycle, group: WriteGroup, queues: Iterable[str], share: int = 1) -> bytes | None:
+    """Return the prefix of a quota that covers one of the queues and holds more than `share` times its limit."""
+    quotas, is_exact = group.quotas, tasks.ledger.totals.is_indexed
+    if quotas is None or not (is_exact or share == 1):
+        return None
+    for queue in sorted(set(queues)):
+        for prefix in quotas.covering(QUEUE_KEYS + queue.encode()):
+            quota = quotas.quota(prefix)
+            if not (is_exact and prefix.startswith(QUEUE_KEYS)):
+                if share == 1 and is_backlog_full(quota):
+                    return prefix
+            elif 0 < share * quota.max_bytes < tasks.ledger.usage.under(prefix.removeprefix(QUEUE_KEYS)):
+                return prefix
+    return None
+
+
+def queues_of(wanted: Iterable[Task]) -> list[str]:
+    return [task.queue for task in with_handlers(wanted)]
+
+
+def check_new(tasks: Lifecycle, group: WriteGroup, wanted: Iterable[Task]) -> None:
+    """Check the tasks that a submission would create, and their failure handlers. Raises KvError."""
+    if group.quotas is not None and (prefix := full_prefix(tasks, group, queues_of(wanted))) is not None:
+        raise backlog_refusal(group.quotas, prefix)
+
+
+def hold_back(tasks: Lifecycle, group: WriteGroup, queues: Iterable[str]) -> None:
+    """Check the queues to which work that is under way would add. Raises KvError."""
+    if group.quotas is not None and (prefix := full_prefix(tasks, group, queues, HELD_BACK_SHARE)) is not None:
+        group.quotas.count_refusal(prefix)
+        limit = group.quotas.quota(prefix).max_bytes
+        reason = f"the tasks of {shown_prefix(prefix)} have more than twice its quota of {limit} bytes"
+        raise rate_limited(reason, RETRY_MS)
+
+
+def growing_queues(tasks: Lifecycle, command: TaskCommand) -> list[str]:
+    """Return the queues to which a completion or a step would add more than a small result."""
+    wanted = command.complete
+    if (held := tasks.ledger.held.get(wanted.token)) is None:
+        return []
+    grows = wanted.checkpoint.HasField("entry") or len(wanted.result) > TASK_BYTES
+    return queues_of(wanted.tasks) + [held.queue] * (grows and bool(held.listing))
+
+
+def check_command(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> None:
+    """Apply the quotas to any command but a submission, which may turn out to be a repeat. Raises KvError."""
+    if group.quotas is None or not tasks.ledger.totals.is_indexed:
+        return
+    if command.HasField("complete"):
+        hold_back(tasks, group, growing_queues(tasks, command))
+    elif command.HasField("set_schedule"):
+        wanted = command.set_schedule.schedule
+        before = tasks.schedules.get(wanted.name)
+        if before is None or before.task.queue != wanted.task.queue or before.task.ByteSize() < wanted.task.ByteSize():
+            check_new(tasks, group, [wanted.task])
+    elif command.HasField("fail") and (held := tasks.ledger.held.get(command.fail.token)) is not None:
+        error = command.fail.error
+        if len(error) > SHORT_ERROR_LENGTH and full_prefix(tasks, group, [held.queue], HELD_BACK_SHARE) is not None:
+            command.fail.error = f"(cut, because the queue is far above its quota) {error[-SHORT_ERROR_LENGTH:]}"

@@ -1,0 +1,52 @@
+"""Recomputes the index of tasks and the usage of queues from the tasks themselves, to check what apply has kept."""
+
+from collections import Counter
+from struct import unpack
+
+from kvstore.pb.tasks_pb2 import DONE, FAILED, RUNNING, TaskSchedule, TaskSubmitRequest
+from kvstore.state.tasks import index
+from kvstore.state.tasks.consumer_groups import is_subscription
+from kvstore.state.tasks.journals import journal_bytes, read_head
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.ledger.storage import all_rows
+from kvstore.state.tasks.reads import TASKS, read_end, read_status
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.schedules import SCHEDULES
+from kvstore.state.tasks.staging import PARTS
+from kvstore.state.tasks.totals import count_totals
+
+
+def assert_index_matches(store):
+    rows = TaskRows(store)
+    if not count_totals(rows).is_indexed:
+        return
+    expected, stored, prunable = set(), Counter(), Counter()
+    for row, _ in all_rows(rows, TASKS):
+        status = read_status(store, row[1:].decode())
+        task, end = status.task, read_end(rows, status.task.id)
+        is_message = is_subscription(task.queue)
+        if is_message and status.state != FAILED and not (end and end.listing):
+            continue
+        stored[task.queue] += index.TASK_BYTES + (0 if is_message else task.ByteSize())
+        if end is not None:
+            stored[task.queue] += len(end.result) + end.error_size
+            prunable[task.queue] += end.prunable_bytes
+            assert not end.prunable_bytes or (end.state == DONE and not task.keep_ms)
+        elif (delivery := Ledger.read(rows, task.id)) is not None:
+            stored[task.queue] += delivery.error_bytes
+        if (head := read_head(rows, task.id)) is not None:
+            stored[task.queue] += journal_bytes(head)
+        selections = [index.ALL, index.selection(index.BY_NAME, task.name), *[index.WORKFLOWS] * task.is_workflow]
+        selections += [index.selection(index.BY_PARENT, task.parent.id)] * task.HasField("parent")
+        state = index.PRUNABLE if end is not None and end.prunable_bytes else status.state
+        position = index.inverted(end.time if is_message else task.submitted) + task.id.encode()
+        expected |= {index.series(state, one, task.queue) + position for one in selections if state != RUNNING}
+    for row, _ in all_rows(rows, SCHEDULES):
+        schedule = TaskSchedule.FromString(rows.get_large(row))
+        stored[schedule.task.queue] += schedule.ByteSize()
+    for row, _ in all_rows(rows, PARTS):
+        for task in TaskSubmitRequest.FromString(rows.get_large(row)).tasks:
+            stored[task.queue] += task.ByteSize() + index.TASK_BYTES
+    assert {row for row, _ in all_rows(rows, b"y")} == expected
+    usage = {row[1:].decode(): unpack(">qq", value) for row, value in all_rows(rows, b"v")}
+    assert usage == {queue: (size, prunable[queue]) for queue, size in stored.items()}
