@@ -46,6 +46,7 @@ from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import TIMERS
 from kvstore.state.topics import dispatch, gaps
+from kvstore.state.topics import quotas as subscription_quotas
 from kvstore.state.topics.subscriptions import (
     add_dead_letter,
     check_consumer,
@@ -225,6 +226,8 @@ class Tasks:
         if self.lifecycle.is_guarded:
             check_room(command, self._rows, self.ledger)
         quotas.check_command(self.lifecycle, group, command)
+        if group.quotas is not None and self.lifecycle.has_index:
+            subscription_quotas.check_command(self.ledger, group.quotas, command)
 
 
 def _set_queue(tasks: Lifecycle, wanted: TaskSetQueueRequest, now: int) -> None:

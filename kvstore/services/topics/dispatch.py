@@ -22,12 +22,15 @@ from contextlib import aclosing
 from hashlib import blake2b
 from typing import Final, final
 
+import structlog
+
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.offsets import END_OF_REVISION
 from kvstore.common.topics import order_of
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.log import StoredEvent, events_of
+from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import DeferredKey, DeferredKeys, Fed, Subscription, TaskCommand, TasksFeed
 from kvstore.server.server import KvServer
@@ -37,7 +40,10 @@ from kvstore.state.command import Op
 from kvstore.state.tasks.consumer_groups import OFFSET_ADVANCED, next_revision
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.topics.gaps import row_after
+from kvstore.state.topics.quotas import exceeded, limits_of
 from kvstore.state.topics.selection import is_of_kind, is_wanted, pattern_of
+
+log = structlog.get_logger(__name__)
 
 WINDOW: Final = 1000  # maximum number of messages in a group's queue; it is refilled when half empty
 FED_MAX: Final = 500  # messages in one log entry
@@ -46,6 +52,7 @@ KEY_BYTES_MAX: Final = 1024  # message keys are truncated to this length in task
 PASSED_MAX: Final = 10_000  # the offset is advanced after this many revisions, even if none had a message
 READS_MAX: Final = 16  # maximum number of subscriptions reading events at once; each holds values in memory
 CALM_POLLS: Final = 8  # after finding no key to defer, a stalled dispatcher skips this many polls
+QUOTA_POLL_SECONDS: Final = 0.25
 
 Bounds = tuple[bytes, bytes | None]
 
@@ -83,6 +90,7 @@ class Dispatcher:
         self._drained = 0  # how many messages left the queue between the last two polls
         self._calm = 0  # polls still to skip before looking for keys to defer again
         self._overflow = 0  # extra window space for messages queued behind another message with the same key
+        self._is_over_quota = False
 
     async def run(self) -> None:
         """Dispatch until an error occurs, which is raised in an ExceptionGroup."""
@@ -174,10 +182,25 @@ class Dispatcher:
 
     def _room(self) -> int:
         """Return how many more changes the queue can take."""
+        if self._is_held_back():
+            return 0
         exempt = sum(self._shares.values())
         if self._overflow:
             exempt = max(exempt, min(self._overflow, self._behind()))
         return WINDOW + min(exempt, DEFERRED_MAX * WINDOW) - fed(self._ledger, self._queue)
+
+    def _is_held_back(self) -> bool:
+        """Whether a quota keeps messages in their topic, for too many dead letters, or for lack of consumers."""
+        store, queue = self._server.store, self._ledger.queues.get(self._queue)
+        if not store.quotas.prefixes or queue is None or store.feature_level < schema.LEVEL_TASK_INDEX:
+            return False
+        limits = limits_of(QuotaChanges(store.quotas), self._queue)
+        if limits and not queue.listeners:
+            return True
+        was_over, self._is_over_quota = self._is_over_quota, exceeded(self._ledger, limits) is not None
+        if self._is_over_quota and not was_over:
+            log.warning("dispatch waits because dead letters exceed their quota", subscription=self._source.name)
+        return self._is_over_quota
 
     def _behind(self) -> int:
         queue = self._ledger.queues.get(self._queue)
@@ -210,6 +233,8 @@ class Dispatcher:
         queue, before = self._ledger.queues.get(self._queue), self._polled
         self._polled = fed(self._ledger, self._queue)
         self._calm = max(self._calm - 1, 0)
+        if queue is not None and queue.listeners:
+            self.wake_if_room()  # a quota may have been raised, or freed by another subscription
         if queue is None or not before or self._calm:
             return
         if queue.listeners and not queue.row.paused and queue.row.waiting < _busy_min() <= queue.row.behind:
@@ -258,6 +283,8 @@ class Dispatcher:
         source, bounds = self._source, self._bounds
         while True:
             await self._wait_until_finished(order)
+            while self._is_held_back():  # noqa: ASYNC110
+                await asyncio.sleep(QUOTA_POLL_SECONDS)
             async with self._proposing:
                 self._check_unchanged()
                 after = next(key.place for key in source.deferred if key.order == order)

@@ -6,9 +6,11 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.client import Client, txn
 from kvstore.client.errors import InvalidRequest, NoSpace, QuotaExceeded, RateLimited
+from kvstore.mvcc import schema
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task, TaskAddDeadLetterRequest
 from kvstore.server.maintenance import quota_backlog
@@ -83,6 +85,25 @@ async def test_consumer_may_exceed_a_backlog_quota_only_for_the_topic_that_it_dr
         with pytest.raises(QuotaExceeded, match="backlog"):
             await messages.done(message, [txn.put("kvstore/topics/clicks/ann", "1")])
         assert await messages.done(message, [txn.put(ORDERS + "ann", "1")])
+
+
+async def test_group_waits_while_its_dead_letters_exceed_the_quota_and_then_goes_on(
+    member: Any, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatch, "WINDOW", 4)
+    await member.server.features.require_level("this test", schema.LEVEL_TASK_INDEX)
+    await client.set_prefix_quota("kvstore/subscriptions/mail", max_bytes=1000)
+    await publish(client, range(1), key="")
+    with capture_logs() as logged:
+        async with client.consume("mail", topic="orders") as messages:
+            reader = aiter(messages)
+            dead = await anext(reader)
+            await messages.failed(dead, "e" * 1000, final=True)
+            await publish(client, range(1, 2), key="")
+            await until(lambda: any("dispatch waits" in line["event"] for line in logged))
+            assert dispatch.fed(member.server.tasks.ledger, "kvstore/subscription/mail") == 0
+            await client.set_prefix_quota("kvstore/subscriptions/mail", max_bytes=2000)
+            assert (await anext(reader)).value == b"1"
 
 
 async def test_max_keys_is_rejected_for_a_quota_on_queues(client: Client) -> None:
