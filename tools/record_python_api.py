@@ -35,7 +35,7 @@ SECTIONS: Final = {
     },
     "Tasks": {
         "kvstore.tasks": "App SyncApp TaskFunction Handle current Attempt Change Worker TaskFailed TaskCancelled "
-        "FailedTask Retry NonRetryable InvalidOption InlineAttempt",
+        "FailedTask Retry NonRetryable InvalidOption InlineAttempt AttemptOutcome",
         "kvstore.tasks.function": "TaskOptions",
         "kvstore.tasks.app": "ScheduleOptions Transaction",
     },

@@ -74,6 +74,9 @@ def worker(
     sync_schedules: Annotated[
         bool, typer.Option(help="Store the schedules that the app declares, and delete those that it no longer does.")
     ] = True,
+    metrics_address: Annotated[
+        str, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics at /metrics, and a probe at /livez.")
+    ] = "",
 ) -> None:
     """Run a task worker until SIGTERM or Ctrl-C.
 
@@ -112,6 +115,7 @@ def worker(
         task_logger=worker_log.fast_logger(standard_log),
         until_empty=until_empty,
         sync_schedules=sync_schedules,
+        metrics_address=metrics_address,
     )
     raise typer.Exit(worker_process.run(found, made, sources))
 

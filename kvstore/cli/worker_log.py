@@ -36,6 +36,7 @@ def set_up(level: str | None, package: str) -> object:
     (handler,) = logging.root.handlers
     assert isinstance(handler.formatter, structlog.stdlib.ProcessorFormatter)
     handler.formatter.processors = [_add_fields, *handler.formatter.processors]
+    structlog.get_config()["processors"].insert(1, structlog.contextvars.merge_contextvars)
     structlog.get_config()["processors"].insert(-1, lambda _logger, _method, event: Event(event))
     handler.addFilter(lambda record: not _is_printed_by_app(record, handler))
     _yield_to_basic_config(handler)
@@ -54,7 +55,21 @@ def _add_fields(_: object, __: str, event: Any) -> Any:
         extra = {str(key): repr(value) for key, value in extra.items()}
     if getattr(record, "kvstore_task_id", ""):
         extra.update(task=record.kvstore_task_id, name=record.kvstore_task_name, attempt=record.kvstore_task_attempt)
-    return extra | event
+    return extra | _unpacked(event)
+
+
+def _unpacked(event: dict[str, Any]) -> dict[str, Any]:
+    """If the app's own structlog configuration has rendered the message as JSON, return its fields instead."""
+    with suppress(ValueError, RecursionError):
+        if isinstance(text := event["event"], str) and text.startswith("{"):
+            fields: dict[str, Any] = json.loads(text)
+            if message := next((name for name in ("event", "msg", "message") if name in fields), None):
+                event = event | {"event": fields.pop(message)}
+                fields.pop("exc_info", None)  # it would name the exception that is being handled now
+                if sys.stderr.isatty():  # the console's renderer takes these only as text
+                    fields |= {name: str(fields[name]) for name in ("exception", "stack") if name in fields}
+                return fields | event
+    return event
 
 
 def _is_printed_by_app(record: logging.LogRecord, ours: logging.Handler) -> bool:

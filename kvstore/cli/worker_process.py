@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn, ParamSpec, TypeVar, final
 
 from kvstore.cli.process import end
 from kvstore.cli.reload import Sources, restart
+from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import ClientError
 from kvstore.common.event_loop import loop_factory
 from kvstore.tasks import App, Worker
@@ -101,7 +102,9 @@ def _exit_code(working: "asyncio.Task[None]") -> int:
         print("kvstore: a hook or library cancelled the worker's own asyncio tasks", file=sys.stderr)
         return 1
     error = working.exception()
-    if isinstance(error, ClientError):
+    if isinstance(error, InvalidOption):
+        print(f"kvstore: {error.message}", file=sys.stderr)
+    elif isinstance(error, ClientError):
         print(f"kvstore: the cluster rejected this worker: {error.message}", file=sys.stderr)
     elif error is not None:
         traceback.print_exception(error)

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-from kvstore.client import txn
+from kvstore.client import tracing, txn
 from kvstore.client.calls import Calls
 from kvstore.client.errors import Unimplemented
 from kvstore.client.task_ids import is_generated
@@ -38,6 +38,7 @@ async def commit(
     operations, tasks = split_tasks(then)
     request = txn.txn(when, operations, otherwise)
     write: Callable[..., Any] = partial(calls.mutate, key=idempotency_key)
+    sending = partial(tracing.sending, calls=calls, has_own_key=idempotency_key is not None)
     await require_features(calls, tasks, request, timeout)
     if tasks:
         await calls.require_level(levels.TRANSACTIONS, "tasks in `txn`", timeout)
@@ -45,13 +46,16 @@ async def commit(
         for task in wanted.tasks:
             if idempotency_key and is_generated(task.id):
                 task.id = ""  # let the cluster choose the id, so that a repeated request is identical
-        return _with_tasks(then, await write(lambda e: e.tasks.Submit, wanted, timeout))
+        with sending(wanted):
+            return _with_tasks(then, await write(lambda e: e.tasks.Submit, wanted, timeout))
     call: Callable[..., Any] = calls.read if txn.reads_only(request) else write
     if not isinstance(request, KeysTxnRequest):
-        return TxnResult.of(await call(lambda e: e.kv.Txn, request, timeout))
+        with sending(request):
+            return TxnResult.of(await call(lambda e: e.kv.Txn, request, timeout))
     if keeps_ttl(request):
         await calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
-    return TxnResult.of(await of_keys_service(call(lambda e: e.keys.Txn, request, timeout)))
+    with sending(request):
+        return TxnResult.of(await of_keys_service(call(lambda e: e.keys.Txn, request, timeout)))
 
 
 async def require_features(calls: Calls, tasks: Iterable[Task], request: AnyTxn | None, timeout: float | None) -> None:

@@ -39,6 +39,7 @@ from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.topics.inbox import Inbox
 from kvstore.client.topics.options import SubscriptionOptions, subscription_request
 from kvstore.client.topics.throttling import until_admitted
+from kvstore.client.tracing import ConsumerSpans
 from kvstore.client.types import Message
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb import tasks_pb2 as pb
@@ -117,6 +118,7 @@ class Consumer:
         self._inbox = Inbox(client, task_calls, QUEUE + request.subscription.name, prefetch, ttl, on_gap)
         self._acked: list[tuple[str, int]] = []  # the task id and fencing token of each unsent acknowledgement
         self._flushing: asyncio.Task[None] | None = None
+        self._spans = ConsumerSpans("messaging.consumer.group.name", request.subscription.name)
 
     async def __aenter__(self) -> Self:
         if self._request.subscription.key or self._request.subscription.pattern:
@@ -128,6 +130,7 @@ class Consumer:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Send pending acknowledgements, and return the other messages to the group."""
+        self._spans.close(error)
         if self._flushing is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._timeout):
@@ -136,7 +139,10 @@ class Consumer:
         if error is None:
             self._inbox.check()
 
-    async def __aiter__(self) -> AsyncIterator[Message]:
+    def __aiter__(self) -> AsyncIterator[Message]:
+        return self._spans.around_async(self._messages())
+
+    async def _messages(self) -> AsyncIterator[Message]:
         while (item := self._poll() or await self._next()) is not None:
             if isinstance(item, PendingGap):
                 await item.report()
@@ -234,4 +240,5 @@ class Consumer:
         wait = None if delay is None else duration_ms("delay", delay) / 1000
         if (message.task, message.token) in self._acked:
             return  # already acknowledged; a failure report could overtake the batched acknowledgement
+        self._spans.failed(message, error)
         await self._inbox.fail(message.task, message.token, error_text(error), is_final=final, delay=wait)

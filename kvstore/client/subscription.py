@@ -33,6 +33,7 @@ from kvstore.client.topics.ordered.subscriber import UNREGISTERED, Subscriber
 from kvstore.client.topics.ordered.turn import NO_OFFSET, RETRY_SECONDS, Turn
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.throttling import until_admitted
+from kvstore.client.tracing import ConsumerSpans
 from kvstore.client.types import Bytes, Change, Message, key_range
 from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
@@ -102,6 +103,7 @@ class Subscription:
         self._ttl = ttl
         self._session = SubscriptionSession(client, ttl)
         self._loops = LoopGuard()
+        self._spans = ConsumerSpans("messaging.destination.subscription.name", name)
         self._is_left = True
         self._is_registered = False
         self._active: Subscriber | None = None
@@ -123,6 +125,7 @@ class Subscription:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Commit pending acknowledgements. An exception counts as a failure of the change that was being handled."""
+        self._spans.close(error)
         await self._leave(failure_of(error))
         refused = self._subscriber.turn.error
         if error is None and refused is not None and not isinstance(refused, SessionExpired | Unavailable):
@@ -233,7 +236,7 @@ class Subscription:
 
     def __aiter__(self) -> AsyncIterator[Change]:
         """Yield the changes after the offset. Raises `RuntimeError` while another task is iterating."""
-        return self._loops.admit(self._changes(), asyncio.current_task())
+        return self._loops.admit(self._spans.around_async(self._changes()), asyncio.current_task())
 
     async def _changes(self) -> AsyncIterator[Change]:
         await self._restart()
@@ -318,4 +321,6 @@ class Subscription:
         delay: the time until the next attempt, instead of the backoff.
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
-        await self._subscriber.failed(self._subscriber.own(change), error_text(error), is_final=final, delay=wait)
+        own = self._subscriber.own(change)
+        self._spans.failed(own, error)
+        await self._subscriber.failed(own, error_text(error), is_final=final, delay=wait)

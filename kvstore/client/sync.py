@@ -47,6 +47,7 @@ from kvstore.common.client_urls import default_endpoints
 from kvstore.rpc import ChannelTls
 
 T = TypeVar("T")
+_C = TypeVar("_C", Consumer, Subscription)
 
 
 class SyncAuthCalls(Blocking[AuthCalls]):
@@ -257,7 +258,15 @@ class SyncLock(_Leased[Lock]):
         return self._target.header
 
 
-class SyncSubscription(BlockingContext[Subscription]):
+class _Consuming(BlockingContext[_C]):
+    def __exit__(self, *error: Any) -> None:
+        try:
+            super().__exit__(*error)
+        finally:
+            self._target._spans.leave()  # the loop's thread has only a copy of this thread's trace context
+
+
+class SyncSubscription(_Consuming[Subscription]):
     """The blocking form of `Subscription`. It can be iterated once."""
 
     done = blocking(Subscription.done)
@@ -266,7 +275,7 @@ class SyncSubscription(BlockingContext[Subscription]):
 
     def __iter__(self) -> Iterator[Change]:
         """Yield the changes after the offset. Raises `RuntimeError` while another thread is iterating."""
-        return self._reach()[1]._loops.admit(self._changes())
+        return self._reach()[1]._loops.admit(self._target._spans.around(self._changes()))
 
     def _changes(self) -> Iterator[Change]:
         """Yield the changes. Do not read ahead, because the subscription must know which change is being handled."""
@@ -288,7 +297,7 @@ class SyncSubscription(BlockingContext[Subscription]):
         return self._target.is_caught_up
 
 
-class SyncConsumer(BlockingContext[Consumer]):
+class SyncConsumer(_Consuming[Consumer]):
     """The blocking form of `Consumer`. It can be iterated once."""
 
     done = blocking(Consumer.done)
@@ -296,6 +305,9 @@ class SyncConsumer(BlockingContext[Consumer]):
     failed = blocking(Consumer.failed)
 
     def __iter__(self) -> Iterator[Message]:
+        return self._target._spans.around(self._messages())
+
+    def _messages(self) -> Iterator[Message]:
         thread, consumer = self._reach()
         # Nothing is read ahead, because taking a message from the consumer starts its attempt.
         while (item := consumer._poll() or thread.run(consumer._next())) is not None:

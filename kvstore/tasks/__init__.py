@@ -23,6 +23,7 @@ from kvstore.tasks.change import Attempt, Change, current
 from kvstore.tasks.errors import FailedTask, NonRetryable, Retry, TaskCancelled, TaskFailed
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.handle import Handle
+from kvstore.tasks.hooks import AttemptOutcome
 from kvstore.tasks.inline import InlineAttempt
 from kvstore.tasks.sync import SyncApp
 
@@ -38,6 +39,7 @@ else:
 __all__ = [
     "App",
     "Attempt",
+    "AttemptOutcome",
     "Change",
     "FailedTask",
     "Handle",

@@ -215,6 +215,16 @@ class App:
         self.hooks.task.append(hook)
         return hook
 
+    def on_outcome(self, hook: H) -> H:
+        """Register a function that gets an `AttemptOutcome` after each attempt, however that has ended.
+
+        It runs on the worker's event loop, also for an isolated task, so it must not block. Its exceptions are logged.
+        """
+        if is_async(hook) or inspect.isgeneratorfunction(hook):
+            raise TypeError("an outcome hook must be a plain function; it can start an asyncio task")
+        self.hooks.outcome.append(hook)
+        return hook
+
     async def submit(
         self, function: TaskFunction[P, R] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:

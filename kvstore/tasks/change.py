@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import cached_property
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, Unpack
 
 from kvstore.client import txn as ops
@@ -342,6 +343,8 @@ class Transaction(Change):
 class Attempt(Change):
     """One execution of a task, returned by `current()`. Its writes are committed when the task completes."""
 
+    _task = Task()  # the source of `headers`, which are decoded only on demand
+
     def __init__(
         self,
         id_: str,
@@ -371,6 +374,11 @@ class Attempt(Change):
         self._payload = b""
         self._is_stopping: Callable[[], bool] = bool  # whether the worker is stopping
         self._run_cache: Any = None  # the worker's `RunCache`
+
+    @cached_property
+    def headers(self) -> dict[str, str]:
+        """The headers with which the task was submitted. In a step, those of the run."""
+        return {header.name: header.value for header in self._task.headers}
 
     def progress(self, text: object) -> None:
         """Report progress such as "3/10" or "40%", which `kvctl task` shows. Any other value is converted to text."""

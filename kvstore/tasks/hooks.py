@@ -1,11 +1,11 @@
-"""Hooks: code that runs around a worker, each of its processes, and each attempt.
+"""Hooks: code that runs around a worker, each of its processes and each attempt, or gets the outcome of each attempt.
 
-A hook is a generator function with one `yield`, a function that returns a context manager, or a plain function that
-runs beforehand. Hooks nest in the order of their registration, with the first one outermost.
+A hook that runs around something is a generator function with one `yield`, a function that returns a context manager,
+or a plain function that runs beforehand. Hooks nest in the order of their registration, with the first one outermost.
 """
 
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -14,9 +14,34 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
 )
-from typing import Any, TypeAlias, final
+from dataclasses import dataclass
+from typing import Any, Literal, TypeAlias, final
 
 Hook: TypeAlias = Callable[..., Any]
+OutcomeKind: TypeAlias = Literal[
+    "completed", "suspended", "retry", "released", "cancelled", "raised", "timed_out", "crashed", "refused", "lost"
+]
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptOutcome:
+    """How an attempt has ended. The hooks of `App.on_outcome` get it."""
+
+    id: str  # the task's id
+    name: str
+    queue: str
+    number: int  # the attempt's number, starting at 1
+    headers: Mapping[str, str]
+    kind: OutcomeKind
+    state: str  # the task's state afterwards, as in `TaskInfo`: "failed" is dead-lettered; "" if it is unknown
+    seconds: float  # how long the function has run; 0 if it has not started
+    error: str  # the error that the task shows
+    exception: BaseException | None  # what the function has raised, unless it is isolated
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether something went wrong: the kind is "raised", "timed_out", "crashed", "refused" or "lost"."""
+        return self.kind in ("raised", "timed_out", "crashed", "refused", "lost")
 
 
 @final
@@ -27,6 +52,7 @@ class Hooks:
         self.worker: list[Hook] = []
         self.process: list[Hook] = []
         self.task: list[Hook] = []
+        self.outcome: list[Hook] = []
 
     @property
     def modules(self) -> list[str]:

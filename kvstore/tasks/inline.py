@@ -28,7 +28,7 @@ class InlineAttempt(Attempt):
     No hooks run, and nothing is committed: conditions stay in `compares`, unevaluated, and follow-up tasks in `tasks`.
 
     keys: the keys that the function can read.
-    number, results, failure: the values of these attributes of `current()`.
+    number, results, failure, headers: the values of these attributes of `current()`.
     """
 
     def __init__(
@@ -38,11 +38,13 @@ class InlineAttempt(Attempt):
         number: int = 1,
         results: Sequence[Any] = (),
         failure: FailedTask | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> None:
         self.reported: list[str] = []  # the texts that were passed to `progress`
         self._keys = {to_bytes(key): to_bytes(value) for key, value in (keys or {}).items()}
         super().__init__(new_id(), number, self.reported.append, results, token=number)
         self.failure = failure
+        self.headers = dict(headers or {})
 
     def run(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function and return its result. A coroutine function gets an event loop of its own."""

@@ -11,8 +11,8 @@ from typing import Any, Final, TypedDict
 from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_ms
 from kvstore.client.task_ids import is_chosen
 from kvstore.common.reserved import QUALIFIED_ID, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import FUNCTION_BYTES_MAX, NAME_BYTES_MAX, handler_problem
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.common.task_rules import FUNCTION_BYTES_MAX, HEADER_BYTES_MAX, HEADERS_MAX, NAME_BYTES_MAX, handler_problem
+from kvstore.pb.tasks_pb2 import Task, TaskHeader
 
 
 class TaskOptions(TypedDict, total=False):
@@ -34,6 +34,7 @@ class TaskOptions(TypedDict, total=False):
     deadline: Duration  # the task fails if not done within this time after it was first due, even with retries left
     on_failure: Task | Callable[[], Any] | None  # the task or task function to submit if this task is dead-lettered
     allow_failures: bool  # for a group's final task: run even if other tasks failed or were cancelled
+    headers: Mapping[str, str]  # metadata, which the function finds in `current().headers`
 
 
 _DURATIONS: Final = {option for option, hint in TaskOptions.__annotations__.items() if hint == Duration}
@@ -60,9 +61,9 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
             if value is not None:
                 task.on_failure.CopyFrom(_handler(value))
         elif option == "allow_failures":
-            if not isinstance(value, bool):
-                raise InvalidOption(f"allow_failures must be True or False, not {value!r:.200}")
-            task.allow_failures = value
+            task.allow_failures = _flag(option, value)
+        elif option == "headers":
+            task.headers.extend(_headers(value))
         else:
             similar = get_close_matches(option, TaskOptions.__annotations__, 1)
             raise InvalidOption(f"there is no option {option}" + (f"; did you mean {similar[0]}?" if similar else ""))
@@ -81,6 +82,26 @@ def _handler(value: Any) -> Task:
     if problem := handler_problem(handler):
         raise InvalidOption(problem)
     return handler
+
+
+def _flag(option: str, value: object) -> bool:
+    if not isinstance(value, bool):
+        raise InvalidOption(f"{option} must be True or False, not {value!r:.200}")
+    return value
+
+
+def _headers(value: object) -> list[TaskHeader]:
+    texts = [*value, *value.values()] if isinstance(value, Mapping) else []
+    if not isinstance(value, Mapping) or "" in value or not all(isinstance(text, str) for text in texts):
+        raise InvalidOption(f"headers must map names that are not empty to text, not {value!r:.200}")
+    try:
+        size = len("".join(texts).encode())
+    except UnicodeError as error:
+        raise InvalidOption(f"headers must be valid Unicode: {error}") from None
+    if len(value) > HEADERS_MAX or size > HEADER_BYTES_MAX:
+        limit = f"{HEADERS_MAX} headers with {HEADER_BYTES_MAX} bytes"
+        raise InvalidOption(f"a task can have {limit}, but this one has {len(value)} with {size} bytes")
+    return [TaskHeader(name=name, value=text) for name, text in sorted(value.items())]  # equal headers, equal requests
 
 
 def _count(option: str, value: Any) -> int:

@@ -109,7 +109,7 @@ app.task(name="child", isolated=True)(shout)
 app.task(name="thread")(shout)
 """
 LOGGING = """
-import logging, os
+import logging, os, structlog
 from kvstore.tasks import App
 
 logging.info("this must not choose the format")
@@ -121,6 +121,10 @@ else:
     logging.getLogger("filed").addHandler(logging.FileHandler("file"))
     logging.getLogger("filed").info("paid", extra={"order": 7})
     logging.info("odd", extra={"cells": {(0, 0): 1}})
+    with structlog.contextvars.bound_contextvars(user="ann"):
+        structlog.get_logger().info("bound")
+    structlog.configure([structlog.processors.JSONRenderer()])
+    structlog.get_logger().info("rendered", order=8)
 app = App()
 
 @app.task
@@ -181,7 +185,7 @@ async def test_worker_survives_misbehaving_tasks_and_stops_gracefully(app: App, 
     assert not any(map(is_alive, everyone + processes))
 
     lines = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
-    assert [line["msg"] for line in lines if line.get("task") == ping.id] == ["task started", "task succeeded"]
+    assert [line["msg"] for line in lines if line.get("task") == ping.id] == ["task started", "task completed"]
     assert all(list(line)[:4] == ["level", "ts", "logger", "msg"] for line in lines)
     assert any("time.sleep(3600)" in line.get("exception", "") for line in lines), "the log shows what blocked"
 
@@ -216,8 +220,10 @@ async def test_log_lines_name_their_task_in_any_format(app: App, start: Start, t
         assert [log.count(line.format(task)) for task in tasks] == [1, 1, 1], log
     assert {line for line in log.splitlines() if "printed once" in line} == {"printed once"}
     assert '"msg": "paid", "order": 7}' in log
+    for fields in ('"msg": "bound", "user": "ann"}', '"msg": "rendered", "order": 8}'):
+        assert fields in log
     assert '"msg": "odd", "cells": "{(0, 0): 1}"}' in log
-    assert f"0 task succeeded task='{tasks[0].id}'" in log
+    assert f"0 task completed task='{tasks[0].id}'" in log
 
 
 async def test_output_of_an_isolated_task_is_kept_when_its_process_dies(

@@ -3,9 +3,9 @@
 import warnings
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, final
 
+from kvstore.client import tracing
 from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.commits import require_features, txn_field, txn_result
@@ -74,7 +74,8 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             if task.unique_key or task.keep_ms or not is_generated(task.id):
                 write = self._write
         request = pb.TaskSubmitRequest(tasks=tasks, **await self._field(txn, timeout))
-        response = await write(lambda e: e.tasks.Submit, request, timeout)
+        with tracing.sending(request, self._calls):
+            response = await write(lambda e: e.tasks.Submit, request, timeout)
         ids = tuple(response.ids[:])
         # Below feature level 4, the response does not list the duplicates.
         duplicates = [tasks[at].id for at in response.duplicates] or [
@@ -108,7 +109,11 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         if len({task.id for task in (last, *tasks)}) <= len(tasks):
             raise InvalidOption("two tasks of the group have the same id")
         await require_features(self._calls, (last, *tasks), None, timeout)
-        send = partial(self._write, lambda e: e.tasks.Submit, timeout=timeout)
+
+        async def send(request: pb.TaskSubmitRequest) -> pb.TaskSubmitResponse:
+            with tracing.sending(request, self._calls):
+                return await self._write(lambda e: e.tasks.Submit, request, timeout)
+
         return await submit_in_parts(send, [last, *tasks], part_tasks)
 
     async def complete(
@@ -150,10 +155,11 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         )
         # A transaction with a failure branch needs an idempotency key. That branch does not complete the attempt, so a
         # retry would still be accepted, and would run the branch again.
-        if txn is not None and txn.failure:
-            response = await self._write(lambda e: e.tasks.Complete, request, timeout)
-        else:
-            response = await self._completions.complete(request, timeout)
+        with tracing.sending(request, self._calls):
+            if txn is not None and txn.failure:
+                response = await self._write(lambda e: e.tasks.Complete, request, timeout)
+            else:
+                response = await self._completions.complete(request, timeout)
         duplicates = [tasks[at] for at in response.duplicates]
         warn_if_reused(duplicates)
         ids = tuple(task.id for task in duplicates)
@@ -216,7 +222,10 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             await self._calls.require_level(levels.RUN_STATUS, "set_status", None)
         if request.checkpoint.drop:
             return await self._write_without_key(lambda e: e.tasks.Complete, request, None)
-        return await self._completions.complete(request, None)
+        if request.tasks:
+            await require_features(self._calls, request.tasks, None, None)
+        with tracing.sending(request, self._calls):
+            return await self._completions.complete(request, None)
 
     async def retry(
         self, id_: str, *, from_step: str | int | None = None, confirmed: bool = False, timeout: float | None = None

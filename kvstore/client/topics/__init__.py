@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, cast
 
-from kvstore.client import txn
+from kvstore.client import tracing, txn
 from kvstore.client.calls import Calls
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import InvalidRequest, NotFound, PermissionDenied, PreconditionFailed
@@ -85,17 +85,24 @@ class TopicCalls:
         if expected is not None:
             _check_expected(expected)
         store_key, body = txn._encode_message(topic, value, key, headers)
-        if not (id or key) and expected is None:  # a batch could reorder concurrent messages, so keyed ones avoid it
+        # A batch could reorder concurrent messages, so keyed ones avoid it.
+        if not (id or key) and expected is None and not tracing.is_in_trace():
             return Published(await self._calls.put_batched(store_key, body, timeout), False)
         put = PutRequest(key=store_key, value=body)
-        if not id and expected is None:
+        with tracing.sending(put, self._calls):
+            if id or expected is not None:
+                return await self._publish_checked(topic, put, id, expected, timeout)
             result = await self._calls.mutate(lambda e: e.kv.Put, put, timeout)
             return Published(result.header.revision, repeated=False)
+
+    async def _publish_checked(
+        self, topic: str, put: PutRequest, id_: str, expected: int | None, timeout: float | None
+    ) -> Published:
         when = [] if expected is None else [txn.version(put.key).equals(expected)]
-        if not id:
+        if not id_:
             done = await self._kv.txn(when, [put], [txn.get(put.key, keys_only=True)], timeout=timeout)
         else:
-            done = await self._publish_once(topics.id_key(topic, id), when, put, timeout)
+            done = await self._publish_once(topics.id_key(topic, id_), when, put, timeout)
             if not done.succeeded and (known := done.responses[0].kvs):  # type: ignore[union-attr]
                 return Published(known[0].create_revision, repeated=True)
         if not done.succeeded:

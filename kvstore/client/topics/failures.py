@@ -1,10 +1,10 @@
 """Describes a handler's failure for a dead letter."""
 
 import asyncio
-import traceback
 from typing import Final
 
 from kvstore.client.errors import RateLimited, SessionExpired, Unavailable
+from kvstore.client.tracebacks import stored_error
 from kvstore.common.task_rules import ERROR_LENGTH_MAX
 
 PRUNED: Final = "the message was pruned from the history, or erased"
@@ -12,10 +12,10 @@ BLAMELESS: Final = (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit, Un
 
 
 def error_text(error: object) -> str:
-    """Format an error for storage. A long traceback is cut at the start, since its end names the exception."""
-    text = "".join(traceback.format_exception(error)) if isinstance(error, BaseException) else str(error)
-    text = text.encode(errors="backslashreplace").decode()
-    return text[-ERROR_LENGTH_MAX:] if isinstance(error, BaseException) else text[:ERROR_LENGTH_MAX]
+    """Format an exception or a text for storage."""
+    if isinstance(error, BaseException):
+        return stored_error(error)
+    return str(error).encode(errors="backslashreplace").decode()[:ERROR_LENGTH_MAX]
 
 
 def failure_of(error: BaseException | None) -> str:

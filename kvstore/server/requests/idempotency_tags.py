@@ -58,6 +58,10 @@ def _canonical(method: bytes, raw: bytes) -> bytes:
     ops = [op for op in all_ops(txn_of(request)) if isinstance(op, KeysOp) and op.HasField("request_increment")]
     for increment in [request] if isinstance(request, IncrementRequest) else [op.request_increment for op in ops]:
         increment.by = increment.by if increment.HasField("by") else 1
+    for task in request.tasks if isinstance(request, TaskSubmitRequest) else ():  # a repeat may be in another trace
+        task.ClearField("trace_context")
+        if task.HasField("on_failure"):
+            task.on_failure.ClearField("trace_context")
     raw = request.SerializeToString()
     if isinstance(request, KeysTxnRequest):
         etcds = TxnRequest.FromString(raw)

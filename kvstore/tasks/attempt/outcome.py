@@ -1,17 +1,16 @@
-"""The outcome of an attempt, and the formatting of its error."""
+"""The outcome of an attempt."""
 
-import traceback
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from kvstore.client.errors import NoSpace, RateLimited, RequestTooLarge
-from kvstore.common.task_rules import ERROR_LENGTH_MAX
+from kvstore.client.tracebacks import full_traceback, stored_error
 from kvstore.common.transactions import AnyTxn
 from kvstore.pb.tasks_pb2 import Suspension, Task
 from kvstore.tasks.errors import NonRetryable, Retry
+from kvstore.tasks.hooks import OutcomeKind
 
-MESSAGE_LENGTH_MAX: Final = 2000  # maximum length of each traceback part in the stored error, in characters
 LOGGED_LENGTH_MAX: Final = 100_000
 CONFLICTS_MAX: Final = 100  # once a task has had this many conflicts on one worker, each further one uses a retry
 CONDITION_FALSE: Final = "a condition of the task's transaction was false"
@@ -41,24 +40,24 @@ class Failure:
     is_throttled: bool = False  # put the task back with a backoff, as after `RateLimited` or `NoSpace`
     is_cancelled: bool = False  # a workflow run has stopped because it was cancelled
     suspension: Suspension | None = None  # a workflow run is waiting, and nothing has failed
+    kind: OutcomeKind | None = None  # set if the flags do not tell it
+    exception: BaseException | None = field(default=None, compare=False)  # it does not leave a child process
 
     @staticmethod
     def of(error: BaseException) -> "Failure":
         """Build the failure for an exception, even for one that cannot be formatted."""
-        parts = _format(error)
-        short = "".join([_shorten(part, MESSAGE_LENGTH_MAX) for part in parts])
-        long = "".join([_shorten(part, LOGGED_LENGTH_MAX // 2) for part in parts])
         errors = leaves(error)
         delays = [getattr(one, "after", None) for one in errors if isinstance(one, Retry)]
         is_throttled = all(isinstance(one, RateLimited | NoSpace) for one in errors)
         return Failure(
-            _shorten(short, ERROR_LENGTH_MAX, head=ERROR_LENGTH_MAX // 5),
-            _shorten(long, LOGGED_LENGTH_MAX),
+            stored_error(error),
+            full_traceback(error, LOGGED_LENGTH_MAX),
             is_final=any(isinstance(one, NonRetryable | RequestTooLarge) for one in errors),
             is_released=is_throttled,
             is_throttled=is_throttled,
             delay=max([one for one in delays if isinstance(one, int | float)], default=None),
             is_requested=len(delays) == len(errors),
+            exception=error,
         )
 
 
@@ -77,20 +76,3 @@ def leaves(error: BaseException) -> list[BaseException]:
         else:
             found.append(one)
     return found
-
-
-def _format(error: BaseException) -> list[str]:
-    """Return the parts of the traceback as valid Unicode without NUL characters."""
-    try:
-        parts = traceback.format_exception(error)
-    except BaseException:  # formatting runs the exception's own code
-        parts = [*traceback.format_tb(error.__traceback__), f"{type(error).__name__}: <cannot be formatted>\n"]
-    return [part.encode(errors="backslashreplace").decode().replace("\0", "\\x00") for part in parts]
-
-
-def _shorten(text: str, length: int, head: int = 0) -> str:
-    """Cut out the middle of a text to fit about `length`. `head` is the length of the start to keep (default: half)."""
-    if len(text) <= length:
-        return text
-    start = text[: head or length // 2] + " [...] "
-    return start + text[len(start) - length :]

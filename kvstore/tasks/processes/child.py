@@ -13,6 +13,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Final, final
 
+from kvstore.client import tracing
 from kvstore.common.transactions import txn_of
 from kvstore.pb.tasks_pb2 import TaskCompleteRequest
 from kvstore.tasks.app import App
@@ -66,7 +67,7 @@ class Child:
                 failure: Failure | None = await self._receive()
                 return failure
         except TimeoutError:
-            return Failure(f"the task's child process did not load the app within {LOAD_SECONDS:g} s")
+            return Failure(f"the task's child process did not load the app within {LOAD_SECONDS:g} s", kind="crashed")
         except (EOFError, ConnectionError):
             return await self._died()
 
@@ -89,6 +90,8 @@ class Child:
                     call.results,
                     attempt._limits,
                     attempt.failure,
+                    attempt.headers,
+                    {} if tracing.tracer() is None else tracing.carrier(),
                 )
             )
             telling = None if stopping is None else asyncio.create_task(tell(stopping))
@@ -141,7 +144,7 @@ class Child:
         code = await self._exit_code()
         number = -code if code < 0 else code - guard.SIGNALLED
         cause = f"signal {signal.Signals(number).name}" if number in list(signal.Signals) else f"exit code {code}"
-        return Failure(f"the task's child process exited unexpectedly, with {cause}")
+        return Failure(f"the task's child process exited unexpectedly, with {cause}", kind="crashed")
 
     async def _send(self, message: object) -> None:
         data, self._unsent, self.is_ready = self._unsent + encode(message), b"", False

@@ -21,9 +21,10 @@ import threading
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from contextvars import copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, final
 
+from kvstore.client import tracing
 from kvstore.client.calls.idempotency import Limits
 from kvstore.client.commits import txn_field
 from kvstore.pb.tasks_pb2 import Suspension, TaskCompleteRequest
@@ -66,6 +67,8 @@ class Run:
     results: Sequence[GroupResult]
     limits: Limits
     failure: FailedTask | None
+    headers: dict[str, str]
+    trace_context: dict[str, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +136,7 @@ class _Server:
         try:
             app, function = self._load(load)
         except BaseException as error:
-            self._send(Failure.of(error))
+            self._send(replace(Failure.of(error), exception=None))
             return
         self._send(None)
         run: Run = self._receive()
@@ -141,16 +144,16 @@ class _Server:
             run.id, run.number, self._send, token=run.token, app=app, on_outage=lambda: self._send(Outage())
         )
         attempt._limits = run.limits
-        attempt.name, attempt.failure = load.name, run.failure
+        attempt.name, attempt.failure, attempt.headers = load.name, run.failure, run.headers
         attempt._is_stopping, attempt._run_cache = self._has_message, self._run_cache
-        outcome = self._run(Call(app, function, attempt, run.payload, run.results))
+        outcome = self._run(Call(app, function, attempt, run.payload, run.results), run.trace_context)
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
                 stream.flush()
         if os.getpid() != self._pid:  # the task has forked, and this is the forked process
             os._exit(int(isinstance(outcome, Failure)))
         if isinstance(outcome, Failure):
-            self._send(Finished(outcome, _resident_bytes()))
+            self._send(Finished(replace(outcome, exception=None), _resident_bytes()))
         else:
             request = TaskCompleteRequest(
                 result=outcome.result,
@@ -160,10 +163,12 @@ class _Server:
             )
             self._send(Finished(request.SerializeToString(), _resident_bytes()))
 
-    def _run(self, call: Call) -> Outcome:
+    def _run(self, call: Call, trace_context: dict[str, str]) -> Outcome:
+        context = copy_context()
+        context.run(tracing.adopt, trace_context)
         if inspect.iscoroutinefunction(call.function.function):
-            return self._loop.run(call.run_async(), context=copy_context())
-        return copy_context().run(call.run)
+            return self._loop.run(call.run_async(), context=context)
+        return context.run(call.run)
 
     def _load(self, load: Load) -> tuple[App, TaskFunction[..., Any]]:
         if self._app is None:

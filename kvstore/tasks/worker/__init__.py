@@ -8,9 +8,10 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, final
+from typing import TYPE_CHECKING, Any, Final, final
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import ClientError, NoSpace, NotFound, Overloaded, QuotaExceeded, SessionExpired, Unavailable
@@ -25,9 +26,13 @@ from kvstore.tasks.hooks import around, around_async
 from kvstore.tasks.processes.child import Children
 from kvstore.tasks.processes.keeper import Keeper
 from kvstore.tasks.worker.job import GIVEN_BACK, NOT_STARTED, Job, ReportLinger
+from kvstore.tasks.worker.observers import notify
 from kvstore.tasks.worker.reporter import Reporter, put_back
 from kvstore.tasks.worker.runner import CANCEL_SECONDS, Runner
 from kvstore.tasks.worker.task_log import TaskLog
+
+if TYPE_CHECKING:
+    from kvstore.tasks.worker.metrics import Metrics
 
 log = Logger(__name__)
 
@@ -60,9 +65,10 @@ class Worker:
     max_tasks_per_child, max_memory_per_child: replace a child process after it has run this many attempts, or when it
         has this many resident bytes after an attempt. 0 means no limit.
     child_initializer: a picklable function that each child process calls before it imports the app.
-    task_logger: the structlog logger for the start and the success of each attempt.
+    task_logger: the structlog logger for the start and the completion of each attempt.
     until_empty: stop when the queues have no running task, and no waiting or delayed one unless they are paused.
     sync_schedules: call `App.sync_schedules` at the start, if the app has a name.
+    metrics_address: the HOST:PORT at which to serve Prometheus metrics (/metrics) and a liveness probe (/livez).
     """
 
     def __init__(
@@ -80,6 +86,7 @@ class Worker:
         task_logger: Any = None,
         until_empty: bool = False,
         sync_schedules: bool = True,
+        metrics_address: str = "",
     ) -> None:
         for option, count, least in (("concurrency", concurrency, 1), ("prefetch", prefetch, 0)):
             if not isinstance(count, int) or count < least:
@@ -104,6 +111,20 @@ class Worker:
         self._keeper = Keeper(app, self._queues)
         self._runner = Runner(app, concurrency, children, self._keeper, task_log, self._stopping)
         self._reporter = Reporter(app, task_log)
+        self._metrics = self._new_metrics(metrics_address) if metrics_address else None
+
+    def _new_metrics(self, address: str) -> "Metrics":
+        from kvstore.tasks.worker.metrics import Metrics
+
+        def problem() -> str:
+            return f"{self.abandoned} task functions hang" if self.abandoned >= ABANDONED_MAX else ""
+
+        gauges: dict[tuple[str, str], Callable[[], float]] = {
+            ("slots", "The worker's concurrency."): lambda: self._concurrency,
+            ("busy_slots", "Slots in which an attempt runs."): lambda: self._runner.running,
+            ("abandoned_functions", "Functions that still run although their attempt is over."): lambda: self.abandoned,
+        }
+        return Metrics(address, self._app.functions, gauges, problem)
 
     @property
     def is_stopping(self) -> bool:
@@ -129,7 +150,8 @@ class Worker:
     async def run(self) -> None:
         """Run tasks until `stop` is called. Raises `ClientError` if the cluster rejects the worker."""
         label_records()
-        with around(self._app.hooks.process), self._runner.interrupting():
+        serving = nullcontext() if self._metrics is None else self._metrics.serving()
+        with serving, around(self._app.hooks.process), self._runner.interrupting():
             async with around_async(self._app.hooks.worker):
                 log.info("worker started", queues=self._queues, concurrency=self._concurrency)
                 try:
@@ -295,6 +317,8 @@ class Worker:
             if stall is not None:
                 stall.cancel()
             del self._jobs[job.assigned.token]
+            if self._app.hooks.outcome or self._metrics is not None or job.span is not None:
+                notify([*self._app.hooks.outcome, *([self._metrics.observe] if self._metrics else [])], job)
 
     async def _execute(self, session: Session, stream: WorkStream, job: Job) -> Outcome:
         name, functions = job.task.name, self._app.functions

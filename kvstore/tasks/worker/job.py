@@ -7,11 +7,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, final
 
+from kvstore.client.tracing import Span
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
 from kvstore.tasks.attempt.outcome import STOPPED, Failure
 
 NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
 GIVEN_BACK: Final = Failure("the worker is stopping", is_released=True, is_leaving=True)
+LEASE_LOST: Final = Failure("the worker has lost its lease or its cluster", kind="lost")
 # To batch reports into one request, a finished attempt may wait until this many seconds after its assignment.
 LINGER_SECONDS: Final = 0.005
 
@@ -53,6 +55,14 @@ class Job:
     stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt
     linger: ReportLinger | None = None
     runs_in: "asyncio.Task[None] | None" = None  # the asyncio task that `stop` cancels; None while reporting
+    seconds: float = 0.0  # how long the function has run, once it has ended
+    span: Span = None
+    failure: Failure | None = LEASE_LOST  # what was reported; None if the task has completed
+    state: str = ""  # the task's state after the report, if it is known
+
+    @property
+    def took_ms(self) -> int:
+        return round(1000 * self.seconds)
 
     def stop(self, outcome: Failure) -> None:
         """Stop the attempt, unless it has an outcome already."""
@@ -68,7 +78,7 @@ class Job:
         error = f"the attempt took longer than {self.task.run_timeout_ms / 1000:g} s"
         if self.has_met_outage:
             return Failure(f"{error}, but had to wait for the cluster", is_released=True)
-        return Failure(error)
+        return Failure(error, kind="timed_out")
 
     def note_outage(self) -> None:
         """Record that a client call inside the task has to wait for the cluster. Any thread may call this."""

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar, final
 
@@ -15,6 +16,7 @@ from kvstore.client.errors import (
     RequestTooLarge,
     ResponseDropped,
     SessionExpired,
+    StaleAttempt,
     TooManyOperations,
 )
 from kvstore.client.recipes.session import Session
@@ -52,14 +54,20 @@ class Reporter:
 
     async def report(self, session: Session, job: Job, outcome: Outcome) -> None:
         """Report an outcome, retrying through outages until the cluster has it or the attempt is reassigned."""
+        failure = job.failure = await self._complete(session, job, outcome) if isinstance(outcome, Success) else outcome
+        if failure is None:
+            job.state = "done"
+            self._log.completed(job)
+            return
         try:
-            failure = await self._complete(session, job, outcome) if isinstance(outcome, Success) else outcome
-            if failure is None:
-                self._log.succeeded(job)
-            else:
-                await self._fail(session, job, put_back(job, failure.error) if failure.is_throttled else failure)
-        except (PreconditionFailed, SessionExpired):
+            await self._fail(session, job, put_back(job, failure.error) if failure.is_throttled else failure)
+        except SessionExpired:
             pass
+        except PreconditionFailed:  # the cluster has ended the attempt itself, as it usually does at a timeout
+            with suppress(ClientError):
+                job.state = (await self._app.client.tasks.get(job.task.id, timeout=RETRY_SECONDS)).state
+        if job.state == "failed":
+            self._log.dead_lettered(job)
 
     async def _complete(self, session: Session, job: Job, success: Success) -> Failure | None:
         id_, tasks = job.task.id, self._app.client.tasks
@@ -71,13 +79,16 @@ class Reporter:
             success.txn,
             success.tasks,
             received_signals=success.received_signals,
+            took_ms=job.took_ms,
         )
         try:
             response = await self._retry(session, job, call, (Overloaded, DataLoss, ResponseDropped))
         except ClientError as refused:
             is_final = isinstance(refused, RequestTooLarge | TooManyOperations | DuplicateKey)
             text = f"the cluster rejected the task's completion: {refused.message}"
-            return Failure(text[:ERROR_LENGTH_MAX], is_final=is_final or len(success.tasks) > TASKS_MAX)
+            is_lost = isinstance(refused, StaleAttempt | SessionExpired)
+            is_final |= len(success.tasks) > TASKS_MAX
+            return Failure(text[:ERROR_LENGTH_MAX], is_final=is_final, kind="lost" if is_lost else "refused")
         except Exception as error:  # the task has put something into `current()` that cannot be encoded
             return Failure.of(error)
         if not response.completed:
@@ -100,7 +111,7 @@ class Reporter:
         if len(self._conflicts) > REMEMBERED_MAX:
             del self._conflicts[next(iter(self._conflicts))]
         if conditions == before or count >= CONFLICTS_MAX:
-            return Failure(CONDITION_FALSE)
+            return Failure(CONDITION_FALSE, kind="refused")
         earlier = max(count, job.assigned.releases)
         delay = _backoff(CONFLICT_SECONDS, earlier - 1) if earlier else 0.0
         return Failure(CONDITION_FALSE, is_released=True, delay=delay)
@@ -113,7 +124,7 @@ class Reporter:
         delay = failure.delay if failure.is_released else None
         if delay and self._ignores_delays:
             await asyncio.sleep(min(delay, RETRY_SECONDS))  # the cluster would reassign the task at once, so wait here
-        state = await self._retry(
+        job.state = await self._retry(
             session,
             job,
             lambda: self._app.client.tasks.fail(
@@ -126,11 +137,12 @@ class Reporter:
                 delay=failure.delay,
                 is_cancelled=failure.is_cancelled,
                 suspension=failure.suspension,
+                took_ms=job.took_ms,
             ),
             (ClientError,),
         )
         if delay:
-            self._ignores_delays = state == "waiting"
+            self._ignores_delays = job.state == "waiting"
 
     async def _retry(
         self, session: Session, job: Job, call: Callable[[], Awaitable[T]], transient: tuple[type[ClientError], ...]

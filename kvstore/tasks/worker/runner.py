@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, final
 
+from kvstore.client import tracing
 from kvstore.client.errors import ClientError
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream
@@ -28,6 +29,7 @@ from kvstore.tasks.processes.keeper import Keeper
 from kvstore.tasks.processes.keeper_main import INTERRUPT_SIGNAL
 from kvstore.tasks.threads import Threads
 from kvstore.tasks.worker.job import NOT_STARTED, Job
+from kvstore.tasks.worker.observers import start_span
 from kvstore.tasks.worker.task_log import TaskLog
 from kvstore.tasks.workflows.cache import RunCache
 
@@ -50,6 +52,7 @@ class Runner:
         self._children = children
         self._keeper = keeper
         self._log = log
+        self._concurrency = concurrency
         self._slots = asyncio.Semaphore(concurrency)
         # Tasks that are suspected of killing workers run one at a time, so that a crash identifies the guilty one.
         self._suspect = asyncio.Lock()
@@ -62,6 +65,11 @@ class Runner:
     def loop_deadline(self) -> float:
         """The earliest deadline of the attempts on the event loop."""
         return min([job.deadline for job in self._on_loop.values()], default=math.inf)
+
+    @property
+    def running(self) -> int:
+        """The number of slots in use."""
+        return self._concurrency - self._slots._value
 
     async def run(self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream) -> Outcome:
         """Wait for a slot, and run the attempt. Cancelling this call stops the attempt."""
@@ -90,7 +98,7 @@ class Runner:
         attempt._limits = self._app.client._calls.limits
         attempt.name, attempt._on_checkpoint = function.name, job.on_checkpoint
         attempt._is_stopping, attempt._run_cache = self._stopping.is_set, self._run_cache
-        attempt.failure = FailedTask.of(task)
+        attempt._task, attempt.failure = task, FailedTask.of(task)
         call = Call(self._app, function, attempt, task.payload, ())
         if task.waits_for:
             try:
@@ -110,6 +118,8 @@ class Runner:
 
     async def _run_timed(self, job: Job, call: Call, child: Child | None) -> Outcome:
         task, timer = job.task, None
+        if tracing.tracer() is not None:
+            start_span(job)
         self._log.started(job)
         job.started_at = time.monotonic()
         if task.run_timeout_ms:  # the cluster enforces the timeout too, but may be unreachable
@@ -124,6 +134,7 @@ class Runner:
                 return await self._run_on_loop(job, call)
             return await self._run_in_thread(call)
         finally:
+            job.seconds = time.monotonic() - job.started_at
             if timer is not None:
                 timer.cancel()
 

@@ -17,7 +17,7 @@ log = Logger("kvstore.tasks.worker")
 @final
 class TaskLog:
     def __init__(self, routine: Any = None) -> None:
-        """`routine` is the logger for starts and successes, which are so frequent that its speed matters."""
+        """`routine` is the logger for starts and completions, which are so frequent that its speed matters."""
         # Returns whether a log level is enabled. Checking first avoids collecting the fields of a discarded line.
         self._is_enabled: Callable[[int], bool] = lambda _: True
         if routine is None and not structlog.is_configured():
@@ -30,9 +30,9 @@ class TaskLog:
         if self._is_enabled(logging.INFO):
             self._routine.info("task started", **_fields(job))
 
-    def succeeded(self, job: Job) -> None:
+    def completed(self, job: Job) -> None:
         if self._is_enabled(logging.INFO):
-            self._routine.info("task succeeded", **_fields(job))
+            self._routine.info("task completed", **_fields(job))
 
     def failed(self, job: Job, failure: Failure) -> None:
         summary = failure.error.rstrip().rpartition("\n")[2]
@@ -50,6 +50,9 @@ class TaskLog:
             log.error("task attempt failed", **_fields(job), error=summary, exception=failure.traceback)
         else:
             log.error("task attempt failed", **_fields(job), error=summary)
+
+    def dead_lettered(self, job: Job) -> None:
+        log.warning("task dead-lettered", **_fields(job))
 
     def left_signals(self, job: Job, count: int) -> None:
         log.warning("workflow finished with unread signals", **_fields(job), count=count)

@@ -51,7 +51,7 @@ async def _check(app: App, run: TaskInfo) -> Checked:
         journal.MergeFrom(await app.client.tasks._journal_page(run.id, after))
     task = await app.client.tasks._definition(run.id)
     attempt = Attempt(run.id, 1, lambda _: None, app=app)
-    attempt._payload, attempt.failure = task.payload, FailedTask.of(task)
+    attempt._task, attempt._payload, attempt.failure = task, task.payload, FailedTask.of(task)
     try:
         results = await group_results(app.client.tasks, task) if task.waits_for else ()
         attempt.results = [app.decode_result(*one) if isinstance(one, tuple) else one for one in results]

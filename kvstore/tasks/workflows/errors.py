@@ -8,8 +8,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, final
 
+from kvstore.client.tracebacks import MESSAGE_LENGTH_MAX
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.attempt.outcome import MESSAGE_LENGTH_MAX, Failure, leaves
+from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.errors import TaskCancelled
 
 VALUE_LENGTH_MAX: Final = 16 << 10  # an argument or attribute of an exception is not recorded if its JSON is longer

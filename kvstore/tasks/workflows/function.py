@@ -131,7 +131,7 @@ class WorkflowFunction(TaskFunction[P, R]):
             return self._start(store, self.decode_arguments(real._payload), loaded)
 
         attempt = Attempt(real.id, real.number, lambda _: None, real.results, app=real._app)
-        attempt.name, attempt.failure = self.name, real.failure
+        attempt.name, attempt.failure, attempt.headers = self.name, real.failure, real.headers
         token = running.set(attempt)
         try:
             return await find_out(start)
@@ -199,4 +199,4 @@ async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> No
     if is_cancelled and (unread := journal.unread_signals()):
         log.warning("workflow was cancelled with unread signals", task=attempt.id, count=len(unread))
     # A replay would raise the same error, so the run is not retried.
-    attempt._failure = Failure(found.error, found.traceback, is_final=True, is_cancelled=is_cancelled)
+    attempt._failure = Failure(found.error, found.traceback, is_final=True, is_cancelled=is_cancelled, exception=error)

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack, final, overload
 from weakref import WeakKeyDictionary
 
+from kvstore.client import tracing
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import ClientError, DuplicateKey, TooManyOperations
 from kvstore.client.logs import Logger
@@ -185,7 +186,8 @@ class _Step:
             return
         started = loop.time()
         try:
-            await self._call_and_commit(number)
+            with tracing.step(self.operation.name, number):
+                await self._call_and_commit(number)
             return
         except BaseException as error:
             task = asyncio.current_task()

@@ -41,6 +41,7 @@ class Store:
         run = self._attempt
         made = Attempt(run.id, number, run._report_progress, token=run.token, app=run._app, on_outage=run._on_outage)
         made.name, made.results, made.failure, made._limits = name, run.results, run.failure, run._limits
+        made.headers = run.headers
         return made
 
     async def read(self, after: int) -> TaskJournalResponse:

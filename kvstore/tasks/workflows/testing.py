@@ -117,7 +117,7 @@ class _Cluster:
     async def _attempt(self, task: pb.Task) -> None:
         function = self.app.functions[task.name]
         attempt = Attempt(task.id, 1, lambda _: None, token=self.token, app=cast(Any, self))
-        attempt.name, call = task.name, Call(self.app, function, attempt, task.payload, ())
+        attempt._task, attempt.name, call = task, task.name, Call(self.app, function, attempt, task.payload, ())
         is_async = inspect.iscoroutinefunction(function.function)
         outcome = await asyncio.create_task(call.run_async() if is_async else asyncio.to_thread(call.run))
         if attempt.token != self.token:

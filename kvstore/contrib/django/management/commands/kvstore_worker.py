@@ -15,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import BaseCommand, CommandError
 from django.utils.module_loading import autodiscover_modules
 
+from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import ClientError
 from kvstore.contrib.django.api import task_backends
 from kvstore.contrib.django.backend import KvstoreBackend
@@ -36,6 +37,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         add("--queues", default="", help="Queues to consume, comma-separated. Default: the backend's QUEUES.")
         add("--concurrency", type=int, default=CONCURRENCY, help="Number of tasks to run concurrently.")
         add("--grace", type=float, default=GRACE_SECONDS, help="Seconds for running tasks to finish after SIGTERM.")
+        add("--metrics-address", default="", help="HOST:PORT for Prometheus metrics and a liveness probe.")
         add("--batch", action="store_true", help="Exit when the queues have no task that is due or running.")
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -51,9 +53,12 @@ class Command(BaseCommand):  # type: ignore[misc]
         queues = _queues(backend, options["queues"])
         autodiscover_modules("tasks")  # import them now, so that a broken module fails at start-up
         logger = structlog.get_logger("kvstore.tasks.worker") if options["verbosity"] else None
-        worker = Worker(app, queues, concurrency=options["concurrency"], grace=options["grace"], task_logger=logger)
+        settings = {name: options[name] for name in ("concurrency", "grace", "metrics_address")}
         try:
+            worker = Worker(app, queues, task_logger=logger, **settings)
             asyncio.run(_work(app, worker, queues if options["batch"] else ()))
+        except InvalidOption as error:
+            raise CommandError(error.message) from None
         except ClientError as error:
             raise CommandError(f"the cluster rejected this worker or is unreachable: {error.message}") from None
         if worker.has_running_threads and self._called_from_command_line:

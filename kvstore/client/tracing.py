@@ -1,0 +1,275 @@
+"""OpenTelemetry spans for tasks and messages, by the messaging conventions.
+
+OpenTelemetry is never imported before the program has imported it, and is used only once a tracer provider is set.
+
+The trace context is added to a request when that is sent. The program's own tasks and operations never have it, so it
+cannot get into a schedule, or into the identity of a step.
+"""
+
+import os
+import sys
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import lru_cache
+from typing import Any, Final, TypeAlias, TypeVar, final
+
+from kvstore.client.calls import Calls
+from kvstore.client.types import Change, Message
+from kvstore.common import levels, topics
+from kvstore.common.task_rules import HANDLER_BYTES_MAX, HEADER_BYTES_MAX, HEADERS_MAX
+from kvstore.common.transactions import AnyPut, AnyTxn, all_ops, txn_of
+from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskSubmitRequest
+from kvstore.version import VERSION
+
+M = TypeVar("M", Message, Change)
+Span: TypeAlias = Any
+_Request: TypeAlias = TaskSubmitRequest | TaskCompleteRequest | AnyTxn | PutRequest
+_Batches: TypeAlias = dict[tuple[str, bool], list[Any]]  # tasks or puts, by destination and whether that is a queue
+
+REQUEST_BYTES: Final = 1536 << 10  # the default limit on a request, which applies until the member's is known
+FRAMING_BYTES: Final = 16  # at most this much is added to a header's name and value when it is encoded
+UNTRACED: Final = nullcontext()
+_DELIVERY: Final = "kvstore.delivery"  # the key, in an OpenTelemetry context, of the message that is being handled
+
+
+def tracer() -> Any:
+    """Return kvstore's tracer, or None if the program does not trace."""
+    if "opentelemetry.trace" not in sys.modules:
+        return None
+    get_provider = getattr(sys.modules["opentelemetry.trace"], "get_tracer_provider", None)  # None during its import
+    return None if get_provider is None else _tracer_of(get_provider())
+
+
+@lru_cache(maxsize=1)
+def _tracer_of(provider: Any) -> Any:
+    from opentelemetry import trace
+
+    disabled = os.environ.get("OTEL_PYTHON_DISABLED_INSTRUMENTATIONS", "").replace(" ", "").split(",")
+    if "kvstore" in disabled or isinstance(provider, trace.ProxyTracerProvider | trace.NoOpTracerProvider):
+        return None
+    return provider.get_tracer("kvstore", VERSION)
+
+
+def is_in_trace() -> bool:
+    return tracer() is not None and sys.modules["opentelemetry.trace"].get_current_span().get_span_context().is_valid
+
+
+def carrier(span: Span = None) -> dict[str, str]:
+    """Return the headers that continue the trace under `span`, which is by default the current span."""
+    from opentelemetry import propagate, trace
+
+    headers: dict[str, str] = {}
+    propagate.inject(headers, None if span is None else trace.set_span_in_context(span))
+    return headers
+
+
+def adopt(headers: Mapping[str, str]) -> None:
+    """Continue the trace of `carrier` in the current context, which the caller discards afterwards."""
+    if headers and tracer() is not None:
+        from opentelemetry import context, propagate
+
+        context.attach(propagate.extract(headers))
+
+
+def set_error(span: Span, error: BaseException | str, kind: str = "_OTHER") -> None:
+    from opentelemetry.trace import StatusCode
+
+    if isinstance(error, BaseException):
+        span.record_exception(error)
+        kind = error = type(error).__qualname__
+    span.set_attribute("error.type", kind)
+    span.set_status(StatusCode.ERROR, error)
+
+
+def _attributes(operation: str, destination: str) -> dict[str, Any]:
+    return {
+        "messaging.system": "kvstore",
+        "messaging.operation.name": operation,
+        "messaging.operation.type": operation,
+        "messaging.destination.name": destination,
+    }
+
+
+# Producers
+
+
+def sending(request: _Request, calls: Calls, *, has_own_key: bool = False) -> AbstractContextManager[None]:
+    """Add the trace context to a request's tasks and messages, with a `send` span for each queue and topic.
+
+    Headers that would take the request, a task or a failure handler past its limit are left out.
+
+    has_own_key: the program may repeat the request under its idempotency key, in another trace. The cluster compares
+        the two requests. It ignores only the trace context of tasks, and only from feature level 7 on.
+    """
+    if tracer() is None or (has_own_key and calls._keys.level < levels.TASK_INDEX):
+        return UNTRACED
+    batches = _by_destination(request, with_messages=not has_own_key)
+    return _sending(batches, (calls.limits.request_bytes or REQUEST_BYTES) - request.ByteSize())
+
+
+@contextmanager
+def _sending(batches: _Batches, free_bytes: int) -> Iterator[None]:
+    from opentelemetry.trace import SpanKind
+
+    # A task and its failure handler each get a copy. The third share is a margin for what the member adds.
+    shares = 3 * sum(map(len, batches.values()))
+    room = min(free_bytes // shares, HEADER_BYTES_MAX) if shares else 0
+    spans = []
+    with ExitStack() as stack:
+        for (destination, is_queue), batch in batches.items():
+            attributes = _attributes("send", destination)
+            if len(batch) > 1:
+                attributes["messaging.batch.message_count"] = len(batch)
+            elif is_queue:
+                attributes |= {"messaging.message.id": batch[0].id, "kvstore.task.name": batch[0].name}
+            spans.append(tracer().start_span(f"send {destination}", kind=SpanKind.PRODUCER, attributes=attributes))
+            stack.callback(spans[-1].end)
+            headers = _fitting(carrier(spans[-1]), room)
+            for one in batch:
+                (_add_to_task if is_queue else _add_to_message)(one, headers)
+        try:
+            yield
+        except Exception as error:
+            for span in spans:
+                set_error(span, error)
+            raise
+
+
+def _by_destination(request: _Request, *, with_messages: bool) -> _Batches:
+    """Return the tasks and the puts of messages that have no trace context yet."""
+    found: _Batches = defaultdict(list)
+    for task in getattr(request, "tasks", ()):
+        if not task.trace_context:
+            found[task.queue or "default", True].append(task)
+    # Headers change the stored value of a message, so a message does not start a trace of its own.
+    if with_messages and is_in_trace():
+        puts = [request] if isinstance(request, PutRequest) else [op.request_put for op in all_ops(txn_of(request))]
+        for put in puts:
+            topic = None if put.ignore_value else topics.split_key(put.key)
+            if topic is not None and "traceparent" not in topics.decode(put.value)[1]:
+                found[topic[0], False].append(put)
+    return found
+
+
+def _fitting(headers: dict[str, str], room: int) -> dict[str, str]:
+    fitting: dict[str, str] = {}
+    for name, value in sorted(headers.items(), key=lambda header: header[0] != "traceparent")[:HEADERS_MAX]:
+        if (size := len(name) + len(value) + FRAMING_BYTES) <= room and (name + value).isascii():
+            fitting[name], room = value, room - size
+    return fitting
+
+
+def _add_to_task(task: Task, headers: dict[str, str]) -> None:
+    for name, value in headers.items():
+        task.trace_context.add(name=name, value=value)
+    if task.HasField("on_failure") and not task.on_failure.trace_context:
+        for name, value in _fitting(headers, HANDLER_BYTES_MAX - task.on_failure.ByteSize()).items():
+            task.on_failure.trace_context.add(name=name, value=value)
+
+
+def _add_to_message(put: AnyPut, headers: dict[str, str]) -> None:
+    value, own = topics.decode(put.value)
+    put.value = topics.encode(value, headers | own)
+
+
+def step(name: str, number: int) -> AbstractContextManager[object]:
+    """Return the span of one try of a workflow's step."""
+    found = tracer()
+    return (
+        UNTRACED
+        if found is None
+        else found.start_as_current_span(f"step {name}", attributes={"kvstore.attempt": number})
+    )
+
+
+# Consumers
+
+
+def start_processing(name: str, destination: str, headers: Mapping[str, str], attributes: dict[str, Any]) -> Span:
+    """Start a `process` span in the trace of `headers`, and make it the current span."""
+    from opentelemetry import context, propagate, trace
+
+    parent = propagate.extract(headers, context.Context())
+    sent = trace.get_current_span(parent).get_span_context()
+    attributes, links = _attributes("process", destination) | attributes, [trace.Link(sent)] if sent.is_valid else []
+    span = tracer().start_span(f"process {name}", parent, trace.SpanKind.CONSUMER, attributes, links)
+    context.attach(trace.set_span_in_context(span, parent))
+    return span
+
+
+@final
+class ConsumerSpans:
+    """Makes a `process` span current while the body of a consumer's loop handles a message that has a trace context.
+
+    A generator does not learn of an exception in the loop's body, and `break` does not resume it. The span of such a
+    message ends with the consumer's `with` block, or when its thread or task begins another loop.
+    """
+
+    def __init__(self, attribute: str, name: str) -> None:
+        self._attributes = {attribute: name}
+        self._open: dict[int, Span] = {}  # by the id() of the message
+
+    def around(self, items: Iterator[M]) -> Iterator[M]:
+        return items if tracer() is None else self._around(items)
+
+    def around_async(self, items: AsyncIterator[M]) -> AsyncIterator[M]:
+        return items if tracer() is None else self._around_async(items)
+
+    def _around(self, items: Iterator[M]) -> Iterator[M]:
+        self._end(self.leave())
+        for item in items:
+            self._begin(item)
+            yield item
+            self.leave()
+            self._end(id(item))
+
+    async def _around_async(self, items: AsyncIterator[M]) -> AsyncIterator[M]:
+        self._end(self.leave())
+        async for item in items:
+            self._begin(item)
+            yield item
+            self.leave()
+            self._end(id(item))
+
+    def _begin(self, item: Message | Change) -> None:
+        from opentelemetry import context, propagate
+
+        message = item if isinstance(item, Message) else Message.of(item)
+        if not message.headers.keys().isdisjoint(propagate.get_global_textmap().fields):
+            outer, change = context.get_current(), message.change
+            attributes = {**self._attributes, "messaging.message.id": f"{change.revision}.{change.sub}"}
+            self._end(id(item))
+            span = self._open[id(item)] = start_processing(message.topic, message.topic, message.headers, attributes)
+            context.attach(context.set_value(_DELIVERY, (self, id(item), span, outer)))
+
+    def _end(self, key: int) -> None:
+        if (span := self._open.pop(key, None)) is not None:
+            span.end()
+
+    def leave(self) -> int:
+        """If one of these spans is current, restore the context from before it, and return its key.
+
+        OpenTelemetry's `detach` would fail if the loop has moved to another thread or task since `attach`.
+        """
+        if tracer() is None:
+            return 0
+        from opentelemetry import context, trace
+
+        delivery: Any = context.get_value(_DELIVERY)
+        if delivery is None or delivery[0] is not self or delivery[2] is not trace.get_current_span():
+            return 0
+        context.attach(delivery[3])
+        return int(delivery[1])
+
+    def failed(self, item: Message | Change, error: BaseException | str) -> None:
+        if (span := self._open.get(id(item))) is not None:
+            set_error(span, error)
+
+    def close(self, error: BaseException | None) -> None:
+        """End all spans. `error` is what the loop's body has raised."""
+        if (span := self._open.get(self.leave())) is not None and isinstance(error, Exception):
+            set_error(span, error)
+        for key in list(self._open):
+            self._end(key)
