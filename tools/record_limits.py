@@ -26,6 +26,7 @@ from kvstore.server.tasks import cron
 from kvstore.services import auth, downloads, kv, lease, lock_queue, writes
 from kvstore.services.history import service as history
 from kvstore.services.tasks import checks as task_checks
+from kvstore.services.tasks import lists as task_lists
 from kvstore.services.tasks import service as task_service
 from kvstore.services.topics import dispatch, subscriptions
 from kvstore.settings.config import ServerConfig
@@ -117,8 +118,8 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "{} per worker, {} per cluster": [task_checks.CAPACITY_MAX, queue_commands.RUNNING_MAX],
     "queues per worker | {}": [task_checks.QUEUES_MAX],
     "rate limit | {} to {} per second": [task_checks.RATE_MIN, task_checks.RATE_MAX],
-    "task list | {} tasks or {}": [task_service.LISTED_MAX, size(reads.PAGE_BYTES)],
-    "after {} tasks have been examined": [task_service.LOOKED_MAX],
+    "task list | {} tasks or {}": [task_lists.LISTED_MAX, size(reads.PAGE_BYTES)],
+    "after {} tasks have been examined": [task_lists.LOOKED_MAX],
     "a task to finish | {} per member": [task_service.WAITING_MAX],
     # Workflows
     "a run's journal | {} entries and {}": [journals.RECORDS_MAX, size(journals.RECORD_BYTES_MAX)],

@@ -2814,7 +2814,7 @@ Global___TasksIndex: _TypeAlias = TasksIndex  # noqa: Y015
 
 @_typing.final
 class TasksPrune(_message.Message):
-    """Deletes the payloads, results and journals of completed tasks early, because a quota is nearly reached."""
+    """Frees the space of completed and cancelled tasks early, because a quota is nearly reached (deletion.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -1,4 +1,4 @@
-"""Chooses the completed tasks to prune (state/tasks/deletion.py) when the store or a quota of queues is nearly full.
+"""Chooses the finished tasks to prune (state/tasks/deletion.py) when the store or a quota of queues is nearly full.
 
 The largest holders give up space first, and each of them its oldest tasks. A holder is a quota of queues, or a queue
 that has no quota.
@@ -15,12 +15,13 @@ import structlog
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
-from kvstore.pb.tasks_pb2 import TaskCommand, TasksPrune
+from kvstore.pb.tasks_pb2 import CANCELLED, DONE, TaskCommand, TasksPrune
 from kvstore.server.maintenance.space_quota import HIGH_SHARE
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 from kvstore.state.tasks import index
-from kvstore.state.tasks.reads import is_needed, read_end, read_options
+from kvstore.state.tasks.deletion import may_prune
+from kvstore.state.tasks.reads import read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
@@ -81,7 +82,7 @@ async def prune_quotas(replica: Replica) -> None:
                         freed += await _prune_queue(replica, queue, size)
                     if freed and replica.now() >= log_at:
                         log_at = replica.now() + LOG_SECONDS
-                        log.warning("pruned completed tasks because their quota is nearly reached", queue=queue)
+                        log.warning("pruned finished tasks because their quota is nearly reached", queue=queue)
                 await asyncio.sleep(0)
         await asyncio.sleep(POLL_SECONDS if freed else max(POLL_SECONDS, REST * (replica.now() - start)))
 
@@ -89,19 +90,19 @@ async def prune_quotas(replica: Replica) -> None:
 async def _prune_queue(replica: Replica, queue: str, needed: int) -> int:
     """Propose the queue's oldest tasks, until they add up to `needed` bytes. Returns their size. Raises KvError."""
     store, old = replica.store, replica.log_time() - TASK_AGE_MS_MIN * MILLISECOND
-    series = schema.TASK + index.series(index.PRUNABLE, index.ALL, queue)
-    high, freed, budget = schema.after(series), 0, store.budget()
-    while freed < needed and (found := store.scan_back(series + index.inverted(old), high).rows(TASKS_MAX)):
-        high, wanted = found[-1][0], TasksPrune()
-        for row, _ in found:
-            rows, id_ = TaskRows(store), row[len(series) + index.TIME.size :].decode()
-            end = read_end(rows, id_)
-            if freed < needed and end is not None and end.time <= old:
-                then = read_options(rows, id_).then
-                if not (then and is_needed(rows, then)):
+    freed, budget = 0, store.budget()
+    for state in (DONE, CANCELLED):  # a cancelled task may yet be retried, so it goes last
+        series = schema.TASK + index.series(state + index.PRUNABLE, index.ALL, queue)
+        high = schema.after(series)
+        while freed < needed and (found := store.scan_back(series + index.inverted(old), high).rows(TASKS_MAX)):
+            high, wanted = found[-1][0], TasksPrune()
+            for row, _ in found:
+                rows, id_ = TaskRows(store), row[len(series) + index.TIME.size :].decode()
+                end = read_end(rows, id_) if freed < needed else None
+                if end is not None and end.time <= old and may_prune(rows, id_, end):
                     wanted.ids.append(id_)
                     freed += end.prunable_bytes
-            await budget.pause_if_spent()
-        if wanted.ids:
-            await replica.propose_one(Op.TASK, TaskCommand(prune=wanted).SerializeToString())
+                await budget.pause_if_spent()
+            if wanted.ids:
+                await replica.propose_one(Op.TASK, TaskCommand(prune=wanted).SerializeToString())
     return freed

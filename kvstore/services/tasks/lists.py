@@ -114,7 +114,7 @@ class Lists:
         auth, budget, names = self._store.auth, self._store.budget(), set[str]()
         may_read = await self._readable_queues(self._identify(call))
         async with search(self._server) as found:
-            for state in (index.PRUNABLE, DONE, FAILED):
+            for state in (DONE + index.PRUNABLE, DONE, FAILED):
                 for _, queue, position in found.stored_series(index.state_rows(state) + index.BY_NAME):
                     rows, id_ = TaskRows(self._store), id_at(position)
                     if may_read(queue) and not is_subscription(queue) and queue_of(rows, id_) == queue:

@@ -12,7 +12,7 @@ from kvstore.server.replica import Replica
 from kvstore.state.tasks import index
 from kvstore.state.tasks.timer_rows import NEVER
 
-_STORED: Final = (WAITING, DELAYED, DONE, FAILED, CANCELLED, BLOCKED, index.PRUNABLE)
+_STORED: Final = (WAITING, DELAYED, DONE, FAILED, CANCELLED, BLOCKED, DONE + index.PRUNABLE, CANCELLED + index.PRUNABLE)
 _QUEUE_AT: Final = len(schema.TASK + index.series(DONE, index.ALL, "")) - 1  # where a row's queue begins
 END: Final = b"\xff"  # sorts after every position
 
@@ -25,7 +25,7 @@ class Search:
         ledger = replica.tasks.ledger
         self._view, self._queue = replica.store.view(), queue
         self._budget = self._view.budget()
-        self._states = [one for one in _STORED if state in (0, DONE if one == index.PRUNABLE else one)]
+        self._states = [one for one in _STORED if state in (0, one % index.PRUNABLE)]
         self._running = list(ledger.held.values()) if state in (0, RUNNING) else []
         # A queue that has drained leaves many deleted rows behind. Its counts tell when to stop looking for rows.
         queues = ledger.queues.values() if not queue else [ledger.queues[queue]] if queue in ledger.queues else []

@@ -1,7 +1,8 @@
 """Deleting finished tasks before their time: on request, or by pruning when a quota is nearly reached.
 
 Pruning frees the payload, the result and the journal of a completed task. If the program has chosen the task's id, the
-rest of the task stays for its whole `keep_ms`, so that submitting the id again still does nothing.
+rest of the task stays for its whole `keep_ms`, so that submitting the id again still does nothing. A cancelled task
+is deleted whole, because its id is free anyway.
 """
 
 from typing import Final
@@ -11,7 +12,8 @@ from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, FAILED, Task, TaskCancelRequest, TaskEnd, TasksPrune, TaskState
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import keep_ms
-from kvstore.state.tasks.reads import ENDS, NO_TASK, TASKS, is_needed, read_end, read_task
+from kvstore.state.tasks.reads import ENDS, NO_TASK, TASKS, is_needed, read_end, read_options, read_task
+from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row
 
 PRUNED_BYTES_MAX: Final = 16 << 20  # one command stops after reading this much; the leader proposes the rest again
@@ -56,28 +58,34 @@ def _delete(tasks: Lifecycle, task: Task, end: TaskEnd, now: int) -> None:
     tasks.remove(task, end, now)
 
 
+def may_prune(rows: TaskRows, id_: str, end: TaskEnd) -> bool:
+    if not end.prunable_bytes:
+        return False
+    task = read_options(rows, id_)
+    if end.state == CANCELLED:
+        return not (task.then or task.waits_for)  # the ids of a group stay taken
+    return not (task.then and is_needed(rows, task.then))
+
+
 def prune(tasks: Lifecycle, wanted: TasksPrune, now: int) -> None:
     enough = tasks.rows.large_bytes + PRUNED_BYTES_MAX
     for id_ in wanted.ids:
         if tasks.rows.large_bytes >= enough:
             break
         end = read_end(tasks.rows, id_)
-        if end is None or not end.prunable_bytes:
+        if end is None or not may_prune(tasks.rows, id_, end):
             continue
         task = read_task(tasks.rows, id_)
-        if task.then and is_needed(tasks.rows, task.then):
-            continue
-        if is_generated_at(id_, task.submitted):
+        tasks.drop_journal(task, now)
+        if end.state == CANCELLED or is_generated_at(id_, task.submitted):
             _delete(tasks, task, end, now)
         else:
-            _keep_only_id(tasks, task, end, now)
+            _keep_only_id(tasks, task, end)
 
 
-def _keep_only_id(tasks: Lifecycle, task: Task, end: TaskEnd, now: int) -> None:
+def _keep_only_id(tasks: Lifecycle, task: Task, end: TaskEnd) -> None:
     row = task.id.encode()
     tasks.delete_end(task, end)
-    if task.is_workflow:
-        tasks.close_journal(task.id, now)
     before = tasks.rows.delete_large(TASKS + row, task.ByteSize())
     for name in ("payload", "headers", "trace_context", "on_failure"):
         task.ClearField(name)

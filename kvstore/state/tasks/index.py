@@ -20,7 +20,7 @@ from kvstore.state.tasks.ledger.storage import Rows
 from kvstore.state.tasks.timer_rows import NEVER
 
 TASK_BYTES: Final = 300  # the size of a task's rows, apart from what the client provided
-PRUNABLE: Final = 8  # in the index, the state of the completed tasks that may be pruned
+PRUNABLE: Final = 8  # in the index, this is added to the state of the tasks that may be pruned
 
 ALL: Final = b"a\0\0\0\0"  # selections
 WORKFLOWS: Final = b"w\0\0\0\0"
@@ -31,7 +31,7 @@ TIME: Final = Struct(">Q")
 _HASH: Final = Struct(">I")
 _HEAD: Final = Struct(">QI")  # of a listing: the inverted time, and the bytes of the definition that pruning frees
 _SELECTION_BYTES: Final = len(ALL)
-_STATES: Final = [b"y" + bytes((state,)) for state in range(PRUNABLE + 1)]
+_STATES: Final = [b"y" + bytes((state,)) for state in range(2 * PRUNABLE)]
 
 
 def selection(kind: bytes, text: str) -> bytes:

@@ -298,17 +298,19 @@ class Lifecycle:
         if not listing:
             return
         size, prunable = _outcome_bytes(queue, end), 0
-        if end.state == DONE and not is_kept:
+        if end.state != FAILED and not is_kept:
             head = self.journals.head(id_) if is_run(listing) else None
             prunable = size + prunable_definition_bytes(listing) + (0 if head is None else journal_bytes(head))
-            # A result is not given up for less space than its task would go on using.
-            prunable = end.prunable_bytes = prunable if prunable >= TASK_BYTES else 0
-        write_rows(self.rows, listing, queue, id_, PRUNABLE if prunable else end.state, b"")
+            if prunable < TASK_BYTES:
+                # A result is not given up for less space than its task would go on using. A cancelled task goes whole.
+                prunable = 0 if end.state == DONE else TASK_BYTES
+            end.prunable_bytes = prunable
+        write_rows(self.rows, listing, queue, id_, end.state + (PRUNABLE if prunable else 0), b"")
         self.ledger.usage.add(queue, size, prunable)
 
     def unindex_end(self, queue: str, id_: str, end: TaskEnd) -> None:
         if listing := end.listing:
-            write_rows(self.rows, listing, queue, id_, PRUNABLE if end.prunable_bytes else end.state, None)
+            write_rows(self.rows, listing, queue, id_, end.state + (PRUNABLE if end.prunable_bytes else 0), None)
             self.ledger.usage.add(queue, -_outcome_bytes(queue, end), -end.prunable_bytes)
 
     def notify(self, id_: str, head: JournalHead, entry: JournalEntry, now: int) -> None:
@@ -408,16 +410,22 @@ class Lifecycle:
             self.groups.remove(task.id)
         if task.then:
             self.groups.unbind(task.id)
-        if task.is_workflow:
-            self.close_journal(task.id, now)
+        if task.is_workflow and (serial := self.journals.close(task.id)):
+            self.set_timer(now, JOURNAL, str(serial))
         size = self.rows.delete_large(TASKS + task.id.encode(), task.ByteSize())
         self.ledger.totals.bytes -= size + TASK_BYTES
         if task.submitted:
             self.ledger.usage.add(task.queue, -size - TASK_BYTES)
 
-    def close_journal(self, id_: str, now: int) -> None:
-        if serial := self.journals.close(id_):
-            self.set_timer(now, JOURNAL, str(serial))
+    def delete_journal(self, serial: str, now: int) -> None:
+        """Delete the first entries of a closed journal, and set a timer for the rest."""
+        if self.journals.delete_some(int(serial)):
+            self.set_timer(now, JOURNAL, serial)
+
+    def drop_journal(self, task: Task, now: int) -> None:
+        """Begin to delete a run's journal at once, so that a member that is short of space sees the effect."""
+        if task.is_workflow and (serial := self.journals.close(task.id)):
+            self.delete_journal(str(serial), now)
 
 
 def _outcome_bytes(queue: str, end: TaskEnd) -> int:

@@ -103,11 +103,6 @@ def _group_failed(tasks: Lifecycle, ids: str, now: int) -> None:
     tasks.fail_group(then, failed, now)
 
 
-def _delete_journal(tasks: Lifecycle, serial: str, now: int) -> None:
-    if tasks.journals.delete_some(int(serial)):
-        tasks.set_timer(now, JOURNAL, serial)
-
-
 def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
     """Whether this timer deletes a successful task that uses the default retention and that no group still needs."""
     if not timer_value.startswith(DELETE):
@@ -145,8 +140,7 @@ def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None
         end.timer = tasks.set_timer(now + KEEP_LONGER_MS * MILLISECOND, DELETE, id_)
         tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         return
-    if task.is_workflow and (serial := tasks.journals.close(id_)):
-        _delete_journal(tasks, str(serial), now)  # begin at once, so that early expiry sees the space that it frees
+    tasks.drop_journal(task, now)
     tasks.remove(task, end, now)
 
 
@@ -177,7 +171,7 @@ _BY_NAME: Final[dict[bytes, Callable[[Lifecycle, str, int], None]]] = {
     CLEAR: continue_clearing,
     DEADLINE: _deadline_passed,
     GROUP_FAILED: _group_failed,
-    JOURNAL: _delete_journal,
+    JOURNAL: Lifecycle.delete_journal,
     RECEIPT: submission.delete_receipt,
     STAGED: staging.timer_fired,
 }

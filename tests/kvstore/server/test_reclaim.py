@@ -13,7 +13,7 @@ from kvstore.embedded import Member
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.maintenance import reclaim
+from kvstore.server.maintenance import reclaim, task_pruning
 from kvstore.server.topics.message_keys import TopicKeys
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
@@ -36,7 +36,7 @@ async def test_published_messages_never_exhaust_the_quota_but_ordinary_keys_do()
 
 
 async def test_only_successful_tasks_with_the_default_retention_are_deleted_early(monkeypatch) -> None:
-    monkeypatch.setattr(reclaim, "TASK_AGE_MS_MIN", 0)
+    monkeypatch.setattr(task_pruning, "TASK_AGE_MS_MIN", 0)
     monkeypatch.setattr(reclaim, "SCAN_SECONDS", 0)
 
     async def finish(task: Task) -> None:
@@ -62,8 +62,9 @@ async def test_only_successful_tasks_with_the_default_retention_are_deleted_earl
                 await until(has_room, "space for the next task")
             states = [(await client.tasks.get(id_)).state for id_ in ("delayed", "dead", "kept")]
             assert states == ["delayed", "failed", "done"]
-            with pytest.raises(NotFound):
+            with pytest.raises(NotFound, match="has completed, but its result was deleted early"):
                 await client.tasks.get("0")
+            assert (await client.tasks.submit([Task(id="0")])).duplicates == ("0",)
             await attempts.aclose()
 
 
@@ -72,9 +73,9 @@ def test_etcd_command_disables_compaction_at_the_quota_by_default(tmp_path: Path
 
 
 async def test_task_results_retained_for_a_group_do_not_block_deletion_of_other_tasks(monkeypatch) -> None:
-    monkeypatch.setattr(reclaim, "TASK_AGE_MS_MIN", 0)
+    monkeypatch.setattr(task_pruning, "TASK_AGE_MS_MIN", 0)
     monkeypatch.setattr(reclaim, "SCAN_SECONDS", 0)
-    monkeypatch.setattr(reclaim, "TIMERS_MAX", 2)
+    monkeypatch.setattr(task_pruning, "TASKS_MAX", 2)
 
     async def finish(count: int) -> None:
         for _ in range(count):
@@ -88,7 +89,9 @@ async def test_task_results_retained_for_a_group_do_not_block_deletion_of_other_
         async with Client(member.address) as client, client.session(60) as session:
             stream = client.tasks.work(session.lease, ["default"], 1)
             attempts = (one async for response in stream for one in response.attempts)
-            await client.tasks.submit_group([Task(id=f"m{one}") for one in range(4)], Task(queue="no worker"))
+            await client.tasks.submit_group(
+                [Task(id=f"m{one}", payload=bytes(1000)) for one in range(4)], Task(queue="no worker")
+            )
             await finish(4)
             for _ in range(30):
                 await client.tasks.submit([Task(payload=b"x" * 50_000)])
@@ -174,7 +177,7 @@ async def test_nospace_alarm_after_a_burst_is_disarmed_without_further_writes(mo
                     attempt = await anext(attempts)
                     await client.tasks.complete(attempt.task.id, attempt.token)
             assert not await has_no_alarm(client)
-            monkeypatch.setattr(reclaim, "TASK_AGE_MS_MIN", 0)
+            monkeypatch.setattr(task_pruning, "TASK_AGE_MS_MIN", 0)
             await until(lambda: has_no_alarm(client), "the alarm to be disarmed")
             await client.tasks.submit([Task(payload=b"x" * 100_000)])
             await attempts.aclose()

@@ -112,14 +112,15 @@ async def test_max_keys_is_rejected_for_a_quota_on_queues(client: Client) -> Non
     assert not (await client.quotas()).prefixes
 
 
-async def test_backlog_meter_rereads_only_the_tasks_that_changed(
-    client: Client, backlog: Measure, monkeypatch: pytest.MonkeyPatch
+async def test_backlog_meter_rereads_only_the_tasks_that_changed_while_there_is_no_index(
+    client: Client, backlog: Measure, monkeypatch: pytest.MonkeyPatch, member: Any
 ) -> None:
     async def submit(id_: str) -> None:
         await client.tasks.submit([Task(id=id_, queue="mail", payload=bytes(10_000))])
 
     await client.tasks.submit([Task(queue="other") for _ in range(100)])
     await submit("a")
+    member.server.tasks.ledger.totals.is_indexed = False
     await client.set_prefix_quota("kvstore/tasks/mail", max_bytes=5000)
     assert 10_000 < await backlog() < 11_000
     monkeypatch.setattr(quota_backlog, "queue_of", reads := Mock(wraps=quota_backlog.queue_of))
@@ -139,7 +140,7 @@ async def test_message_ids_count_towards_the_quota_of_their_topic(client: Client
     assert await backlog() == 0
 
 
-async def test_tasks_count_towards_the_quota_until_they_are_cancelled(client: Client, backlog: Measure) -> None:
+async def test_tasks_count_towards_the_quota_until_they_are_deleted(client: Client, backlog: Measure) -> None:
     async def submit(id_: str, queue: str = "mail") -> Any:
         return await client.tasks.submit([Task(id=id_, queue=queue, name="send", payload=bytes(10_000))])
 
@@ -152,6 +153,8 @@ async def test_tasks_count_towards_the_quota_until_they_are_cancelled(client: Cl
     assert (await submit("a")).repeated
     await submit("d", "other")
     await client.tasks.cancel("a")
+    assert 10_000 < await backlog() < 11_000
+    await client.tasks.dismiss("a")
     assert await backlog() == 0
     await submit("c")
 

@@ -110,7 +110,7 @@ async def test_task_id_used_in_another_queue_neither_blocks_nor_duplicates_a_tas
 async def test_task_list_pages_past_unreadable_tasks_without_revealing_their_ids(
     users: Users, monkeypatch, remembered
 ) -> None:
-    monkeypatch.setattr("kvstore.services.tasks.service.LOOKED_MAX", 4)
+    monkeypatch.setattr("kvstore.services.tasks.lists.LOOKED_MAX", 4)
     ann = await users.add("ann", ("read", "kvstore/tasks/ann"))
     others = [Task(id=f"secret {number}", queue="bob") for number in range(10)]
     await users.root.tasks.submit([Task(id="a", queue="ann"), *others, Task(id="z", queue="ann")])

@@ -3,7 +3,7 @@
 from collections import Counter
 from struct import unpack
 
-from kvstore.pb.tasks_pb2 import DONE, FAILED, RUNNING, TaskSchedule, TaskSubmitRequest
+from kvstore.pb.tasks_pb2 import FAILED, RUNNING, TaskSchedule, TaskSubmitRequest
 from kvstore.state.tasks import index
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.journals import journal_bytes, read_head
@@ -31,14 +31,14 @@ def assert_index_matches(store):
         if end is not None:
             stored[task.queue] += len(end.result) + end.error_size
             prunable[task.queue] += end.prunable_bytes
-            assert not end.prunable_bytes or (end.state == DONE and not task.keep_ms)
+            assert not end.prunable_bytes or (end.state != FAILED and not task.keep_ms)
         elif (delivery := Ledger.read(rows, task.id)) is not None:
             stored[task.queue] += delivery.error_bytes
         if (head := read_head(rows, task.id)) is not None:
             stored[task.queue] += journal_bytes(head)
         selections = [index.ALL, index.selection(index.BY_NAME, task.name), *[index.WORKFLOWS] * task.is_workflow]
         selections += [index.selection(index.BY_PARENT, task.parent.id)] * task.HasField("parent")
-        state = index.PRUNABLE if end is not None and end.prunable_bytes else status.state
+        state = status.state + index.PRUNABLE * bool(end and end.prunable_bytes)
         position = index.inverted(end.time if is_message else task.submitted) + task.id.encode()
         expected |= {index.series(state, one, task.queue) + position for one in selections if state != RUNNING}
     for row, _ in all_rows(rows, SCHEDULES):

@@ -116,10 +116,14 @@ async def test_one_entry_deletes_a_limited_number_of_journals(runs, monkeypatch)
     assert runs.store.task_bytes == 0
 
 
-async def test_early_expiry_frees_a_short_journal_at_once(runs):
+async def test_pruning_frees_a_short_journal_at_once(runs):
     """Otherwise a member whose store is nearly full would see no effect, and go on to delete younger runs."""
     await runs.start()
     await runs.step("a", entry={"data": bytes(9000)})
     await runs.finish()
-    await runs.must(TaskCommand(due={"early": [row[1:] for row, _ in runs.store.scan(b"qt", b"qu").rest()]}))
+    await runs.must(TaskCommand(prune={"ids": ["r"]}))
+    assert entry_rows(runs) == 0
+    assert runs.store.task_bytes < 400
+    assert runs.status("r").is_pruned
+    await runs.wait(DAY + 1)
     assert (runs.row_kinds(), runs.store.task_bytes) == (LEDGER_ROWS, 0)
