@@ -19,6 +19,7 @@ from kvstore.server.maintenance.task_hashes import hash_tasks
 from kvstore.tasks import App
 from kvstore.tasks import workflows as wf
 from tests.e2e.test_upgrade import upgrade
+from tests.kvstore.state.task_index import assert_index_matches
 from tests.kvstore.tasks.workers import working
 from tests.support.builds import build_of, commit_of
 from tests.support.cluster import Cluster, Member
@@ -26,7 +27,8 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 RELEASED = "e29df08"  # a commit that writes store format 6
-FORMATS = {7: "84b9fa7", 8: "4e29708", 9: "099fef2", 10: "e7436df7"}  # a commit that writes each store format
+# A commit that writes each store format.
+FORMATS = {7: "84b9fa7", 8: "4e29708", 9: "099fef2", 10: "e7436df7", 12: "7d6d4312"}
 OLDER = "141811d"
 MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
 
@@ -68,6 +70,7 @@ def stopped_state(member: Member) -> tuple[int, int, int]:
     store = MvccStore.open(path)
     try:
         with store.view() as view:
+            assert_index_matches(store)
             return store.applied_index, asyncio.run(hash_tasks(view)), store.format
     finally:
         store.close()
@@ -171,7 +174,7 @@ async def run_a_workflow(endpoints: list[str]) -> None:
             assert await handle.result(timeout=60) == "Hello, world"
 
 
-@pytest.mark.parametrize("store_format", FORMATS)
+@pytest.mark.parametrize("store_format", [7, pytest.param(8, marks=pytest.mark.long), 9, 10, 12])
 def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscriptions(make_cluster, store_format):
     with (
         old_cluster(make_cluster, FORMATS[store_format]) as cluster,
@@ -200,4 +203,6 @@ def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscript
         assert client.tasks.get("old").state == "waiting"
         assert [(one.name, one.next_ms) for one in client.tasks.schedules()] == schedules
         asyncio.run(run_a_workflow(cluster.endpoints))
+        wait_for(lambda: client.tasks.queues("q")[0].stored_bytes or None, "the old task to be indexed")
+        assert [one.id for one in client.tasks.find("q", newest_first=True)[0]] == ["old"]
         assert check_all_alike(cluster) == schema.FORMATS[-1]
