@@ -181,6 +181,7 @@ METHODS: Final[dict[str, Rule]] = {
     "/kvstore.v1.Tasks/Get": keys,
     "/kvstore.v1.Tasks/Journal": keys,
     "/kvstore.v1.Tasks/List": keys,
+    "/kvstore.v1.Tasks/Names": keys,
     "/kvstore.v1.Tasks/Queues": keys,
     "/kvstore.v1.Tasks/SetQueue": root,
     "/kvstore.v1.Tasks/Schedules": keys,

@@ -32,7 +32,7 @@ def index_more(tasks: Lifecycle, _: TasksIndex, now: int) -> None:
         totals.indexed_until = row + b"\0"
         if tasks.rows.large_bytes >= enough:
             break
-    if not found:
+    if len(found) < STEP_ROWS and tasks.rows.large_bytes < enough:  # new tasks may keep arriving behind the last one
         totals.is_indexed, totals.indexed_until = kind == SCHEDULES, SCHEDULES
     tasks.ledger.write_totals()
 

@@ -623,6 +623,8 @@ def task_cases() -> list[Case]:
         of_a_task("Journal", (read,), tasks.TaskJournalRequest, NEW_RUN),
         case("List", "one queue", (read,), tasks.TaskListRequest(queue="q")),
         case("List", "all", (read_all,), tasks.TaskListRequest()),
+        case("List", "newest first", (), tasks.TaskListRequest(newest_first=True)),
+        case("Names", "", (), tasks.TaskNamesRequest()),
         case("Queues", "", (read_all,), tasks.TaskQueuesRequest()),
         case("SetQueue", "", ROOT, tasks.TaskSetQueueRequest(name="q")),
         case("Schedules", "", (read_all,), tasks.TaskSchedulesRequest()),

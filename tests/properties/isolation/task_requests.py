@@ -239,7 +239,9 @@ def get(world: World, user: User) -> Request:
 
 def list_tasks(world: World, user: User) -> Request:
     message = pb.TaskListRequest(limit=world.rng.choice([1, 3, 1000]))
-    kind = world.rng.choice(["all", "queue", "prefix"])
+    kind = world.rng.choice(["all", "queue", "prefix", "newest"])
+    if kind == "newest":
+        return Request("Tasks/List", pb.TaskListRequest(limit=message.limit, newest_first=True), user.exists)
     if kind == "prefix":  # workers list by prefix to get the results of a group
         message.prefix = world.rng.choice(["one/", "two/", "t", "group", "audit/", "mail/", RESERVED_IDS])
         return Request("Tasks/List", message, user.exists)
