@@ -33,7 +33,7 @@ from kvstore.client.errors import (
 from kvstore.client.history import HistoryCalls
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import Logger
-from kvstore.client.tasks import TaskCalls
+from kvstore.client.tasks import TaskCalls, TaskInfo
 from kvstore.client.topics.failures import error_text, failure_of
 from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.topics.inbox import Inbox
@@ -68,23 +68,28 @@ class DeadLetter:
     message: Message | None  # None if the message was pruned or erased, or its key is longer than 1,024 bytes
 
 
-async def dead_letters(client: HistoryCalls, tasks: TaskCalls, name: str) -> AsyncGenerator[DeadLetter, None]:
-    after, is_empty = "", True
-    while True:
-        page, after = await tasks.find(QUEUE + name, "failed", after=after)
-        is_empty = is_empty and not page
-        for one in page:
-            revision, _, sub = one.id.rpartition("/")[2].partition(".")
-            found = None
-            with suppress(RevisionError):
-                async for change in client.history(one.payload, from_revision=int(revision), to_revision=int(revision)):
-                    found = Message.of(change) if change.sub == int(sub) and not change.event.kv.erased else found
-            yield DeadLetter(one.id, one.payload, one.attempt, one.error, found)
-        if not after:
-            break
+async def dead_letters(
+    client: HistoryCalls, tasks: TaskCalls, name: str, *ids: str
+) -> AsyncGenerator[DeadLetter, None]:
+    is_empty, queue = True, QUEUE + name
+    async for one in _get_each(tasks, ids) if ids else tasks.find_all(queue=queue, state="failed"):
+        if (one.queue, one.state) != (queue, "failed"):
+            continue
+        revision, _, sub = one.id.rpartition("/")[2].partition(".")
+        is_empty, found = False, None
+        with suppress(RevisionError):
+            async for change in client.history(one.payload, from_revision=int(revision), to_revision=int(revision)):
+                found = Message.of(change) if change.sub == int(sub) and not change.event.kv.erased else found
+        yield DeadLetter(one.id, one.payload, one.attempt, one.error, found)
     with suppress(PermissionDenied):  # a user may read dead letters without being allowed to list subscriptions
         if is_empty and all(known.name != name for known in await tasks.subscriptions()):
             raise NotFound(f"there is no subscription named {name!r}")
+
+
+async def _get_each(tasks: TaskCalls, ids: Sequence[str]) -> AsyncIterator[TaskInfo]:
+    for id_ in sorted(set(ids)):
+        with suppress(NotFound):
+            yield await tasks.get(id_)
 
 
 Parked = DeadLetter  # the former name

@@ -22,6 +22,7 @@ RangeEndOption: TypeAlias = Annotated[str | None, typer.Option("--range-end", he
 Prefix: TypeAlias = Annotated[bool, typer.Option("--prefix", help="Select all keys that begin with KEY.")]
 FromKey: TypeAlias = Annotated[bool, typer.Option("--from-key", help="Select all keys greater than or equal to KEY.")]
 Yes: TypeAlias = Annotated[bool, typer.Option("--yes", "-y", help="Do not prompt for confirmation.")]
+Headers: TypeAlias = Annotated[list[str] | None, typer.Option(metavar="NAME=TEXT", help="A header. Repeatable.")]
 IdempotencyKey: TypeAlias = Annotated[
     str | None,
     typer.Option(
@@ -63,6 +64,12 @@ def json_value(subcommand: str, text: str) -> object:
         return json.loads(text)
     except ValueError as error:
         raise usage(f"{subcommand}: {text!r} is not JSON: {error}") from None
+
+
+def parse_headers(subcommand: str, headers: list[str] | None) -> dict[str, str]:
+    if any("=" not in one for one in headers or ()):
+        raise usage(f"{subcommand}: --header must be NAME=TEXT")
+    return dict(one.partition("=")[::2] for one in headers or ())
 
 
 def lease_id(text: str) -> int:

@@ -55,6 +55,7 @@ MODULES: Final = {
     "task.find": ("task list", "task show"),
     "task.watch": ("task watch",),
     "task.control": ("task signal", "task cancel", "task retry", "task dismiss"),
+    "task.delete": ("task delete",),
     "task.queue": ("task queue", "task schedule"),
     "job": ("job run",),
     "member": (
@@ -109,7 +110,7 @@ GROUPS: Final = {
     "lease": "Manage leases, which delete their keys when they expire.",
     "topic": "Publish and follow messages on topics.",
     "subscription": "Manage subscriptions, and inspect their backlog and dead letters.",
-    "task": "Submit, inspect, cancel and retry tasks and workflow runs; manage queues and schedules.",
+    "task": "Submit, find, cancel, retry and delete tasks and workflow runs; manage queues and schedules.",
     "job": "Run a built-in job, such as a backup.",
     "member": "List, add and remove members.",
     "alarm": "List and clear alarms (quota exceeded, corrupt data).",

@@ -79,6 +79,11 @@ class Session:
         return self.write_out is WriteOut.JSON
 
     @property
+    def is_for_people(self) -> bool:
+        """Whether the output is a table or goes to a terminal. Scripts parse any other output, so it never changes."""
+        return self.write_out is WriteOut.TABLE or (self.write_out is WriteOut.SIMPLE and sys.stdout.isatty())
+
+    @property
     def tls(self) -> "ChannelTls | None":
         from kvstore.rpc import ChannelTls
 

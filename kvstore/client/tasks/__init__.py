@@ -5,8 +5,10 @@ token.
 """
 
 from kvstore.client.task_ids import new_id
+from kvstore.client.tasks.finding import TaskFilters
 from kvstore.client.tasks.records import (
     Completed,
+    Deleted,
     JournalEntry,
     QueueInfo,
     ScheduleInfo,
@@ -20,12 +22,14 @@ from kvstore.client.tasks.work import WorkStream
 
 __all__ = [
     "Completed",
+    "Deleted",
     "JournalEntry",
     "QueueInfo",
     "ScheduleInfo",
     "Submitted",
     "SubscriptionInfo",
     "TaskCalls",
+    "TaskFilters",
     "TaskInfo",
     "WorkStream",
     "new_id",

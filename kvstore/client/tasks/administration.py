@@ -17,9 +17,13 @@ _PAUSE_TRIES: Final = 10  # attempts of `pause_schedule`, whose write fails if t
 class AdministrationCalls(TaskCallsBase):
     """The part of `TaskCalls` that lists and changes queues, schedules and subscriptions."""
 
-    async def queues(self, *names: str, timeout: float | None = None) -> list[QueueInfo]:
-        """Return all queues, or those of `names` that exist, with their limits and task counts."""
-        response = await self._read(lambda e: e.tasks.Queues, pb.TaskQueuesRequest(names=names), timeout)
+    async def queues(self, *names: str, with_finished: bool = False, timeout: float | None = None) -> list[QueueInfo]:
+        """Return all queues, or those of `names` that exist, with their limits and task counts.
+
+        with_finished: from feature level 7 on, also return the queues that have only completed or cancelled tasks.
+        """
+        request = pb.TaskQueuesRequest(names=names, with_finished=with_finished)
+        response = await self._read(lambda e: e.tasks.Queues, request, timeout)
         return [
             QueueInfo(
                 name=one.name,
@@ -31,6 +35,7 @@ class AdministrationCalls(TaskCallsBase):
                 running=one.running,
                 dead=one.dead,
                 workers=one.workers,
+                stored_bytes=one.stored_bytes,
             )
             for one in response.queues
             if not names or one.name in names  # an older member ignores `names` and returns all queues

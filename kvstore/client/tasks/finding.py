@@ -1,10 +1,39 @@
 """The calls that read tasks."""
 
-from kvstore.client.durations import InvalidOption
+from collections.abc import AsyncGenerator
+from datetime import datetime
+from typing import Final, TypedDict, Unpack
+
+from kvstore.client.durations import InvalidOption, time_ms
+from kvstore.client.errors import UpgradeRequired
+from kvstore.client.task_states import WORDS, api_state
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.records import JournalEntry, TaskInfo
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Task, TaskState
+
+PAGE_TASKS: Final = 1000  # the most that a member returns
+
+
+class TaskFilters(TypedDict, total=False):
+    """The arguments of `TaskCalls.find` that select tasks. A task must match all that are given."""
+
+    queue: str
+    state: str
+    prefix: str
+    name: str
+    parent: str
+    only_workflows: bool
+    since: datetime | float | None
+    until: datetime | float | None
+    text: str
+
+
+def wire_state(option: str, word: str) -> "TaskState.ValueType":
+    state = api_state(word) if word and word.lower() != "unknown" else "unknown"
+    if state is None:
+        raise InvalidOption(f"{option} must be one of {', '.join(WORDS)}, not {word!r}")
+    return TaskState.Value(state.upper())
 
 
 class FindingCalls(TaskCallsBase):
@@ -25,23 +54,78 @@ class FindingCalls(TaskCallsBase):
         state: str = "",
         *,
         prefix: str = "",
+        newest_first: bool = False,
+        name: str = "",
+        parent: str = "",
+        only_workflows: bool = False,
+        since: datetime | float | None = None,
+        until: datetime | float | None = None,
+        text: str = "",
         limit: int = 100,
         after: str = "",
         timeout: float | None = None,
     ) -> tuple[list[TaskInfo], str]:
-        """Return a page of tasks in id order, and the `after` value for the next page ("" after the last page).
+        """Return a page of tasks, and the `after` value for the next page ("" after the last page).
 
-        queue, state: return only tasks in this queue or state.
+        A page may have fewer than `limit` tasks although more follow. Only the last page can be empty.
+
+        queue: return only tasks in this queue.
+        state: return only tasks in this state: "waiting", "delayed" (which includes "suspended"), "suspended",
+            "blocked", "running", "completed" or "done", "dead-lettered" or "failed", or "cancelled".
         prefix: return only tasks whose id starts with this text.
+        newest_first: order the tasks by the time of submission instead of by id. Of a subscription's messages, such a
+            list has only the dead letters. Raises `PreconditionFailed` below feature level 7, and until older tasks
+            have been indexed. The state "suspended" and each of the next filters imply this order.
+        name: return only tasks of the function with this name.
+        parent: return only the children of the workflow run with this id.
+        only_workflows: return only workflow runs.
+        since, until: return only tasks that were submitted at or after `since`, and before `until`. Each is a
+            `datetime` with a time zone, or Unix time in seconds.
+        text: return only tasks whose id or JSON arguments contain this text. No index serves this filter.
         """
-        # "dead" is accepted to match `QueueInfo.dead`.
-        name = "FAILED" if state == "dead" else (state or "unknown").upper()
-        if name not in TaskState.keys():  # noqa: SIM118 (it is not a dictionary)
-            raise InvalidOption(f"state must be one of {', '.join(TaskState.keys()[1:]).lower()}, not {state!r}")
-        wanted = TaskState.Value(name)
-        request = pb.TaskListRequest(queue=queue, state=wanted, after=after, limit=limit, prefix=prefix)
-        response = await self._read(lambda e: e.tasks.List, request, timeout)
-        return [TaskInfo.of(one) for one in response.tasks], response.after if response.more else ""
+        only_suspended = (state or "").lower() == "suspended"
+        request = pb.TaskListRequest(name=name, parent=parent, text=text, only_workflows=only_workflows)
+        request.only_workflows |= only_suspended
+        request.since_ms = 0 if since is None else max(time_ms("since", since), 1)
+        request.until_ms = 0 if until is None else max(time_ms("until", until), 1)  # 0 would mean no limit
+        request.newest_first = bool(newest_first or request.ListFields())
+        wanted = wire_state("state", state)
+        request.MergeFrom(pb.TaskListRequest(queue=queue, state=wanted, after=after, limit=limit, prefix=prefix))
+        while True:
+            response = await self._read(lambda e: e.tasks.List, request, timeout)
+            if request.newest_first and not response.is_newest_first:
+                raise UpgradeRequired(
+                    "cannot list tasks newest first, or by name, parent, time or text: the member runs an older release"
+                )
+            page = [TaskInfo.of(one) for one in response.tasks if one.is_suspended or not only_suspended]
+            if page or not response.more:
+                return page, response.after if response.more else ""
+            request.after = response.after
+
+    async def find_all(
+        self,
+        *,
+        newest_first: bool = False,
+        limit: int = 0,
+        timeout: float | None = None,
+        **filters: Unpack[TaskFilters],
+    ) -> AsyncGenerator[TaskInfo, None]:
+        """Iterate over the tasks of all pages. The order and the filters are those of `find`.
+
+        limit: stop after this many tasks. 0 means no limit.
+        timeout: applies to each request.
+        """
+        after, count = "", 0
+        while True:
+            size = min(limit - count, PAGE_TASKS) if limit else PAGE_TASKS
+            page, after = await self.find(
+                newest_first=newest_first, limit=size, after=after, timeout=timeout, **filters
+            )
+            for task in page:
+                yield task
+            count += len(page)
+            if not after or count == limit:
+                return
 
     async def journal(self, id_: str, *, timeout: float | None = None) -> list[JournalEntry]:
         """Return the journal of a workflow run: its steps, waits, signals and children, in order."""

@@ -1,7 +1,8 @@
 """What the task calls return."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from kvstore.client.task_states import FINISHED
 from kvstore.client.types import TxnResult
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import TaskState
@@ -36,7 +37,7 @@ class TaskInfo:
     name: str
     payload: bytes
     priority: int
-    state: str  # "waiting", "delayed", "blocked", "running", "done", "failed" or "cancelled"
+    state: str  # "waiting", "delayed", "blocked", "running", "done", "failed" (dead-lettered) or "cancelled"
     attempt: int
     worker: int
     progress: str
@@ -49,6 +50,16 @@ class TaskInfo:
     status: bytes = b""  # what a workflow run has last passed to `set_status`, as JSON
     unread_signals: int = 0  # the signals that a workflow run had not received when it finished
     has_compensated: bool = False  # a workflow run that is failed or cancelled has compensated, or its child has
+    is_suspended: bool = False  # a workflow run is "delayed" because it sleeps or waits
+    headers: dict[str, str] = field(default_factory=dict, hash=False)
+    submitted_ms: int = 0  # Unix time; 0 below feature level 7
+    started_ms: int = 0  # Unix time at which the last attempt began, or a workflow run's first; 0 if none is known
+    is_pruned: bool = False  # the payload, result and journal were deleted early for lack of space
+
+    @property
+    def duration(self) -> float | None:
+        """The seconds from `started_ms` until the task finished, or None if it is unfinished or has no known start."""
+        return max(self.time_ms - self.started_ms, 0) / 1000 if self.started_ms and self.state in FINISHED else None
 
     @staticmethod
     def of(message: pb.TaskStatus) -> "TaskInfo":
@@ -72,7 +83,30 @@ class TaskInfo:
             status=message.status,
             unread_signals=message.unread_signals,
             has_compensated=message.has_compensated,
+            is_suspended=message.is_suspended,
+            headers={one.name: one.value for one in task.headers},
+            submitted_ms=message.submitted_ms,
+            started_ms=message.started_ms,
+            is_pruned=message.is_pruned,
         )
+
+
+@dataclass(frozen=True, slots=True)
+class Deleted:
+    """The result of `TaskCalls.delete` and `TaskCalls.delete_all`."""
+
+    ids: tuple[str, ...]  # the deleted tasks, including the descendants of workflow runs
+    reasons: dict[str, str]  # for the id of each task that was refused, why it stays
+
+    @property
+    def deleted(self) -> int:
+        """The number of deleted tasks."""
+        return len(self.ids)
+
+    @property
+    def refused(self) -> int:
+        """The number of selected tasks and descendants that stay, for example because they are unfinished."""
+        return len(self.reasons)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +155,7 @@ class QueueInfo:
     running: int
     dead: int
     workers: int
+    stored_bytes: int = 0  # the size of its tasks, results, journals and schedules; 0 below feature level 7
 
 
 @dataclass(frozen=True, slots=True)

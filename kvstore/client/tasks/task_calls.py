@@ -230,10 +230,10 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
     async def retry(
         self, id_: str, *, from_step: str | int | None = None, confirmed: bool = False, timeout: float | None = None
     ) -> None:
-        """Requeue a failed or cancelled task. A workflow run resumes from the step at which it failed.
+        """Requeue a dead-lettered or cancelled task. A workflow run resumes from the step at which it failed.
 
         from_step: the name or the journal number of a step or a child. It runs again, and so does all that the workflow
-            run has begun after it. The run may also be done.
+            run has begun after it. The run may also be completed.
         confirmed: do not warn if the run has compensated. Resuming a run does not undo its compensation.
         """
         request = pb.TaskRetryRequest(id=id_)

@@ -9,13 +9,14 @@ from typing import Final, cast
 from kvstore.client import tracing, txn
 from kvstore.client.calls import Calls
 from kvstore.client.durations import InvalidOption
-from kvstore.client.errors import InvalidRequest, NotFound, PermissionDenied, PreconditionFailed
+from kvstore.client.errors import InvalidRequest, NotFound, PermissionDenied, PreconditionFailed, Unimplemented
 from kvstore.client.former_names import client_alias
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.types import Bytes, TxnResult, to_bytes
 from kvstore.common import topics
 from kvstore.common.reserved import STREAM_KEYS, TOPIC_KEYS
 from kvstore.errors import TOO_MANY_OPS
+from kvstore.pb.keys_pb2 import TopicsRequest
 from kvstore.pb.rpc_pb2 import Compare, PutRequest
 
 ID_SECONDS: Final = 600  # the minimum time for which a message id is deduplicated
@@ -132,6 +133,19 @@ class TopicCalls:
 
     async def topics(self, *, timeout: float | None = None) -> list[str]:
         """Return the names of all topics that have messages."""
+        names: list[bytes] = []
+        more = True
+        try:
+            while more:
+                request = TopicsRequest(after=names[-1] if names else b"")
+                response = await self._calls.read(lambda e: e.keys.Topics, request, timeout)
+                names += response.names
+                more = response.more
+        except Unimplemented:  # etcd, or an older member
+            return await self._topics_by_ranges(timeout)
+        return [name.decode(errors="replace") for name in names]
+
+    async def _topics_by_ranges(self, timeout: float | None) -> list[str]:
         found: list[str] = []
         first, end = TOPIC_KEYS, TOPIC_KEYS[:-1] + b"0"
         while kvs := (await self._kv.get(first, end, limit=1, keys_only=True, timeout=timeout)).kvs:

@@ -140,11 +140,12 @@ class SubscriptionCalls:
         else:
             await self.tasks.set_subscription(request, timeout=timeout)
 
-    def dead_letters(self, name: str) -> AsyncGenerator[DeadLetter, None]:
+    def dead_letters(self, name: str, *ids: str) -> AsyncGenerator[DeadLetter, None]:
         """Iterate over the dead-lettered messages of a subscription of either kind.
 
         name: the name of the subscription. Raises `NotFound` if it does not exist.
+        ids: read only the dead letters with these ids. An id that is not one of them is skipped.
         """
-        return dead_letters(cast(HistoryCalls, self), self.tasks, name)
+        return dead_letters(cast(HistoryCalls, self), self.tasks, name, *ids)
 
     parked = dead_letters  # the former name

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 POLL_SECONDS: Final = 0.25
 PROBLEM_SECONDS: Final = 3.0  # `erase` gives up when all unfinished members have reported a problem for this long
+# Scripts match the beginning of this line.
+_CLAIM: Final = "No file of any member holds the erased values, except for earlier backups and copies in tasks"
 
 Wait = Annotated[str, typer.Option(metavar="DURATION", help="Wait at most this long for the members to finish.")]
 
@@ -39,10 +41,12 @@ async def history_erase(
     """Permanently erase a key's overwritten and deleted values from the history and from all members' files.
 
     A key's current value is not erased, so delete or overwrite it first. The command prints what it will erase, prompts
-    for confirmation, and waits until no member's files hold the values. If a member has not finished, for example
+    for confirmation, and waits until all members have rewritten their files. If one has not finished, for example
     because it is down, the exit code is 1. That member finishes by itself, which `kvctl history erasures` shows.
     Existing backups and the log in a --backup-url keep the values. Without that URL, the log in a member's --backup-dir
     is replaced, so earlier points in time can no longer be restored from it.
+
+    A copy of a value in a task or in a workflow run's journal is not erased; see `kvctl task delete --erase`.
 
     Examples:
 
@@ -67,11 +71,10 @@ async def history_erase(
         typer.confirm("Erase permanently?", abort=True, err=True)
     result = await session.client.erase_history(raw, prefix=prefix, revision=plan.erasure.revision)
     number = result.erasure.number
-    say(f"Erasure {number} is committed. It goes on without this command; `kvctl history erasures` shows how far.")
-    found = await _wait(session.client, number, wait_seconds, PROBLEM_SECONDS)
+    found = await wait_for_erasure(session.client, number, wait_seconds)
     if session.is_json:
-        write_json(_result_json(result) | _members_json(found, number))
-    _report(session, found, number)
+        write_json(_result_json(result) | members_json(found, number))
+    report(session, found, number)
     if result.kept:
         say(f"The current value of {counted(result.kept, 'key')} was not erased, even if it equals a past one.")
 
@@ -96,13 +99,13 @@ async def history_erasures(session: SimpleOrJson, wait: Wait = "0s") -> None:
     if wait_seconds and found.pending(number):
         found = await _wait(session.client, number, wait_seconds, wait_seconds)
     if session.is_json:
-        write_json({"erasures": [_erasure_json(one) for one in reversed(erasures)]} | _members_json(found, number))
+        write_json({"erasures": [_erasure_json(one) for one in reversed(erasures)]} | members_json(found, number))
     else:
         for one in reversed(erasures):
             who = quote(one.user.encode()) if one.user else "(authentication off)"
             write(f"{one.number}\t{shown_ns(one.time_ns)}\t{who}\t{_keys_text(one)}\tup to revision {one.revision}")
     if erasures:
-        _report(session, found, number)
+        report(session, found, number)
     else:
         say("Nothing has been erased")
 
@@ -135,6 +138,11 @@ def _keys_text(erasure: "Erasure") -> str:
     return f"the keys from {quote(erasure.key)} to {quote(erasure.range_end)}"
 
 
+async def wait_for_erasure(client: "Client", number: int, timeout: float) -> "Erasures":
+    say(f"Erasure {number} is committed. It goes on without this command; `kvctl history erasures` shows how far.")
+    return await _wait(client, number, timeout, PROBLEM_SECONDS)
+
+
 async def _wait(client: "Client", number: int, timeout: float, problem_seconds: float) -> "Erasures":
     """Poll until erasure `number` is finished, `timeout` seconds have passed, or the unfinished members are stuck.
 
@@ -161,7 +169,7 @@ def _state(member: "ErasureProgress") -> str:
     return f"{member.name}: {member.problem or member.activity or 'catching up with the cluster'}"
 
 
-def _report(session: Session, found: "Erasures", number: int) -> None:
+def report(session: Session, found: "Erasures", number: int, claim: str = _CLAIM) -> None:
     """Print that all members have finished, or raise Failure."""
     if pending := found.pending(number):
         flush()
@@ -171,8 +179,10 @@ def _report(session: Session, found: "Erasures", number: int) -> None:
         )
     if session.write_out is WriteOut.SIMPLE:
         members = counted(len(found.members), "member")
-        write(f"No file of any member holds the erased values, except for earlier backups ({members} confirmed)")
-    say("These are backup files and old timelines, also in a member's --backup-dir, and the log in a --backup-url.")
+        write(f"{claim} ({members} confirmed)")
+    say("Backups include old timelines, the files in a member's --backup-dir, and the log in a --backup-url.")
+    if claim == _CLAIM:
+        say("A task's arguments, result, error or journal may hold a copy. `kvctl task delete --erase` removes it.")
 
 
 def _erasure_json(erasure: "Erasure") -> dict[str, Any]:
@@ -184,5 +194,5 @@ def _result_json(result: "EraseResult") -> dict[str, Any]:
     return {"erasure": _erasure_json(result.erasure)} | counts
 
 
-def _members_json(found: "Erasures", number: int) -> dict[str, Any]:
+def members_json(found: "Erasures", number: int) -> dict[str, Any]:
     return {"members": [asdict(one) for one in found.members], "finished": not found.pending(number)}

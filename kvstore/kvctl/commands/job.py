@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from kvstore.client.errors import DeadlineExceeded
+from kvstore.client.task_states import FINISHED
 from kvstore.common.reserved import BACKUP_QUEUE
 from kvstore.kvctl.commands.check import check, write_labelled
-from kvstore.kvctl.commands.task.arguments import COMPLETED, State
 from kvstore.kvctl.commands.task.output import note
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.formats import escaped
@@ -66,11 +66,11 @@ async def _run(client: "Client", queue: str, name: str, arguments: dict[str, Any
     while True:
         with suppress(DeadlineExceeded):
             task = await client.tasks.get(id_, wait=True, timeout=WAIT_SECONDS)
-            if task.state in COMPLETED:
+            if task.state in FINISHED:
                 return task
 
 
 def _result(task: "TaskInfo") -> dict[str, Any]:
-    if task.state == State.DONE:
+    if task.state == "done":
         return dict(json.loads(task.result))
     return {"member": "any member with a --backup-dir", "error": note(task) or task.state}

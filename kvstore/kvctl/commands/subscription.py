@@ -10,10 +10,11 @@ from kvstore.cli.options import duration_option
 from kvstore.client.errors import NotFound
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import point, when
+from kvstore.kvctl.commands.task.arguments import dead_letter_check
 from kvstore.kvctl.commands.task.output import record_json
 from kvstore.kvctl.commands.topic import message_json, message_line
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import escaped, present, text_of, write, write_json, write_table
+from kvstore.kvctl.formats import escaped, present, say, text_of, write, write_json, write_table
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
@@ -21,7 +22,10 @@ if TYPE_CHECKING:
     from kvstore.client.tasks import SubscriptionInfo
 
 
-TITLES: Final = ("NAME", "READS", "WAITING", "DELAYED", "RUNNING", "PARKED", "READERS", "KIND", "ACTIVE", "GAP")
+TITLES: Final = (
+    *("NAME", "READS", "WAITING", "DELAYED", "RUNNING", "DEAD-LETTERED"),
+    *("CONSUMERS", "KIND", "ACTIVE", "GAP"),
+)
 COUNTED: Final = 10_000  # the server counts at most this many waiting messages
 
 Name = Annotated[str, typer.Argument(help="The name of the subscription.")]
@@ -30,7 +34,7 @@ Name = Annotated[str, typer.Argument(help="The name of the subscription.")]
 async def subscription_list(session: Session) -> None:
     """List the consumer groups and ordered subscriptions, with their backlog.
 
-    In the output, "parked" counts dead letters and "readers" counts consumers, including those on standby.
+    The consumers include those on standby. Output for scripts calls them "readers", and the dead letters "parked".
 
     Examples:
 
@@ -41,13 +45,14 @@ async def subscription_list(session: Session) -> None:
         write_table(TITLES, [_row(one) for one in found])
         return
     for one in found:
-        session.show(record_json(one), _line(one))
+        session.show(record_json(one), _line(one, session.is_for_people))
 
 
-def _line(one: "SubscriptionInfo") -> str:
+def _line(one: "SubscriptionInfo", is_for_people: bool) -> str:
+    dead, readers = ("dead-lettered", "consumers") if is_for_people else ("parked", "readers")
     name, reads, waiting, delayed, running, dead_letters, consumers, _, active, _ = _row(one)
-    line = f"{name}: {waiting} waiting, {delayed} delayed, {running} running, {dead_letters} parked"
-    line += f", {consumers} readers of {reads}"
+    line = f"{name}: {waiting} waiting, {delayed} delayed, {running} running, {dead_letters} {dead}"
+    line += f", {consumers} {readers} of {reads}"
     if one.is_ordered:
         line += f"; ordered, at revision {one.revision}" + (f", read by {active}" if active else "")
     if one.missed_revision:
@@ -166,9 +171,9 @@ async def subscription_dead_letters(
     """
     if retry and discard:
         raise usage("subscription dead-letters: give either --retry or --discard")
-    async for one in session.client.dead_letters(name):
-        if ids and one.id not in ids:
-            continue
+    missing, if_state = set(ids or ()), await dead_letter_check(session.client) if discard else ""
+    async for one in session.client.dead_letters(name, *missing):
+        missing.discard(one.id)
         if session.is_json:
             message = message_json(one.message) if one.message else {}
             write_json(present(id=one.id, error=one.error, attempts=one.attempts) | message)
@@ -177,8 +182,12 @@ async def subscription_dead_letters(
             write(f"{escaped(one.id)}\t{content}\t{escaped(one.error.strip().rpartition(chr(10))[2])}")
         if retry:
             await session.client.tasks.retry(one.id)
+        elif if_state:
+            await session.client.tasks.dismiss(one.id, if_state=if_state)
         elif discard:
             await session.client.tasks.cancel(one.id)
+    for id_ in sorted(missing):
+        say(f"skipped: {escaped(id_)} is not a dead letter of {escaped(name)}")
 
 
 async def subscription_delete(session: SimpleOrJson, name: Name) -> None:

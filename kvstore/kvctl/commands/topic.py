@@ -9,7 +9,7 @@ import typer
 from kvstore.client.types import Change, Message
 from kvstore.common.durations import parse_duration
 from kvstore.common.topics import foreign_syntax, topic_key
-from kvstore.kvctl.arguments import value_bytes
+from kvstore.kvctl.arguments import Headers, parse_headers, value_bytes
 from kvstore.kvctl.changes import iso_time, point, when
 from kvstore.kvctl.commands.quota import BYTES_MAX, byte_limit
 from kvstore.kvctl.failures import usage
@@ -33,7 +33,7 @@ async def topic_publish(
         ),
     ],
     value: Annotated[str | None, typer.Argument(help="The message. Read from stdin if omitted or -.")] = None,
-    header: Annotated[list[str] | None, typer.Option(metavar="NAME=TEXT", help="A message header. Repeatable.")] = None,
+    header: Headers = None,
     id_: Annotated[
         str, typer.Option("--id", help="Idempotency key: another message with this ID within ten minutes is dropped.")
     ] = "",
@@ -49,9 +49,7 @@ async def topic_publish(
 
     kvctl topic publish orders --header type=json --id order-7 < order.json
     """
-    headers = dict(one.partition("=")[::2] for one in header or ())
-    if any("=" not in one for one in header or ()):
-        raise usage("topic publish: --header must be NAME=TEXT")
+    headers = parse_headers("topic publish", header)
     name, _, key = topic.partition("/")
     try:
         client, data = session.client, value_bytes(value)

@@ -70,7 +70,7 @@ async def test_task_submitted_by_kvctl_runs_like_one_submitted_by_the_app() -> N
         assert outcome.ok() == b'"abab"\n'
         assert await app.handle(typed).result(20) == "abab"
         submitted = ("submit", "bad", json.dumps([STEERING]), "--queue=images", "--retries=0", "--wait")
-        (await task(*submitted)).failed(1, " failed: ValueError: [red]3/4\\x1b[2J")
+        (await task(*submitted)).failed(1, " was dead-lettered: ValueError: [red]3/4\\x1b[2J")
 
 
 async def test_schedules_are_made_shown_and_deleted() -> None:
@@ -113,7 +113,7 @@ async def test_tasks_can_be_listed_shown_cancelled_and_retried() -> None:
     [row] = (await task("list", "--queue=images", "--state=failed")).ok().decode().splitlines()
     assert row.split("\t")[:5] == ["b", "failed", "images", "bad", "1"]
     table = (await task("list", "-w", "table")).ok().decode().splitlines()
-    assert [line.split("|")[1].strip() for line in table[1:2] + table[3:5]] == ["ID", "a", "b"]
+    assert [line.split("|")[1].strip() for line in table[1:2] + table[3:5]] == ["ID", "b", "a"]
     assert b'"Error" : "Traceback' in (await task("list", "-w", "fields")).ok()
     shortened = await task("list", "--limit=1")
     assert (shortened.ok().split(b"\t")[0], shortened.error) == (b"a", "there are more tasks; see --limit\n")
@@ -151,7 +151,7 @@ async def test_watch_shows_progress_until_the_task_completes(is_terminal: bool) 
             while b"3/4" not in seen:
                 seen += await asyncio.to_thread(os.read, source, 4096)
             may_end[-1].set()
-            while b"done" not in seen:
+            while (b"completed" if is_terminal else b"done") not in seen:
                 seen += await asyncio.to_thread(os.read, source, 4096)
             assert await asyncio.to_thread(process.wait, 20) == 0
     os.close(ours)
@@ -164,7 +164,7 @@ async def test_watch_exits_with_1_if_a_task_fails() -> None:
     async with working():
         handle = await app.submit(bad, "x")
         outcome = await task("watch", handle.id, "-w", "json")
-    outcome.failed(1, "tasks that failed or were cancelled: 1")
+    outcome.failed(1, "tasks that were dead-lettered or cancelled: 1")
     assert json.loads(outcome.out.splitlines()[-1])["state"] == "failed"
 
 
@@ -183,7 +183,7 @@ def test_progress_text_is_parsed_into_completed_and_total(text: str, wanted: tup
         (["submit", "x", "{a"], "not JSON"),
         (["submit", "x", "--delay=soon"], "--delay: 'soon' is not a duration"),
         (["submit", "x", "--priority=256"], "--priority"),
-        (["list", "--state=dead"], "--state"),
+        (["list", "--state=lost"], "--state"),
         (["retry"], "give the ID of one task, or --queue QUEUE --all"),
         (["retry", "--queue=q"], "give the ID of one task, or --queue QUEUE --all"),
         (["schedule", "a", "--overlap"], "name the task"),

@@ -81,8 +81,8 @@ async def test_run_is_submitted_shown_and_signalled(app, kvctl):
     assert [(one["number"], one["kind"]) for one in shown["journal"]] == [(1, "step"), (2, "wait"), (3, "signal")]
     assert (shown["is_workflow"], shown["journal"][0]["data"], shown["journal"][1]["wait"]) == (True, "Nw==", 86400)
     table = (await kvctl("task", "show", "o", "-w", "table")).ok().decode().partition("Timeline:\n")[2]
-    kinds = [line.split("|")[2].strip() for line in table.splitlines() if "|" in line]
-    assert kinds == ["KIND", "step", "wait", "signal"]
+    kinds = [[cell.strip() for cell in line.split("|")[1:4:2]] for line in table.splitlines() if "|" in line]
+    assert kinds == [["ENTRY", "KIND"], ["1", "step"], ["2", "wait"], ["3", "signal"]]
     assert b'"IsWorkflow" : true\n' in (await kvctl("task", "show", "o", "-w", "fields")).ok()
     (await kvctl("task", "signal", "o", "approved")).failed(1, "has finished")
 
@@ -90,8 +90,8 @@ async def test_run_is_submitted_shown_and_signalled(app, kvctl):
 async def test_ordinary_task_is_shown_without_the_fields_of_runs_and_takes_no_signal(kvctl):
     (await kvctl("task", "submit", "report", "--id=t")).ok()
     shown = json.loads((await kvctl("task", "show", "t", "-w", "json")).ok())
-    assert list(shown) == ["id", "queue", "name", "payload", "state"]
-    assert (await kvctl("task", "show", "t", "-w", "fields")).ok().endswith(b'"TimeMs" : 0\n"Then" : ""\n\n')
+    assert list(shown) == ["id", "queue", "name", "payload", "state", "submitted_ms"]
+    assert b'"TimeMs" : 0\n"Then" : ""\n"SubmittedMs" : ' in (await kvctl("task", "show", "t", "-w", "fields")).ok()
     (await kvctl("task", "signal", "t", "go")).failed(1, "not a workflow run")
     (await kvctl("task", "signal", "missing", "go")).failed(1, "no such task")
     (await kvctl("task", "signal", "t", "go", "yes")).failed(2, "'yes' is not JSON")

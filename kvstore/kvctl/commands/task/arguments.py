@@ -1,49 +1,72 @@
 """The arguments that several subcommands of `kvctl task` take."""
 
-from collections.abc import AsyncIterator
-from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from contextlib import suppress
+from datetime import datetime
+from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
 
+from kvstore.client.errors import Unimplemented
+from kvstore.client.task_states import WORDS, api_state
+from kvstore.common import levels, times
 from kvstore.kvctl.arguments import json_value
 from kvstore.kvctl.failures import usage
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.client.tasks import TaskInfo
+    from kvstore.client.tasks import TaskFilters
 
-
-PAGE_TASKS: Final = 1000
 POLL_SECONDS: Final = 1.0  # workers report progress at most this often
-
-
-class State(StrEnum):
-    WAITING = "waiting"
-    DELAYED = "delayed"
-    BLOCKED = "blocked"
-    RUNNING = "running"
-    DONE = "done"
-    FAILED = "failed"
-    CANCELLED = "cancelled"
-
-
-COMPLETED: Final = frozenset((State.DONE, State.FAILED, State.CANCELLED))
+_TIMES: Final = '"2026-12-18 18:00", "yesterday 18:00 UTC" or "2h ago"'
 
 TaskId = Annotated[str, typer.Argument(metavar="ID", help="The task ID.")]
 OptionalId = Annotated[str, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)]
 Workflow = Annotated[bool, typer.Option("--workflow", help="The function is a workflow, and the task is a run of it.")]
 
+Queue = Annotated[str | None, typer.Option(help="Only tasks of this queue.")]
+State = Annotated[
+    str | None, typer.Option(help=f"Only tasks in this state: {', '.join(WORDS)}.", autocompletion=lambda: list(WORDS))
+]
+Name = Annotated[str | None, typer.Option(help="Only tasks of the function with this name.")]
+Parent = Annotated[str | None, typer.Option(metavar="ID", help="Only the children of this workflow run.")]
+Workflows = Annotated[bool, typer.Option("--workflows", help="Only workflow runs.")]
+Since = Annotated[str | None, typer.Option(metavar="TIME", help=f"Only tasks submitted since a time such as {_TIMES}.")]
+Until = Annotated[str | None, typer.Option(metavar="TIME", help="Only tasks submitted before this time.")]
+Text = Annotated[str | None, typer.Option(help="Only tasks whose ID or JSON arguments contain this text.")]
 
-async def find(client: "Client", queue: str, state: str, page_tasks: int = PAGE_TASKS) -> AsyncIterator["TaskInfo"]:
-    """Yield all tasks in `queue` that are in `state`. An empty string matches any queue or state."""
-    after = ""
-    while True:
-        page, after = await client.tasks.find(queue, state, limit=page_tasks, after=after)
-        for task in page:
-            yield task
-        if not after:
-            return
+
+def parse_filters(subcommand: str, workflows: bool, **options: str | None) -> "TaskFilters":
+    """Return the client's filters for the options that are given."""
+    filters: dict[str, object] = {"only_workflows": True} if workflows else {}
+    for name, text in options.items():
+        if name == "state" and text is not None and api_state(text) is None:
+            raise usage(f"{subcommand}: --state must be one of {', '.join(WORDS)}, not {text!r}")
+        if text is not None:
+            filters[name] = _time(f"{subcommand}: --{name}", text) if name in ("since", "until") else text
+    return cast("TaskFilters", filters)
+
+
+def _time(option: str, text: str) -> datetime:
+    try:
+        found = times.parse_point(text, datetime.now().astimezone())
+    except ValueError as error:
+        if times.EXAMPLES not in str(error):  # the time is ambiguous or in the future
+            raise usage(f"{option}: {error}") from None
+    else:
+        if isinstance(found, datetime):
+            return found
+    raise usage(f"{option} must be a time such as {_TIMES}, not {text!r}")
+
+
+async def dead_letter_check(client: "Client") -> str:
+    """Return the `if_state` that keeps `dismiss` from deleting a dead letter that was retried and has completed.
+
+    Below feature level 7, `dismiss` cannot delete a completed task, and `if_state` would raise the level.
+    """
+    with suppress(Unimplemented):
+        if await client.feature_level() >= levels.TASK_INDEX:
+            return "failed"
+    return ""
 
 
 def parse_arguments(subcommand: str, arguments: list[str]) -> tuple[list[Any], dict[str, Any]]:

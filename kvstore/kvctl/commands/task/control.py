@@ -5,27 +5,17 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
 from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
+from kvstore.client.task_states import state_word
 from kvstore.kvctl.arguments import IdempotencyKey, json_value
-from kvstore.kvctl.commands.task.arguments import (
-    OptionalId,
-    State,
-    TaskId,
-    find,
-)
+from kvstore.kvctl.commands.task.arguments import OptionalId, TaskId, dead_letter_check
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import (
-    escaped,
-)
+from kvstore.kvctl.formats import escaped
 from kvstore.kvctl.session import Session, SimpleOrJson
-
-if TYPE_CHECKING:
-    pass
-
 
 RETRY_CONCURRENCY: Final = 100  # concurrent requests of `task retry --all` and `task dismiss --all`
 
@@ -60,14 +50,15 @@ async def task_cancel(session: SimpleOrJson, id_: TaskId, force: Force = False) 
     kvctl task cancel 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
     state = await session.client.tasks.cancel(id_, force=force)
-    session.show({"id": id_, "state": state}, "running; its worker has been told" if state == "running" else state)
+    word = state_word(state) if session.is_for_people else state
+    session.show({"id": id_, "state": state}, "running; its worker has been told" if state == "running" else word)
 
 
 async def task_retry(
     session: SimpleOrJson,
     id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to retry.")] = "",
-    every: Annotated[bool, typer.Option("--all", help="Retry all failed (dead-lettered) tasks in the queue.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="Retry all dead letters in the queue.")] = False,
     from_step: Annotated[
         str,
         typer.Option(metavar="NAME|NUMBER", help="Run a finished workflow run again from this step or journal entry."),
@@ -76,7 +67,7 @@ async def task_retry(
         bool, typer.Option("--yes", help="Resume workflow runs that have compensated without a question or a warning.")
     ] = False,
 ) -> None:
-    """Retry a failed or cancelled task, or all failed tasks in a queue.
+    """Retry a dead-lettered or cancelled task, or all dead letters in a queue.
 
     Prints the number of retried tasks. Each task gets its full number of attempts again. A workflow run resumes from
     its failed step. If it has compensated, a terminal is asked first, and a script gets a warning.
@@ -113,13 +104,11 @@ async def task_dismiss(
     session: SimpleOrJson,
     id_: OptionalId = "",
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to dismiss.")] = "",
-    every: Annotated[
-        bool, typer.Option("--all", help="Dismiss all failed (dead-lettered) tasks in the queue.")
-    ] = False,
+    every: Annotated[bool, typer.Option("--all", help="Dismiss all dead letters in the queue.")] = False,
 ) -> None:
-    """Delete a failed or cancelled task, or all failed tasks in a queue.
+    """Delete one finished task, or all dead letters in a queue.
 
-    Prints the number of dismissed tasks.
+    Prints the number of dismissed tasks. `kvctl task delete` also takes filters, and deletes a run's descendants.
 
     Examples:
 
@@ -128,7 +117,8 @@ async def task_dismiss(
     kvctl task dismiss --queue images --all
     """
     ids, _ = await _dead_letters(session, "dismiss", id_, queue, every)
-    await _handle_dead_letters(session, session.client.tasks.dismiss, "dismissed", ids, every)
+    dismiss = partial(session.client.tasks.dismiss, if_state=await dead_letter_check(session.client) if every else "")
+    await _handle_dead_letters(session, dismiss, "dismissed", ids, every)
 
 
 async def _dead_letters(
@@ -139,7 +129,8 @@ async def _dead_letters(
         raise usage(f"task {action}: give the ID of one task, or --queue QUEUE --all")
     if not every:
         return [id_], []
-    found = {task.id: task.has_compensated async for task in find(session.client, queue, State.FAILED)}
+    tasks = session.client.tasks.find_all(queue=queue, state="failed")
+    found = {task.id: task.has_compensated async for task in tasks}
     return list(found), [one for one, has_compensated in found.items() if has_compensated]
 
 
@@ -147,7 +138,7 @@ async def _handle_dead_letters(
     session: Session, call: Callable[[str], Awaitable[None]], title: str, ids: list[str], every: bool
 ) -> None:
     async def handle(one: str) -> bool:
-        """Retry or dismiss one task. Return False if the task is no longer in the failed state."""
+        """Retry or dismiss one task. Return False if the task is no longer a dead letter."""
         try:
             await call(one)
         except UpgradeRequired:

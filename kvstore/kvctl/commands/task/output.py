@@ -1,28 +1,88 @@
 """How kvctl prints tasks, queues and schedules."""
 
+import json
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.client.task_states import FINISHED, state_word
+from kvstore.common.times import shown_ns
 from kvstore.kvctl.changes import iso_time
-from kvstore.kvctl.formats import (
-    base64_text,
-    escaped,
-    present,
-    write,
-    write_fields,
-)
+from kvstore.kvctl.formats import base64_text, escaped, present, write, write_fields, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
     from kvstore.client.tasks import JournalEntry, QueueInfo, ScheduleInfo, SubscriptionInfo, TaskInfo
 
+TASK_TITLES: Final = ("ID", "CALL", "STATE", "QUEUE", "ATTEMPT", "STARTED", "DURATION", "DETAILS")
+CALL_LENGTH: Final = 60  # a list shortens longer calls
+_OPTIONAL_FIELDS: Final = (
+    *("is_workflow", "parent", "status", "unread_signals", "has_compensated", "is_suspended", "headers"),
+    *("submitted_ms", "started_ms", "is_pruned", "stored_bytes"),
+)
 
-TASK_TITLES: Final = ("ID", "STATE", "QUEUE", "NAME", "ATTEMPT", "TIME", "PROGRESS OR ERROR")
-_RUN_FIELDS: Final = ("is_workflow", "parent", "status", "unread_signals", "has_compensated")
+
+def readable_row(task: "TaskInfo") -> tuple[str, ...]:
+    """Return the cells under TASK_TITLES."""
+    started = shown_ns(task.started_ms * 10**6) if task.started_ms else ""
+    details = f"waits for {escaped(task.progress)}" if task.is_suspended and task.progress else note(task)
+    if task.state == "delayed" and task.time_ms:
+        details = "; ".join(filter(None, (details, f"until {shown_ns(task.time_ms * 10**6)}")))
+    if task.is_pruned:
+        details = "pruned for lack of space"
+    names = escaped(task.id), escaped(shortened(call(task), CALL_LENGTH)), state(task), escaped(task.queue)
+    return *names, str(task.attempt), started, duration(task), details
+
+
+def write_readable(session: Session, titles: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    """Print a table with `-w table`, and otherwise aligned columns without borders."""
+    if session.write_out is WriteOut.TABLE:
+        write_table(titles, rows)
+        return
+    lines = [titles, *rows]
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    for line in lines:
+        write("  ".join(map(str.ljust, line, widths)).rstrip())
+
+
+def state(task: "TaskInfo") -> str:
+    return state_word(task.state, task.is_suspended)
+
+
+def call(task: "TaskInfo") -> str:
+    """Return the task as a Python call, such as `order(1042, rush=True)`. It is not escaped."""
+    if task.is_pruned:
+        return f"{task.name}(...)"
+    with suppress(ValueError, RecursionError):
+        match json.loads(task.payload or b"[[],{}]"):
+            case [list(positional), dict(named), *_]:
+                words = [*map(repr, positional), *(f"{name}={value!r}" for name, value in named.items())]
+                return f"{task.name}({', '.join(words)})"
+    return f"{task.name} {task.payload.decode(errors='surrogateescape')}".strip()  # a message's payload is its key
+
+
+def duration(task: "TaskInfo") -> str:
+    """Return how long the task took, or how long it has been in progress."""
+    seconds, suffix = task.duration, ""
+    if task.started_ms and (task.state == "running" or (task.is_workflow and task.state not in FINISHED)):
+        seconds, suffix = max(time.time() - task.started_ms / 1000, 0), " so far"
+    if seconds is None:
+        return ""
+    if seconds < 60:
+        return f"{seconds:.3f}s{suffix}"
+    minutes, rest = divmod(round(seconds), 60)
+    return (f"{minutes}m{rest:02}s" if minutes < 60 else f"{minutes // 60}h{minutes % 60:02}m") + suffix
+
+
+def shortened(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[:length]}..."
 
 
 def task_row(task: "TaskInfo") -> tuple[str, ...]:
+    """Return the columns that scripts parse."""
     when = iso_time(task.time_ms * 10**6) if task.time_ms else ""
     names = (escaped(name) for name in (task.queue, task.name))
     return (escaped(task.id), task.state, *names, str(task.attempt), when, note(task))
@@ -39,7 +99,9 @@ def last_line(error: str) -> str:
 
 def record_json(found: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo | JournalEntry") -> dict[str, Any]:
     fields = present(**asdict(found))
-    return {name: base64_text(value) if isinstance(value, bytes) else value for name, value in fields.items()}
+    return {
+        name: base64_text(value) if isinstance(value, bytes) else value for name, value in fields.items() if value != {}
+    }
 
 
 def show_record(session: Session, found: "TaskInfo | QueueInfo | ScheduleInfo", *lines: str) -> None:
@@ -50,8 +112,9 @@ def show_record(session: Session, found: "TaskInfo | QueueInfo | ScheduleInfo", 
     if session.write_out is WriteOut.FIELDS:
         for name, value in asdict(found).items():
             title = "ID" if name == "id" else name.title().replace("_", "")
-            if value or name not in _RUN_FIELDS:  # ordinary tasks keep the fields that scripts expect
-                write_fields(**{title: value.encode() if isinstance(value, str) else value})
+            if value or name not in _OPTIONAL_FIELDS:
+                text = json.dumps(value) if isinstance(value, dict) else value
+                write_fields(**{title: text.encode() if isinstance(text, str) else text})
         write()
     elif session.write_out is not WriteOut.TABLE:
         session.show(record_json(found), *lines)

@@ -8,7 +8,7 @@ from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.commands.task.arguments import Workflow, parse_arguments
 from kvstore.kvctl.commands.task.output import show_record
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import escaped, write_table
+from kvstore.kvctl.formats import escaped, size, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
@@ -17,8 +17,10 @@ if TYPE_CHECKING:
     from kvstore.client.tasks import QueueInfo, ScheduleInfo
 
 
-QUEUE_TITLES: Final = ("QUEUE", "WAITING", "DELAYED", "RUNNING", "DEAD", "WORKERS", "CONCURRENCY", "RATE", "PAUSED")
-
+QUEUE_TITLES: Final = (
+    *("QUEUE", "WAITING", "DELAYED", "RUNNING", "DEAD-LETTERED", "WORKERS"),
+    *("CONCURRENCY", "RATE", "PAUSED", "STORED"),
+)
 SCHEDULE_TITLES: Final = ("SCHEDULE", "WHEN", "TASK", "QUEUE", "NEXT", "LAST", "SKIPPED")
 
 
@@ -37,7 +39,8 @@ async def task_queue(
 ) -> None:
     """Print task and worker counts per queue, or change a queue's limits.
 
-    Limits that are not given stay unchanged. In the output, "dead" counts failed (dead-lettered) tasks.
+    Limits that are not given stay unchanged. Suspended workflow runs count as delayed. In output for scripts, "dead"
+    counts the dead letters.
 
     Examples:
 
@@ -52,29 +55,34 @@ async def task_queue(
         raise usage("task queue: name the queue whose limits you want to change")
     if has_limits:
         await session.client.tasks.set_queue(name, paused=paused, concurrency=concurrency, rate=rate)
-    queues = [queue for queue in await session.client.tasks.queues() if name in ("", queue.name)]
+    found = await session.client.tasks.queues(with_finished=session.is_for_people)
+    queues = [queue for queue in found if name in ("", queue.name)]
     if name and not queues and not has_limits:
         raise Failure(f"there is no queue {name!r}: it has no tasks and no workers")
     for queue in queues:
-        show_record(session, queue, _queue_line(queue))
+        show_record(session, queue, _queue_line(queue, session.is_for_people))
     if session.write_out is WriteOut.TABLE:
         write_table(QUEUE_TITLES, [_queue_row(queue) for queue in queues])
 
 
 def _queue_row(queue: "QueueInfo") -> tuple[object, ...]:
     counts = (queue.waiting, queue.delayed, queue.running, queue.dead, queue.workers)
-    return escaped(queue.name), *counts, queue.concurrency or "", f"{queue.rate:g}" if queue.rate else "", queue.paused
+    limits = queue.concurrency or "", f"{queue.rate:g}" if queue.rate else "", queue.paused
+    return escaped(queue.name), *counts, *limits, size(queue.stored_bytes) if queue.stored_bytes else ""
 
 
-def _queue_line(queue: "QueueInfo") -> str:
+def _queue_line(queue: "QueueInfo", is_for_people: bool) -> str:
+    dead = "dead-lettered" if is_for_people else "dead"
     parts = [
-        f"{queue.waiting} waiting, {queue.delayed} delayed, {queue.running} running, {queue.dead} dead",
+        f"{queue.waiting} waiting, {queue.delayed} delayed, {queue.running} running, {queue.dead} {dead}",
         f"{queue.workers} workers",
     ]
     if queue.concurrency:
         parts.append(f"at most {queue.concurrency} at once")
     if queue.rate:
         parts.append(f"at most {queue.rate:g} a second")
+    if queue.stored_bytes and is_for_people:
+        parts.append(f"{size(queue.stored_bytes)} stored")
     if queue.paused:
         parts.append("paused")
     return f"{escaped(queue.name)}: {', '.join(parts)}"
@@ -98,7 +106,7 @@ async def task_schedule(
     ] = "",
     queue: Annotated[str, typer.Option(help="The queue to submit the tasks to.", show_default="default")] = "",
     overlap: Annotated[
-        bool, typer.Option("--overlap", help="Submit a task even if the previous one has not completed.")
+        bool, typer.Option("--overlap", help="Submit a task even if the previous one has not finished.")
     ] = False,
     paused: Annotated[
         bool, typer.Option("--pause", "--paused", help="Keep the schedule, but do not submit tasks.")

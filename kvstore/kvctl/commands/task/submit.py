@@ -7,21 +7,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvstore.client.errors import Unavailable
-from kvstore.kvctl.commands.task.arguments import (
-    COMPLETED,
-    POLL_SECONDS,
-    State,
-    Workflow,
-    parse_arguments,
-)
-from kvstore.kvctl.commands.task.output import note, record_json
+from kvstore.client.task_states import FINISHED
+from kvstore.kvctl.arguments import Headers, parse_headers
+from kvstore.kvctl.commands.task.arguments import POLL_SECONDS, Workflow, parse_arguments
+from kvstore.kvctl.commands.task.output import note, record_json, state
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import (
-    escaped,
-    present,
-    write,
-    write_json,
-)
+from kvstore.kvctl.formats import escaped, present, write, write_json
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.settings.values import seconds
 
@@ -65,10 +56,10 @@ async def task_submit(
         ),
     ] = "0",
     start_timeout: Annotated[
-        str, typer.Option(help="Fail the task if no worker starts it within this time; 0 means no limit.")
+        str, typer.Option(help="Dead-letter the task if no worker starts it within this time; 0 means no limit.")
     ] = "0",
     deadline: Annotated[
-        str, typer.Option(help="Fail the task unless it is done this long after it is due; 0 means no limit.")
+        str, typer.Option(help="Dead-letter the task unless it completes this long after it is due; 0 means no limit.")
     ] = "0",
     on_failure: Annotated[
         str, typer.Option(metavar="NAME", help="A task function to run in the same queue if the task is dead-lettered.")
@@ -76,15 +67,16 @@ async def task_submit(
     keep: Annotated[
         str,
         typer.Option(
-            help="How long to retain the task and its result after it completes.", show_default="24h; failed: 168h"
+            help="How long to retain the task and its result after it finishes.", show_default="24h; dead letters: 168h"
         ),
     ] = "",
     id_: Annotated[
         str, typer.Option("--id", help="The task ID. No task is created if one has this ID and is not cancelled.")
     ] = "",
     wait: Annotated[
-        bool, typer.Option("--wait", help="Wait for the task to complete, and print its result instead of its ID.")
+        bool, typer.Option("--wait", help="Wait for the task to finish, and print its result instead of its ID.")
     ] = False,
+    header: Headers = None,
     workflow: Workflow = False,
 ) -> None:
     """Submit a task or a workflow run, and print its ID.
@@ -119,6 +111,8 @@ async def task_submit(
         options["keep"] = seconds(keep, "--keep")
     task = make_task(name, positional, named, options)
     task.id, task.is_workflow = id_ or task.id, workflow
+    for header_name, text in parse_headers("task submit", header).items():
+        task.headers.add(name=header_name, value=text)
     submitted = await session.client.tasks.submit([task])
     made = submitted.ids[0]
     # After a client retry, a task with a generated ID looks like a duplicate of itself. Do not report that.
@@ -134,7 +128,7 @@ async def task_submit(
 async def _print_result(session: Session, client: "Client", id_: str) -> None:
     print(f"waiting for task {escaped(id_)}", file=sys.stderr)  # so that the user can look up the task after Ctrl-C
     task: TaskInfo | None = None
-    while task is None or task.state not in COMPLETED:
+    while task is None or task.state not in FINISHED:
         try:
             task = await client.tasks.get(id_, wait=True, timeout=WAIT_SECONDS)
         except Unavailable:  # the task is stored, so an outage only delays its result
@@ -143,5 +137,5 @@ async def _print_result(session: Session, client: "Client", id_: str) -> None:
         write_json(record_json(task))
     elif task.result:
         write(task.result)
-    if task.state != State.DONE:
-        raise Failure(": ".join(filter(None, (f"task {escaped(id_)} {task.state}", note(task)))))
+    if task.state != "done":
+        raise Failure(": ".join(filter(None, (f"task {escaped(id_)} was {state(task)}", note(task)))))

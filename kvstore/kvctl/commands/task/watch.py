@@ -2,27 +2,18 @@
 
 import asyncio
 import re
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvstore.kvctl.commands.task.arguments import (
-    COMPLETED,
-    POLL_SECONDS,
-    State,
-    find,
-)
+from kvstore.client.task_states import FINISHED, state_word
+from kvstore.kvctl.commands.task.arguments import POLL_SECONDS
 from kvstore.kvctl.commands.task.output import note, show_record, task_row
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import (
-    escaped,
-    flush,
-)
+from kvstore.kvctl.formats import escaped, flush
 from kvstore.kvctl.session import NoTable, Session
-from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
     from kvstore.client.tasks import TaskInfo
@@ -39,10 +30,10 @@ async def task_watch(
         typer.Argument(metavar="[ID]...", help="The tasks to watch. Default: the tasks that are running now."),
     ] = None,
 ) -> None:
-    """Show the progress of tasks until they complete.
+    """Show the progress of tasks until they finish.
 
-    A terminal gets progress bars, and other outputs get one line per change. The exit code is 1 if a task failed or was
-    cancelled.
+    A terminal gets progress bars, and other outputs get one line per change. The exit code is 1 if a task was
+    dead-lettered or cancelled.
 
     Examples:
 
@@ -54,18 +45,18 @@ async def task_watch(
     if ids:
         tasks: Sequence[TaskInfo] = await asyncio.gather(*[session.client.tasks.get(id_) for id_ in ids])
     else:
-        tasks = [task async for task in find(session.client, "", State.RUNNING)][:WATCHED_MAX]
-    with _bars() if session.write_out is WriteOut.SIMPLE and sys.stdout.isatty() else _lines(session) as show:
+        tasks = [task async for task in session.client.tasks.find_all(state="running", limit=WATCHED_MAX)]
+    with _bars() if session.is_for_people else _lines(session) as show:
         while tasks:
             for task in tasks:
                 show(task)
-            unsuccessful += sum(task.state in (State.FAILED, State.CANCELLED) for task in tasks)
-            tasks = [task for task in tasks if task.state not in COMPLETED]
+            unsuccessful += sum(task.state in ("failed", "cancelled") for task in tasks)
+            tasks = [task for task in tasks if task.state not in FINISHED]
             if tasks:
                 await asyncio.sleep(POLL_SECONDS)
                 tasks = await asyncio.gather(*[session.client.tasks.get(task.id) for task in tasks])
     if unsuccessful:
-        raise Failure(f"tasks that failed or were cancelled: {unsuccessful}; see `kvctl task show ID`")
+        raise Failure(f"tasks that were dead-lettered or cancelled: {unsuccessful}; see `kvctl task show ID`")
 
 
 Show = Callable[["TaskInfo"], None]
@@ -93,13 +84,13 @@ def _bars() -> Iterator[Show]:
         bars: dict[str, TaskID] = {}
 
         def show(task: "TaskInfo") -> None:
-            state = " ".join(filter(None, (task.state, note(task))))
+            state = " ".join(filter(None, (state_word(task.state, task.is_suspended), note(task))))
             if task.id not in bars:
                 what = f"{escaped(task.id)} {escaped(task.name)}"
                 bars[task.id] = progress.add_task("", total=None, what=what, state=state)
-            done, total = (1, 1) if task.state == State.DONE else share(task.progress)
+            done, total = (1, 1) if task.state == "done" else share(task.progress)
             progress.update(bars[task.id], completed=done, total=total, state=state)
-            if task.state in COMPLETED:
+            if task.state in FINISHED:
                 progress.stop_task(bars[task.id])
 
         yield show

@@ -1,0 +1,153 @@
+"""`kvctl task delete`."""
+
+import sys
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from kvstore.client.errors import NotFound, PreconditionFailed, UpgradeRequired
+from kvstore.common.reserved import QUEUE_KEYS
+from kvstore.kvctl.arguments import Yes
+from kvstore.kvctl.commands import history_erase
+from kvstore.kvctl.commands.task import arguments
+from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.formats import counted, escaped, flush, present, say
+from kvstore.kvctl.session import Session, SimpleOrJson
+from kvstore.settings.values import seconds
+
+if TYPE_CHECKING:
+    from kvstore.client.tasks import Deleted, TaskFilters
+
+SHOWN_MAX: Final = 10  # the most tasks that a prompt or a list of refusals names
+_CLAIM: Final = "No file of any member holds the deleted tasks, except for earlier backups"
+
+
+async def task_delete(
+    session: SimpleOrJson,
+    ids: Annotated[
+        list[str] | None, typer.Argument(metavar="[ID]...", help="The tasks to delete.", show_default=False)
+    ] = None,
+    queue: arguments.Queue = None,
+    state: arguments.State = None,
+    name: arguments.Name = None,
+    parent: arguments.Parent = None,
+    workflows: arguments.Workflows = False,
+    since: arguments.Since = None,
+    until: arguments.Until = None,
+    text: arguments.Text = None,
+    every: Annotated[bool, typer.Option("--all", help="Select all tasks, if no filter is given.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the IDs of what would be deleted.")] = False,
+    yes: Yes = False,
+    erase: Annotated[
+        bool, typer.Option("--erase", help="Then remove all deleted tasks from the members' files. Requires root.")
+    ] = False,
+    wait: history_erase.Wait = "30m",
+) -> None:
+    """Delete finished tasks and workflow runs, with their arguments, results, journals and finished descendants.
+
+    Prompts for confirmation, and prints the number of deleted tasks. Their IDs can then be used again. The exit code is
+    1 if a selected task stays, for example because it is unfinished.
+
+    --erase rewrites the files of all members, as `kvctl history erase` does. A member that ships its log to a
+    --backup-dir loses all earlier points in time there.
+
+    Examples:
+
+    kvctl task delete order-1042 --erase
+
+    kvctl task delete --queue images --state completed --until "2d ago" --dry-run
+    """
+    filters = arguments.parse_filters(
+        "task delete",
+        workflows,
+        queue=queue,
+        state=state,
+        name=name,
+        parent=parent,
+        since=since,
+        until=until,
+        text=text,
+    )
+    wait_seconds, ids = seconds(wait, "--wait"), ids or []
+    if bool(ids) == bool(filters or every):
+        raise usage("task delete: give either IDs, or filters or --all")
+    if "" in (*ids, *filters.values()):
+        raise usage("task delete: an ID or a filter is empty")
+    if not (yes or dry_run or sys.stdin.isatty()):
+        raise usage("task delete prompts for confirmation; add --yes when stdin is not a terminal")
+    if erase:  # fail before anything is deleted if the user may not erase
+        await session.client.erase_history(QUEUE_KEYS, dry_run=True)
+    plan = await _delete(session, ids, filters, dry_run=True) if dry_run or not yes else None
+    if plan is not None and dry_run:
+        session.show(present(ids=list(plan.ids), refused=plan.reasons or None), *map(escaped, plan.ids))
+        _say_refusals(plan)
+        return
+    if plan is not None:
+        _confirm(plan, erase)
+    result = await _delete(session, ids, filters, among=None if plan is None else plan.ids)
+    await _finish(session, result, wait_seconds if erase else None)
+
+
+async def _delete(
+    session: Session,
+    ids: list[str],
+    filters: "TaskFilters",
+    *,
+    dry_run: bool = False,
+    among: Collection[str] | None = None,
+) -> "Deleted":
+    from kvstore.client.tasks import Deleted
+
+    if not ids:
+        return await session.client.tasks.delete_all(everything=True, among=among, dry_run=dry_run, **filters)
+    deleted: dict[str, None] = {}
+    reasons: dict[str, str] = {}
+    for id_ in ids:
+        if id_ not in deleted:  # it may be a descendant of an earlier one
+            try:
+                one = await session.client.tasks.delete(id_, dry_run=dry_run)
+            except UpgradeRequired:
+                raise
+            except (NotFound, PreconditionFailed) as error:
+                one = Deleted((), {id_: error.message})
+            deleted |= dict.fromkeys(one.ids)
+            reasons |= one.reasons
+    return Deleted(tuple(deleted), reasons)
+
+
+def _confirm(plan: "Deleted", erase: bool) -> None:
+    _say_refusals(plan)
+    say(f"To delete: {counted(plan.deleted, 'task')}")
+    for id_ in plan.ids[:SHOWN_MAX]:
+        say(f"  {escaped(id_)}")
+    if plan.deleted > SHOWN_MAX:
+        say(f"  and {plan.deleted - SHOWN_MAX} more, which --dry-run prints")
+    if erase:
+        say("Members that ship their log to a --backup-dir lose all earlier points in time there.")
+    typer.confirm("Delete and erase permanently?" if erase else "Delete permanently?", abort=True, err=True)
+
+
+async def _finish(session: Session, result: "Deleted", erasure_seconds: float | None) -> None:
+    """Print the result, and commit an erasure and wait for it unless `erasure_seconds` is None."""
+    counts = {"deleted": result.deleted, "refused": result.refused}
+    _say_refusals(result)
+    if erasure_seconds is None:
+        session.show(counts, str(result.deleted))
+    else:
+        say(f"Deleted {counted(result.deleted, 'task')}.")
+        # An erasure rewrites all files, whatever its key. This key has no values of its own.
+        number = (await session.client.erase_history(QUEUE_KEYS)).erasure.number
+        found = await history_erase.wait_for_erasure(session.client, number, erasure_seconds)
+        session.show(counts | {"erasure": number} | history_erase.members_json(found, number), str(result.deleted))
+        history_erase.report(session, found, number, _CLAIM)
+    if result.refused:
+        flush()
+        raise Failure(f"{counted(result.refused, 'task')} could not be deleted")
+
+
+def _say_refusals(result: "Deleted") -> None:
+    for id_, reason in list(result.reasons.items())[:SHOWN_MAX]:
+        say(f"refused: {escaped(id_)}: {escaped(reason)}")
+    if result.refused > SHOWN_MAX:
+        say(f"refused: {result.refused - SHOWN_MAX} more")

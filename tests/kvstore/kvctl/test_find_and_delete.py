@@ -1,0 +1,249 @@
+"""Tests how the Python client and kvctl find and delete tasks. kvctl runs inside the test process."""
+
+import asyncio
+import sys
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer
+
+from kvstore.client import Client, SyncClient
+from kvstore.client.durations import InvalidOption
+from kvstore.client.errors import NotFound, PreconditionFailed, Unimplemented, UpgradeRequired
+from kvstore.client.tasks import TaskInfo, deleting
+from kvstore.kvctl.commands.task.output import call
+from kvstore.kvctl.main import build
+from kvstore.pb.tasks_pb2 import Task, TaskListRequest, TaskListResponse, TaskStatus
+from kvstore.services.tasks.lists import Lists
+from kvstore.services.tasks.service import PRUNED
+from kvstore.tasks import App
+from kvstore.tasks import workflows as wf
+from tests.kvstore.kvctl.test_history import Kvctl, Outcome
+from tests.kvstore.server.live import Live
+from tests.kvstore.tasks.workers import working
+from tests.support.waiting import until
+
+SECONDS = 30
+
+
+@pytest.fixture
+async def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[App]:
+    async with Live(tmp_path, 1) as live, App(live.running[0].url) as app:
+        monkeypatch.setenv("KVCTL_ENDPOINTS", live.running[0].url)
+        monkeypatch.setenv("HOME", str(tmp_path))
+        await app.client.raise_feature_level()
+        yield app
+
+
+@pytest.fixture
+def kvctl(app: App, capfd: pytest.CaptureFixture[str]) -> Kvctl:
+    async def run(*arguments: str) -> Outcome:
+        capfd.readouterr()
+        code = await asyncio.to_thread(build().main, list(arguments), prog_name="kvctl", standalone_mode=False)
+        sys.stdout.flush()
+        return Outcome(int(code or 0), *capfd.readouterr())
+
+    return run
+
+
+async def ids(client: Client, **options: Any) -> list[str]:
+    return [task.id async for task in client.tasks.find_all(**options)]
+
+
+async def cancelled(client: Client, *names: str) -> None:
+    for name in names:
+        await client.tasks.submit([Task(id=name, name=f"f{name}")])
+        await client.tasks.cancel(name)
+
+
+async def run_family(app: App, secret: str = "") -> None:
+    """Complete the run "top", its child "middle" and its grandchild "leaf". Its child "waiter" stays suspended."""
+
+    def double(text: str) -> str:
+        return text.upper()
+
+    leaf = app.task(name="leaf")(double)
+
+    @app.workflow(name="waiter")
+    async def waiter() -> None:
+        await wf.wait_for("go")
+
+    @app.workflow(name="middle")
+    async def middle(text: str) -> str:
+        await wf.step(str.title, text)
+        return await (await wf.child(leaf.using(id="leaf"), text)).result()
+
+    @app.workflow(name="order")
+    async def order(number: int, text: str) -> str:
+        await wf.child(waiter.using(id="waiter"))
+        return await (await wf.child(middle.using(id="middle"), text)).result()
+
+    async with working(app):
+        await (await app.submit(order.using(id="top"), 1042, text=secret)).result(SECONDS)
+        await until(lambda: ids(app.client, state="suspended"))
+
+
+async def test_tasks_are_found_by_each_filter_and_shown_to_people_and_scripts(
+    app: App, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = app.client
+    await run_family(app)
+    await kvctl("task", "submit", "later", "--id=z", "--delay=1h", "--header=tenant=a=\x1b")
+    later = await client.tasks.get("z")
+    assert (later.headers, later.duration, hash(later) != 0) == ({"tenant": "a=\x1b"}, None, True)
+    assert await ids(client) == ["leaf", "middle", "top", "waiter", "z"]
+    assert await ids(client, newest_first=True, limit=3) == ["z", "leaf", "middle"]
+    assert await ids(client, state="completed", only_workflows=True) == ["middle", "top"]
+    assert await ids(client, state="suspended") == ["waiter"]
+    assert await ids(client, parent="top", name="middle") == ["middle"]
+    assert await ids(client, since=later.submitted_ms / 1000) == ["z"]
+    assert await ids(client, until=0) == []
+    with SyncClient(app.endpoints) as blocking:
+        (top,) = await asyncio.to_thread(list, blocking.tasks.find_all(text="1042", until=time.time() + 60))
+    assert top.duration == (top.time_ms - top.started_ms) / 1000
+
+    assert (await kvctl("task", "list")).out.startswith("leaf\tdone\tdefault\tleaf\t1\t")
+    assert (await kvctl("task", "list", "--order=newest")).out.startswith("z\tdelayed\t")
+    assert "Header: tenant=a=\\x1b\n" in (await kvctl("task", "show", "z")).out
+    for wrong in ("--since=1234", "--until=soon", "--order=id"):
+        assert (await kvctl("task", "list", "--workflows", wrong)).code == 2
+
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    _, middle, waiter, order = (await kvctl("task", "list", "--workflows", "--since=1h ago")).out.splitlines()
+    assert middle.split()[:3] == ["middle", "middle('')", "completed"]
+    assert (waiter.split()[2], waiter.endswith(" so far  waits for signal go")) == ("suspended", True)
+    assert " order(1042, text='') " in order
+    facts, _, children = (await kvctl("task", "show", "top")).out.partition("Children:\n")
+    assert "State: completed\n" in facts
+    assert [line.split()[0] for line in children.splitlines()[:6]] == "ID middle waiter Timeline: ENTRY 1".split()
+    assert " 0 dead-lettered, " in (await kvctl("task", "queue")).out
+
+
+async def test_old_member_never_passes_for_one_that_filters(
+    app: App, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def old_list(_: Lists, __: object, request: TaskListRequest) -> TaskListResponse:
+        if not request.after:
+            return TaskListResponse(more=True, after="hidden")
+        return TaskListResponse(tasks=[TaskStatus(task=Task(id="a"))])
+
+    await cancelled(app.client, "a")
+    monkeypatch.setattr(Lists, "tasks", old_list)
+    assert [task.id for task in (await app.client.tasks.find())[0]] == ["a"]
+    with pytest.raises(UpgradeRequired, match="older release"):
+        await app.client.tasks.delete_all(name="other")
+    listed = await kvctl("task", "list", "-w", "table")
+    assert (listed.code, " a |" in listed.out, "sorted by ID" in listed.err) == (0, True, True)
+    assert (await kvctl("task", "list", "-w", "table", "--order=newest")).code == 1
+
+
+async def test_run_is_deleted_with_its_finished_descendants_and_erased_from_the_files(
+    app: App, kvctl: Kvctl, tmp_path: Path
+) -> None:
+    secret = "qzxjvkwyphgb"
+
+    def traces() -> set[str]:
+        """Return which of the argument, the journal's entry and the result are in the member's files."""
+        data = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+        return {text for text in (secret, secret.title(), secret.upper()) if text.encode() in data}
+
+    await run_family(app, secret)
+    with pytest.raises(PreconditionFailed, match="it is suspended"):
+        await app.client.tasks.delete("waiter")
+    assert (await kvctl("task", "delete", "top", "--dry-run")).out == "leaf\nmiddle\ntop\n"
+    assert len(traces()) == 3
+    done = await kvctl("task", "delete", "top", "middle", "--erase", "--yes")
+    assert (done.code, "refused: waiter: it is suspended\n" in done.err) == (1, True)
+    assert done.out.startswith("3\nNo file of any member holds the deleted tasks")
+    assert (await ids(app.client), traces()) == (["waiter"], set())
+    with pytest.raises(NotFound):
+        await app.handle("top").delete()
+
+
+async def test_deletion_by_filter_is_explicit_and_takes_only_what_was_confirmed(
+    app: App, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tasks, loop = app.client.tasks, asyncio.get_running_loop()
+    monkeypatch.setattr(deleting, "CONCURRENCY", 2)
+    await cancelled(app.client, "a", "b", "c", "d")
+    for filters in ({}, {"only_workflows": False}, {"queue": "", "state": "cancelled"}, {"state": "unknown"}):
+        with pytest.raises(InvalidOption):
+            await tasks.delete_all(**filters)
+    for words in (["--yes"], ["--all"], ["a", "--name=fa", "--yes"], ["--queue=", "--state=cancelled", "--yes"]):
+        assert (await kvctl("task", "delete", *words)).code == 2
+    assert (await tasks.delete_all(name="fa")).ids == ("a",)
+
+    def confirm(*_: object, **__: object) -> None:
+        asyncio.run_coroutine_threadsafe(cancelled(app.client, "late"), loop).result(SECONDS)
+
+    monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
+    monkeypatch.setattr(typer, "confirm", confirm)
+    done = await kvctl("task", "delete", "--all", "-w", "json")
+    assert (done.code, done.documents, await ids(app.client)) == (1, [{"deleted": 3, "refused": 1}], ["late"])
+
+
+async def test_task_of_a_group_is_deleted_only_with_its_final_task(app: App) -> None:
+    tasks = app.client.tasks
+    await tasks.submit_group([Task(id="a", name="f")], Task(id="last", name="f"))
+    await tasks.cancel("a")
+    with pytest.raises(PreconditionFailed, match="last, still needs it"):
+        await tasks.delete("a")
+    for dry_run in (True, False):
+        done = await tasks.delete_all(everything=True, dry_run=dry_run)
+        assert (done.ids, done.refused) == (("last", "a"), 0)
+    assert await ids(app.client) == []
+
+
+async def test_one_dead_letter_is_discarded_without_a_list(
+    app: App, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = app.client
+    await cancelled(client, "task")
+    async with client.consume("mail", topic="orders") as messages:
+        for value in ("1", "2"):
+            await client.publish("orders", value)
+            await messages.failed(await anext(aiter(messages)), "no", final=True)
+    first, second = [one.id async for one in client.dead_letters("mail")]
+    with monkeypatch.context() as patch:
+        patch.delattr(Lists, "tasks")
+        done = await kvctl("subscription", "dead-letters", "mail", first, "task", "--discard")
+    assert (done.out.split("\t")[0], "task is not a dead letter" in done.err) == (first, True)
+    assert await ids(client) == [second, "task"]
+    with pytest.raises(PreconditionFailed, match="state has changed"):
+        await client.tasks.dismiss("task", if_state="dead-lettered")
+
+
+async def test_topics_are_listed_in_one_request_unless_the_member_is_old(
+    app: App, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, requests = app.client, []
+    read = type(client._calls).read
+
+    def counted(calls: Any, method: Any, request: Any, *rest: Any) -> Any:
+        requests.append(request)
+        if len(requests) == 2:
+            raise Unimplemented("no such method")
+        return read(calls, method, request, *rest)
+
+    for topic in ("a", "a.b", "c"):
+        await client.publish(topic, "x")
+    monkeypatch.setattr(type(client._calls), "read", counted)
+    names = await client.topics()
+    assert (sorted(names), len(requests)) == (["a", "a.b", "c"], 1)
+    assert await client.topics() == names
+
+
+def test_client_recognises_the_error_for_a_pruned_task() -> None:
+    assert PRUNED.message.startswith(deleting.PRUNED)
+
+
+@pytest.mark.parametrize(
+    ("payload", "text"),
+    [(b"", "f()"), (b'[[null],{"a":[1]},{}]', "f(None, a=[1])"), (b"[1]", "f [1]"), (b"[" * 5000, "f " + "[" * 5000)],
+    ids=["empty", "group", "foreign", "deep"],
+)
+def test_any_payload_is_shown_as_a_call_or_as_text(payload: bytes, text: str) -> None:
+    assert call(TaskInfo.of(TaskStatus(task=Task(name="f", payload=payload)))) == text
