@@ -11,7 +11,7 @@ from kvstore.client.client import Client
 from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError, NotFound
 from kvstore.client.logs import Logger
-from kvstore.client.tasks import JournalEntry, TaskInfo
+from kvstore.client.tasks import Deleted, JournalEntry, TaskInfo
 from kvstore.common import codec
 from kvstore.tasks.connections import Connected, is_outage
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
@@ -124,5 +124,9 @@ class Handle(Generic[R]):
         return await self._client.tasks.journal(self.id)
 
     async def dismiss(self) -> None:
-        """Delete the task, which must be dead-lettered or cancelled."""
+        """Delete the task, which must have finished, but not its descendants. See `TaskCalls.dismiss`."""
         await self._client.tasks.dismiss(self.id)
+
+    async def delete(self) -> Deleted:
+        """Delete the task, which must have finished, and its finished descendants. See `TaskCalls.delete`."""
+        return await self._client.tasks.delete(self.id)

@@ -47,6 +47,7 @@ class SyncHandle(Blocking[Handle[R]], Generic[R]):
     signal = blocking(Handle.signal)
     journal = blocking(Handle.journal)
     dismiss = blocking(Handle.dismiss)
+    delete = blocking(Handle.delete)
 
 
 @final
