@@ -67,7 +67,8 @@ class DeletingCalls(FindingCalls):
         for option, value in filters.items():
             if value in ("", None):  # probably an unset variable, which must not widen the selection
                 raise InvalidOption(f"the filter {option} is empty; give it a value or leave it out")
-        if not everything and all(value is False for value in filters.values()):
+        has_state = wire_state("state", filters.get("state", ""))
+        if not (everything or has_state) and all(value is False or name == "state" for name, value in filters.items()):
             raise InvalidOption("give a filter, or everything=True to delete all finished tasks")
         deletion = await self._begin(dry_run, among, timeout)
         await deletion.delete_each(self.find_all(newest_first=True, timeout=timeout, **filters))

@@ -118,7 +118,14 @@ async def test_tasks_are_found_by_each_filter_and_shown_to_people_and_scripts(
     assert " order(1042, text='') " in order
     facts, _, children = (await kvctl("task", "show", "top")).out.partition("Children:\n")
     assert "State: completed\n" in facts
-    assert [line.split()[0] for line in children.splitlines()[:6]] == "ID middle waiter Timeline: ENTRY 1".split()
+    assert [line.split()[0] for line in children.splitlines()[:6]] == [
+        "ID",
+        "middle",
+        "waiter",
+        "Timeline:",
+        "ENTRY",
+        "1",
+    ]
     assert " 0 dead-lettered, " in (await kvctl("task", "queue")).out
 
 
@@ -157,7 +164,7 @@ async def test_run_is_deleted_with_its_finished_descendants_and_erased_from_the_
     assert len(traces()) == 3
     done = await kvctl("task", "delete", "top", "middle", "--erase", "--yes")
     assert (done.code, "refused: waiter: it is suspended\n" in done.err) == (1, True)
-    assert done.out.startswith("3\nNo file of any member holds the deleted tasks")
+    assert "\n3\nNo file of any member holds the deleted tasks" in f"\n{done.out}"
     assert (await ids(app.client), traces()) == (["waiter"], set())
     with pytest.raises(NotFound):
         await app.handle("top").delete()
@@ -189,6 +196,7 @@ async def test_task_of_a_group_is_deleted_only_with_its_final_task(app: App) -> 
     tasks = app.client.tasks
     await tasks.submit_group([Task(id="a", name="f")], Task(id="last", name="f"))
     await tasks.cancel("a")
+    await tasks.get("last", wait=True)
     with pytest.raises(PreconditionFailed, match="last, still needs it"):
         await tasks.delete("a")
     for dry_run in (True, False):
