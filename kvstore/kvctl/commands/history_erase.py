@@ -26,6 +26,7 @@ POLL_SECONDS: Final = 0.25
 PROBLEM_SECONDS: Final = 3.0  # `erase` gives up when all unfinished members have reported a problem for this long
 # Scripts match the beginning of this line.
 _CLAIM: Final = "No file of any member holds the erased values, except for earlier backups and copies in tasks"
+_COPIES: Final = "A task's arguments, result, error or journal may hold a copy. `kvctl task delete --erase` removes it."
 
 Wait = Annotated[str, typer.Option(metavar="DURATION", help="Wait at most this long for the members to finish.")]
 
@@ -169,8 +170,8 @@ def _state(member: "ErasureProgress") -> str:
     return f"{member.name}: {member.problem or member.activity or 'catching up with the cluster'}"
 
 
-def report(session: Session, found: "Erasures", number: int, claim: str = _CLAIM) -> None:
-    """Print that all members have finished, or raise Failure."""
+def report(session: Session, found: "Erasures", number: int, claim: str = _CLAIM, copies: str = _COPIES) -> None:
+    """Print that all members have finished, and where `copies` may remain, or raise Failure."""
     if pending := found.pending(number):
         flush()
         raise Failure(
@@ -181,8 +182,7 @@ def report(session: Session, found: "Erasures", number: int, claim: str = _CLAIM
         members = counted(len(found.members), "member")
         write(f"{claim} ({members} confirmed)")
     say("Backups include old timelines, the files in a member's --backup-dir, and the log in a --backup-url.")
-    if claim == _CLAIM:
-        say("A task's arguments, result, error or journal may hold a copy. `kvctl task delete --erase` removes it.")
+    say(copies)
 
 
 def _erasure_json(erasure: "Erasure") -> dict[str, Any]:

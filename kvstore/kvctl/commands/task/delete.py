@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 SHOWN_MAX: Final = 10  # the most tasks that a prompt or a list of refusals names
 _CLAIM: Final = "No file of any member holds the deleted tasks, except for earlier backups"
+_COPIES: Final = "Keys, messages and other tasks may hold copies, such as a child's result in its parent's journal."
 
 
 async def task_delete(
@@ -140,7 +141,7 @@ async def _finish(session: Session, result: "Deleted", erasure_seconds: float | 
         number = (await session.client.erase_history(QUEUE_KEYS)).erasure.number
         found = await history_erase.wait_for_erasure(session.client, number, erasure_seconds)
         session.show(counts | {"erasure": number} | history_erase.members_json(found, number), str(result.deleted))
-        history_erase.report(session, found, number, _CLAIM)
+        history_erase.report(session, found, number, _CLAIM, _COPIES)
     if result.refused:
         flush()
         raise Failure(f"{counted(result.refused, 'task')} could not be deleted")
