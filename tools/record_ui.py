@@ -19,10 +19,12 @@ from pathlib import Path
 
 from kvstore.client import SyncClient, txn
 from kvstore.tasks import App, SyncApp, TaskFailed, current
+from kvstore.tasks import workflows as wf
 from kvstore.tasks.function import make_task
 from tests.support.browser import Browser
 from tests.support.cluster import clean_environment
 from tests.support.installs import local
+from tests.support.waiting import wait_for
 
 IMAGES = Path(__file__).parents[1] / "docs" / "images"
 KVSTORE = [sys.executable, "-m", "kvstore"]
@@ -37,16 +39,19 @@ VIEWS = {  # name: the URL fragment, and a text that appears when the view has l
     "diff": ("changes?in=config/web/&show=diff&from={revision}", "Thursday"),
     "tasks": ("tasks", "7 of 31"),
     "task": ("tasks?id={task}", "no such month"),
+    "runs": ("runs", "signal picked up"),
+    "run": ("runs?id=order-1042", "waits for this signal"),
+    "durations": ("durations", "sampled"),
     "schedules": ("schedules", "Berlin"),
     "topics": ("topics", "search"),
-    "messages": ("changes?in=kvstore/topics/orders/", "checkout"),
+    "messages": ("topics?topic=orders", "checkout"),
     "group": ("tasks?queue=kvstore/subscription/mail", "no such address"),
     "dead-letters": ("topics?name=mail", "no such address"),
     "leases": ("leases", "services"),
     "metrics": ("metrics", "peak"),
     "conflict": ("keys?in=config/web/&key=config/web/replicas", "Version"),
 }
-DOCS = {"keys": "light", "changes": "dark", "diff": "light", "topics": "light"}
+DOCS = {"keys": "light", "changes": "dark", "diff": "light", "tasks": "light", "run": "light", "messages": "light"}
 LOOKS = {
     "light": {"width": 1280, "height": 720},
     "dark": {"width": 1280, "height": 720, "dark": True},
@@ -55,7 +60,7 @@ LOOKS = {
 app = App(f"127.0.0.1:{PORT}")
 
 
-@app.task(queue="reports", retries=0)
+@app.task(name="report", queue="reports", retries=0)
 async def report(month: str) -> int:
     if month.endswith("13"):
         raise ValueError(f"no such month: {month}")
@@ -65,8 +70,35 @@ async def report(month: str) -> int:
     return 100 * len(month)
 
 
-@app.task(queue="mail")
+@app.task(name="send_invoice", queue="mail")
 def send_invoice(order: int) -> None: ...
+
+
+async def reserve_stock(number: int) -> dict[str, int]:
+    await asyncio.sleep(0.6)
+    return {"items": 2}
+
+
+async def charge_card(number: int) -> str:
+    await asyncio.sleep(0.4)
+    if current().attempt == 1:
+        raise ConnectionError("the bank did not respond")
+    return f"payment-{number}"
+
+
+@app.task(name="print_label", queue="orders")
+async def print_label(number: int, *, carrier: str) -> str:
+    await asyncio.sleep(1)
+    return f"{carrier}-{number}"
+
+
+@app.workflow(name="order", queue="orders")
+async def order(number: int) -> None:
+    await wf.step(reserve_stock, number)
+    await wf.step(charge_card, number)
+    await (await wf.child(print_label.using(id=f"label-{number}"), number, carrier="DHL")).result()
+    await wf.set_status("ready for the courier")
+    await wf.wait_for("picked up", timeout=86_400)
 
 
 def limits(rate: int, burst: int) -> str:
@@ -120,16 +152,18 @@ def working(client: SyncClient) -> Iterator[str]:
     failed = tasks.submit(report, "2026-13")
     tasks.submit(send_invoice.using(delay=3600), 7)
     client.tasks.cancel(tasks.submit(send_invoice, 8).id)
+    tasks.submit(order.using(id="order-1042"), 1042)
     monthly = make_task("report", ["last month"], {}, {"queue": "reports"})
     reminder = make_task("send_reminders", [], {}, {"queue": "mail"})
     client.tasks.set_schedule("monthly-report", monthly, cron="0 3 1 * *", time_zone="Europe/Berlin")
     client.tasks.set_schedule("reminders", reminder, every=5)
     client.tasks.set_schedule("newsletter", reminder, cron="0 9 * * MON", paused=True)
-    command = [*KVSTORE, "worker", "tools.record_ui:app", "--queues=reports", "--grace=0"]
+    command = [*KVSTORE, "worker", "tools.record_ui:app", "--queues=reports,orders", "--grace=0"]
     worker = subprocess.Popen(command, cwd=IMAGES.parents[1])
     try:
         with suppress(TaskFailed):
             failed.result()
+        wait_for(lambda: client.tasks.get("order-1042").progress == "signal picked up", "the run", 60)
         yield failed.id
     finally:
         worker.terminate()

@@ -6,16 +6,18 @@ import { recorded } from "./lib/commands.js";
 import { moment } from "./lib/format.js";
 import { attempt, drawWith, parsed, screen, staleness, update } from "./lib/screen.js";
 import * as changes from "./views/changes.js";
+import * as durations from "./views/durations.js";
 import * as keys from "./views/keys.js";
 import * as leases from "./views/leases.js";
 import * as members from "./views/members.js";
 import * as metrics from "./views/metrics.js";
 import * as quotas from "./views/quotas.js";
+import * as runs from "./views/runs.js";
 import * as schedules from "./views/schedules.js";
 import * as tasks from "./views/tasks.js";
 import * as topics from "./views/topics.js";
 
-const VIEWS = { members, keys, changes, tasks, schedules, topics, leases, metrics, quotas };
+const VIEWS = { members, keys, changes, tasks, runs, durations, schedules, topics, leases, metrics, quotas };
 const NAMES = Object.keys(VIEWS);
 const SCHEMES = ["light dark", "light", "dark"]; // the first follows the system setting
 const LOOPBACK = /^(localhost|127\..*|\[::1\])$/;
@@ -49,7 +51,7 @@ function frame() {
             html`<a
               href="#/${one}"
               aria-current=${one === name ? "page" : nothing}
-              title="${VIEWS[one].title} (${at + 1})"
+              title=${at < 9 ? `${VIEWS[one].title} (${at + 1})` : nothing}
               >${VIEWS[one].title}</a
             >`,
         )}

@@ -153,7 +153,7 @@ NOT_APPLICABLE = {
     ("idempotency_key", "mirror"): "it makes many writes, and resumes from a revision",
     ("idempotency_key", "etcd snapshot"): "etcd's format has no receipts",
     ("audit_record", "etcd snapshot"): "etcd's format has no authors",
-    ("workflow", "web UI"): "it shows, cancels and resumes runs, but submits no tasks and sends no signals",
+    ("workflow", "web UI"): "it shows, signals, cancels and resumes runs, but submits no tasks",
     **dict.fromkeys(
         product(["workflow_resume"], ["app.transaction", "task completion", "group done", "ordered done"]),
         "retrying a task is no operation of a transaction",

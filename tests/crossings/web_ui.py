@@ -55,7 +55,7 @@ class WebUi:
         """Open a workflow run and press Resume. Returns the kinds in its timeline from before that."""
         self.browser.run(f"location.hash = '#/tasks?id={quote(id_)}'")
         cells = "[...document.querySelectorAll('td[data-label=Kind]')]"
-        kinds = self.browser.wait(f"{cells}.map(one => one.textContent.trim())")
+        kinds = self.browser.wait(f"{cells}.map(one => one.textContent.trim().replace('dead-lettered', 'failed'))")
         self.browser.click("button", "Resume")
         self.browser.wait_text(f"by {self._user}" if self._user else "resume", "tbody")
         return list(kinds)

@@ -12,7 +12,8 @@ export const loading = () => html`<p class="note">Loading …</p>`;
 
 export const empty = (content) => html`<p class="empty">${screen.search ? "Nothing matches the search." : content}</p>`;
 
-export const showMore = (load) => html`<p><button @click=${() => attempt(load)}>Show more</button></p>`;
+export const showMore = (load, note = "") =>
+  html`<p><button @click=${() => attempt(load)}>Show more</button> <span class="note">${note}</span></p>`;
 
 /** True if one of the texts contains what the user has typed into the search field. */
 export const matches = (...texts) =>

@@ -81,6 +81,15 @@ export function span(seconds) {
   return `${Math.floor(seconds / unit)} ${name}`;
 }
 
+/** Format milliseconds with about three digits, as "12 ms", "1.25 s" or "3 h 5 min". */
+export function duration(length) {
+  if (length < 1000) return `${Math.round(length)} ms`;
+  if (length < 60_000) return `${(length / 1000).toFixed(length < 10_000 ? 2 : 1)} s`;
+  const [, unit] = AGES.find(([most]) => length < most * 1000);
+  const rest = (length / 1000) % unit;
+  return `${span(length / 1000)}${rest < 1 ? "" : ` ${span(rest)}`}`;
+}
+
 /** Display a time as "5 min ago" or "in 2 h", with the exact time as its tooltip. */
 export function relativeTime(at) {
   const seconds = (Date.now() - at) / 1000;

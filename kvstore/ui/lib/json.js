@@ -1,9 +1,12 @@
-// Indents JSON. Only the whitespace between tokens changes, so large numbers, escapes, key order and duplicate keys
+// Formats JSON. Only the whitespace between tokens changes, so large numbers, escapes, key order and duplicate keys
 // stay exactly as they are stored. JSON.parse() would change all four.
+
+import { utf8 } from "./bytes.js";
 
 const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|[{[]\s*[}\]]|[{}[\],:]|[^ \t\r\n{}[\],:"]+/g;
 const BYTES_MAX = 131_072;
 const DEPTH_MAX = 32; // the indentation grows with the square of the depth
+const PYTHON = new Map(Object.entries({ true: "True", false: "False", null: "None", ",": ", ", ":": ": " }));
 
 /** Return a JSON object or array with indentation, or null for any other value and for one that is too large. */
 export function formatJson(source) {
@@ -26,3 +29,34 @@ export function formatJson(source) {
   }
   return result;
 }
+
+/** Return the arguments in a task's payload as in a Python call, such as `7, size=64`. Returns null for other bytes. */
+export function formatArguments(payload) {
+  if (!payload) return "";
+  if (payload.length > BYTES_MAX) return null;
+  try {
+    const [positional, named] = JSON.parse(payload);
+    if (!Array.isArray(positional) || named.constructor !== Object) return null;
+  } catch {
+    return null;
+  }
+  const parts = ["", "", ""];
+  let [depth, part, previous] = [0, 0, ""];
+  for (const [token] of payload.matchAll(TOKEN)) {
+    if (token === "]" || token === "}") depth -= 1;
+    const isInKeywords = depth === 2 && part === 1;
+    if (depth === 1 && token === ",") part += 1;
+    else if (isInKeywords && token === ":") parts[1] += "=";
+    else if (isInKeywords && "{,".includes(previous)) parts[1] += readable(token).slice(1, -1);
+    else if (depth > 1) parts[part] += PYTHON.get(token) ?? readable(token);
+    if (token === "[" || token === "{") depth += 1;
+    previous = token;
+  }
+  return parts.slice(0, 2).filter(Boolean).join(", ");
+}
+
+/** Replace the escapes of non-ASCII characters with their bytes. */
+const readable = (token) =>
+  token.replace(/\\\\|(?:\\u(?!00[0-7])[0-9a-f]{4})+/gi, (all) =>
+    all === "\\\\" ? all : utf8(JSON.parse(`"${all}"`)),
+  );

@@ -1,31 +1,36 @@
-// The Topics view: topics, the subscriptions of both kinds, and the dead letters of a subscription.
+// The Topics view: topics and their messages, the subscriptions of both kinds, and the dead letters of a subscription.
 
 import { html, nothing } from "../lit-html.js";
-import { callPages, keyValue } from "../lib/api.js";
-import { escaped, fromBase64, fromUtf8, prefixEnd, utf8 } from "../lib/bytes.js";
+import { call, callPages, keyValue } from "../lib/api.js";
+import { array, escaped, fromBase64, fromUtf8, prefixEnd, utf8 } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
-import { count, keyName, lastLine, plural, shown, shownText } from "../lib/format.js";
+import { count, keyName, milliseconds, moment, plural, shown, shownText } from "../lib/format.js";
 import { readChanges } from "../lib/history.js";
-import { GROUP_QUEUE, TOPIC_KEYS, topicOf } from "../lib/reserved.js";
-import { address, every, update } from "../lib/screen.js";
-import { countFolders, readLevel } from "../lib/tree.js";
+import { GROUP_QUEUE, TOPIC_KEYS } from "../lib/reserved.js";
+import { address, every } from "../lib/screen.js";
+import { Listing, PERMISSION_DENIED, unless } from "../lib/tasks.js";
+import { countFolders } from "../lib/tree.js";
 import { perform } from "../lib/writes.js";
-import { block, decode, headerList } from "../components/content.js";
-import { countLink, listTasks, matchesTask, offsetOf, pauseButton, retryAllButton } from "../components/queues.js";
+import { block, decode, headerList, preview } from "../components/content.js";
+import { countLink, offsetOf, pauseButton, retryAllButton } from "../components/queues.js";
+import { foldedError } from "../components/task-parts.js";
 import { badge, confirmButton, empty, loading, matches, searchField, showMore, table } from "../components/widgets.js";
 
 const POLL_MS = 3000;
 const PAGE = 25; // each dead letter needs its own history request
-const TOPICS_PAGE = 500; // each poll counts the keys of all listed topics
-const TOPICS_PER_REQUEST = 10; // bounds the requests of a search that finds little
+const DEAD_LETTER_REQUESTS = 10; // bounds a search that finds little
+const TOPICS_PAGE = 200;
+const MESSAGES_PAGE = 50;
+const RECOUNT_MS = 30_000; // counting the keys of a large topic is too slow for each poll
 const COUNTED_MAX = 10_000; // the member stops counting unread messages here
 const TOPIC_COLUMNS = { Topic: "name wide", "Message keys": "number" };
+const MESSAGE_COLUMNS = { Published: "fit", Revision: "fit number", Key: "", Message: "mono wide", User: "fit" };
 const SUBSCRIPTION_COLUMNS = {
   Subscription: "name",
   Source: "",
-  Waiting: "number",
+  "Waiting (lag)": "number",
   Delayed: "number",
-  "In flight": "number",
+  Running: "number",
   "Dead letters": "number",
   Consumers: "number",
   "": "actions",
@@ -33,55 +38,79 @@ const SUBSCRIPTION_COLUMNS = {
 
 export const title = "Topics";
 
-const opened = { name: "" }; // the subscription whose dead letters are shown, as bytes
-const found = { topics: null, moreTopics: false, subscriptions: null, deadLetters: null, more: false };
+const opened = { name: "", topic: "" }; // the subscription whose dead letters are shown, or the topic, as bytes
+const found = {};
 let limit = PAGE;
-let topicLimit = TOPICS_PAGE;
 
 export async function open(query, signal) {
-  opened.name = query.name ?? "";
-  Object.assign(found, { topics: null, subscriptions: null, deadLetters: null, more: false });
-  limit = PAGE;
-  const { name } = opened;
-  record(name ? kvctl(["subscription", "dead-letters"], name) : kvctl(["subscription", "list", "-w", "table"]));
+  const { name, topic } = Object.assign(opened, { name: query.name ?? "", topic: query.topic ?? "" });
+  Object.assign(found, { topics: null, subscriptions: null, deadLetters: null, messages: null, more: false });
+  Object.assign(found, { counts: new Map(), countedAt: Date.now(), bodies: new Map(), revision: null });
+  limit = name ? PAGE : topic ? MESSAGES_PAGE : TOPICS_PAGE;
+  if (name) record(kvctl(["subscription", "dead-letters"], name));
+  else if (topic) record(kvctl(["history", "log", "--reverse", "--limit", String(limit), "--prefix"], prefixOf(topic)));
+  else record(kvctl(["subscription", "list", "-w", "table"]));
   await every(POLL_MS, signal, () => (name ? readDeadLetters(signal) : read(signal)));
 }
 
+const prefixOf = (topic) => `${TOPIC_KEYS}${topic}/`;
+
 async function read(signal) {
-  const topics = [];
-  let from = TOPIC_KEYS;
-  for (let pages = 0; from !== null && topics.length < topicLimit && pages < topicLimit / TOPICS_PER_REQUEST; pages++) {
-    from = await readLevel({ folder: TOPIC_KEYS, from, at: null, signal }, (row) => {
-      const topic = topicOf(row.path);
-      if (topic !== null && matches(escaped(topic))) topics.push(row);
-    });
+  await (opened.topic ? readMessages(signal) : readTopics(signal));
+  const denied = unless(opened.topic ? [PERMISSION_DENIED] : [], []);
+  found.subscriptions = await callPages("subscriptions", "subscriptions", signal).catch(denied);
+}
+
+async function readTopics(signal) {
+  const names = [];
+  let page = { more: true, names: [] };
+  while (page.more && names.length <= limit) {
+    page = await call("keys/topics", { after: page.names.at(-1) }, signal);
+    names.push(...(page.names ?? []).map(fromBase64).filter((name) => matches(escaped(name))));
   }
+  if (Date.now() - found.countedAt > RECOUNT_MS) Object.assign(found, { counts: new Map(), countedAt: Date.now() });
+  const row = (name) => found.counts.get(name) ?? { name, path: prefixOf(name), isFolder: true, count: null };
+  const topics = names.slice(0, limit).map(row);
   await countFolders(topics, null, signal);
-  Object.assign(found, { topics, moreTopics: from !== null });
-  update();
-  found.subscriptions = await callPages("subscriptions", "subscriptions", signal);
+  for (const topic of topics) found.counts.set(topic.name, topic);
+  Object.assign(found, { topics, more: names.length > limit });
+}
+
+/** Only the first read searches the history. A poll reads the revisions after that. */
+async function readMessages(signal) {
+  const [prefix, { revision: known }, wanted] = [prefixOf(opened.topic), found, limit];
+  const request = { backwards: true, limit: wanted + 1, from_revision: known ?? 0 };
+  const { changes, revision } = await readChanges([[prefix, prefixEnd(prefix)]], request, signal);
+  if (wanted !== limit || known !== found.revision) return; // another read has overtaken this one
+  const added = changes.filter(({ event }) => known === null || BigInt(event.kv.mod_revision) > BigInt(known));
+  const all = [...added, ...(known === null ? [] : found.messages)].slice(0, limit + 1);
+  Object.assign(found, { messages: all, revision: revision ?? known, more: all.length > limit });
 }
 
 async function readDeadLetters(signal) {
   const request = { queue: GROUP_QUEUE + fromUtf8(opened.name), state: "FAILED" };
-  const { tasks, more } = await listTasks(request, limit, signal, matchesTask);
-  const deadLetters = await Promise.all(tasks.map((task) => withMessage(task, signal)));
-  Object.assign(found, { deadLetters, more });
+  const isWanted = ({ task, error }) => matches(task.id, error, escaped(fromBase64(task.payload)));
+  const { tasks, more } = await new Listing(request, isWanted).fill(limit, DEAD_LETTER_REQUESTS, signal);
+  const deadLetters = await Promise.all(tasks.slice(0, limit).map((task) => withMessage(task, signal)));
+  Object.assign(found, { deadLetters, more: more || tasks.length > limit });
 }
 
-/** Look up a task's message in history. `message` is null if it has been pruned. */
+/** Look up a task's message in history, once. `message` is null if it has been pruned. */
 async function withMessage({ task, error, attempt: attempts = 0 }, signal) {
   const key = fromBase64(task.payload);
   const [revision, sub] = offsetOf(task);
-  const { changes } = await readChanges([[key, ""]], { from_revision: revision, to_revision: revision }, signal);
-  const change = changes.find((one) => (one.sub ?? 0) === Number(sub));
-  const message = change ? decode(key, keyValue(change.event.kv).value) : null;
-  return { id: task.id, key, revision, message, attempts, error: utf8(error ?? "") };
+  if (!found.bodies.has(task.id)) {
+    const { changes } = await readChanges([[key, ""]], { from_revision: revision, to_revision: revision }, signal);
+    const change = changes.find((one) => (one.sub ?? 0) === Number(sub));
+    found.bodies.set(task.id, change ? decode(key, keyValue(change.event.kv).value) : null);
+  }
+  return { id: task.id, key, revision, message: found.bodies.get(task.id), attempts, error: error ?? "" };
 }
 
 export function view() {
   if (opened.name) return deadLetters();
-  const { topics, moreTopics, subscriptions } = found;
+  if (opened.topic) return messages();
+  const { topics, more, subscriptions } = found;
   if (topics === null) return loading();
   return html`
     <div class="bar">
@@ -93,7 +122,7 @@ export function view() {
         ? table(TOPIC_COLUMNS, topics.map(topicCells))
         : empty(html`No topics. Publishing a message creates its topic: <code>kvctl topic publish</code>.`)
     }
-    ${moreTopics ? showMore(() => ((topicLimit += TOPICS_PAGE), read())) : nothing}
+    ${more ? showMore(() => ((limit += TOPICS_PAGE), read())) : nothing}
     <h1 class="section">Subscriptions</h1>
     ${subscriptions ? subscriptionTable(subscriptions.filter(({ name, pattern }) => matches(name, pattern))) : loading()}
   `;
@@ -104,10 +133,50 @@ function subscriptionTable(subscriptions) {
   return table(SUBSCRIPTION_COLUMNS, subscriptions.map(subscriptionCells));
 }
 
-function topicCells({ path, count: keys }) {
+function topicCells({ name, path, count: keys }) {
   return [
-    html`<a data-row title="Show messages" href=${address("changes", { in: path })}>${keyName(topicOf(path))}</a>`,
+    html`<a data-row title="Show messages" href=${address("topics", { topic: name })}>${keyName(name)}</a>`,
     countLink(keys ?? 0, address("keys", { in: path })),
+  ];
+}
+
+function messages() {
+  if (found.messages === null) return loading();
+  const { topic } = opened;
+  const published = found.messages.slice(0, limit).filter(({ event }) => event.type !== "DELETE");
+  const subscriptions = (found.subscriptions ?? []).filter(({ pattern }) => pattern && isMatch(pattern, topic));
+  return html`
+    <div class="bar">
+      <h1>Topic <bdi>${shown(topic)}</bdi></h1>
+      <a class="button" href=${address("changes", { in: prefixOf(topic) })}>Select by time or key</a>
+      <a class="button" href=${address("topics")}>Back</a>
+    </div>
+    ${subscriptions.length ? subscriptionTable(subscriptions) : nothing}
+    <h1 class="section">Messages <small>newest first</small></h1>
+    ${published.length ? table(MESSAGE_COLUMNS, published.map(messageCells)) : found.more ? nothing : empty("No messages are retained.")}
+    ${found.more ? showMore(() => ((limit *= 2), (found.revision = null), read())) : nothing}
+  `;
+}
+
+/** Match a topic against a pattern with * and ?. A regular expression could take exponential time. */
+function isMatch(pattern, topic) {
+  const name = [...new TextDecoder().decode(array(topic))];
+  let ends = [0]; // the lengths of the name's prefixes that match the pattern so far
+  for (const wanted of pattern) {
+    if (wanted === "*" && ends.length) ends = [...Array(name.length + 1).keys()].slice(ends[0]);
+    else ends = ends.filter((at) => at < name.length && ["?", name[at]].includes(wanted)).map((at) => at + 1);
+  }
+  return ends.includes(name.length);
+}
+
+function messageCells({ event, time = 0, user }) {
+  const { key, value, erased, mod_revision: revision } = keyValue(event.kv);
+  return [
+    Number(time) ? moment(milliseconds(time)) : "unknown",
+    count(revision),
+    keyName(key.slice(prefixOf(opened.topic).length)),
+    erased ? badge("erased", "bad") : preview(key, value),
+    shownText(user || "–"),
   ];
 }
 
@@ -121,6 +190,7 @@ function subscriptionCells(subscription) {
   const backlog = isOrdered ? (key ? count(lag) : "?") : link(lag, "WAITING");
   return [
     html`${shownText(name)} ${isOrdered ? badge("ordered") : nothing} ${paused ? badge("paused", "warn") : nothing}
+    ${lag && !workers && !active ? badge("no consumers", "bad") : nothing}
     ${missed ? html`<small class="warning">missed pruned messages before revision ${count(missed)}</small>` : nothing}`,
     pattern ? shownText(pattern) : key ? source(fromBase64(key), fromBase64(end)) : "unknown keys",
     [backlog, lag >= COUNTED_MAX ? "+" : ""],
@@ -162,9 +232,9 @@ function deadLetter({ id, key, revision, message, attempts, error }) {
         <small>revision ${count(revision)}, ${plural(attempts, "attempt")}</small>
       </h2>
       <button class="primary" @click=${act("tasks/retry", "--retry")}>Retry</button>
-      ${confirmButton(id, "Discard", "Discard this message", act("tasks/cancel", "--discard"))}
+      ${confirmButton(id, "Delete", "Delete this dead letter", act("tasks/cancel", "--discard"))}
     </div>
-    <p class="bad">${shown(lastLine(error))}</p>
+    ${foldedError(error)}
     ${
       message
         ? [headerList(message.headers), block(message.body)]

@@ -302,19 +302,25 @@ def test_topics_view_lists_groups_and_retries_a_dead_letter(browser: Browser, cl
     browser.click("header a", "Topics")
     browser.wait_text("mail")
     tables = [text.split() for text in browser.run("[...document.querySelectorAll('tbody')].map(one => one.innerText)")]
-    assert tables == [["orders", "2"], ["mail", "orders", *"10010", "Pause"]]
+    assert tables == [["orders", "2"], ["mail", "no", "consumers", "orders", *"10010", "Pause"]]
     assert "mail" in run(command(browser))
     browser.click("button", "Pause")
     browser.wait_text("Resume")
     browser.click("td[data-label='Dead letters'] a")
     browser.wait_text("no such address")
-    assert browser.text(".value") == "a <b>cat</b>"
+    assert browser.text(".panel > .value") == "a <b>cat</b>"
     assert texts(browser, ".headers :is(dt, dd)") == ["from", "shop"]
     assert "no such address" in run(command(browser))
     browser.click(".panel button", "Retry")
     browser.wait_text("No dead letters")
     browser.click("a.button", "Back")
-    browser.wait("document.querySelector('td[data-label=Waiting]').innerText === '2'")
+    browser.wait("document.querySelector('td[data-label^=Waiting]').innerText === '2'")
+    browser.click("td a", "orders")
+    browser.wait_text("no consumers", "main")
+    client.publish("orders", "a bird", key="ann")
+    browser.wait_text("a bird", "main")
+    assert texts(browser, "td .text") == ["a bird", "a dog", "a <b>cat</b>"]
+    assert column(browser, "Key") == ["ann", "bob", "ann"]
 
 
 def test_rejected_save_shows_an_error_and_adds_no_footer_command(browser: Browser, client: SyncClient) -> None:
@@ -545,6 +551,7 @@ def test_ordered_subscriptions_and_many_topics_are_listed(browser: Browser, clie
         browser.wait_text("t119", "tbody")
         browser.wait_text(f":{os.getpid()}", "main")
         rows = browser.run("[...document.querySelectorAll('tbody tr')].map(one => one.innerText)")
+    assert not [url for url in browser.requests if url.endswith("/kv/range")]
     assert [row.split()[:4] for row in rows if "sums" in row] == [["sums", "ordered", "t11?", "10"]]
 
 
@@ -642,15 +649,13 @@ def test_saving_a_message_needs_a_confirmation(browser: Browser, client: SyncCli
     assert not browser.run("document.querySelector('.editor').checkValidity()")
 
 
-def test_lists_are_searched_beyond_their_first_page(browser: Browser, client: SyncClient, member: Member) -> None:
-    post(member, "tasks/submit", tasks=[{"id": f"s{number:02}", "name": f"Job{number}"} for number in range(70)])
+def test_topics_are_searched(browser: Browser, client: SyncClient) -> None:
     client.txn(then=[txn.message(name, "") for name in ("hay", "Needle")])
-    for view, heading, name in (("Tasks", "Task", "Job69"), ("Topics", "Topic", "Needle")):
-        browser.click("header a", view)
-        browser.wait(f"!!document.querySelector('[data-label={heading}]')")
-        browser.fill("[type=search]", name.lower())
-        browser.wait(f"document.querySelectorAll('[data-label={heading}]').length === 1")
-        assert column(browser, heading) == [name]
+    browser.click("header a", "Topics")
+    browser.wait_text("hay", "tbody")
+    browser.fill("[type=search]", "needle")
+    browser.wait("document.querySelectorAll('[data-label=Topic]').length === 1")
+    assert column(browser, "Topic") == ["Needle"]
 
 
 def test_retry_all_retries_dead_letters_beyond_the_first_page(
@@ -667,12 +672,12 @@ def test_retry_all_retries_dead_letters_beyond_the_first_page(
     assert len(post(member, "tasks/list", queue="kvstore/subscription/doomed", state="WAITING")["tasks"]) == 30
 
 
-def test_dead_letter_can_be_dismissed(browser: Browser, member: Member) -> None:
+def test_dead_letter_can_be_deleted(browser: Browser, member: Member) -> None:
     post(member, "tasks/submit", tasks=[{"id": "late", "queue": "unserved", "start_timeout_ms": 1}])
     wait_for(lambda: post(member, "tasks/get", id="late")["status"]["state"] == "FAILED", "the dead letter")
     go(browser, "#/tasks?id=late")
-    browser.click("button", "Dismiss")
-    browser.click("button", "Delete this dead letter")
+    browser.click("button", "Delete")
+    browser.click("button", "Delete this task")
     browser.wait_text("Queues", "h1")
     assert "tasks" not in post(member, "tasks/list", queue="unserved")
 

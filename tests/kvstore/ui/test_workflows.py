@@ -1,6 +1,8 @@
-"""Workflow runs in the web UI of a real member, in a real browser."""
+"""Lists of tasks, and workflow runs, in the web UI of a real member, in a real browser."""
 
 import asyncio
+import json
+import time
 from datetime import timedelta
 
 import pytest
@@ -8,8 +10,9 @@ import pytest
 from kvstore.client import SyncClient, txn
 from kvstore.tasks import App, NonRetryable
 from kvstore.tasks import workflows as wf
+from kvstore.tasks.function import make_task
 from tests.kvstore.tasks.workers import working
-from tests.kvstore.ui.test_views import MARKUP, OVERRIDE, column, command, go, texts
+from tests.kvstore.ui.test_views import MARKUP, OVERRIDE, column, command, go, post, texts
 from tests.support.browser import PROGRAM
 from tests.support.waiting import until, wait_for
 
@@ -52,7 +55,7 @@ async def echo(value):
     return value
 
 
-def test_timeline_follows_a_run_and_links_to_its_child(browser, client, app):
+def test_timeline_follows_a_run_and_links_to_its_child(browser, client, app, member):
     errors = [NonRetryable(f"{MARKUP} {OVERRIDE}")]
 
     def ship():
@@ -64,39 +67,56 @@ def test_timeline_follows_a_run_and_links_to_its_child(browser, client, app):
         return "packed"
 
     @app.workflow(name="order")
-    async def order():
+    async def order(number):
         await wf.step.using(name=MARKUP)(echo, MARKUP)
         await (await wf.child(pack.using(id="pack <7>&"))).result()
         await wf.wait_for("approved", timeout=timedelta(days=3, hours=1))
         await wf.step.using(name="ship")(ship)
 
-    client.tasks.submit([order.using(id="order-7").task()])
+    client.tasks.submit([order.using(id="order-7").task(7)])
     work_until(app, "order-7", "delayed", "signal approved")
-    browser.click("header a", "Tasks")
-    browser.wait_text("signal approved", "main")
-    browser.click("td a", "order")
-    wait_kinds(browser, "step", "child", "child_end", "wait")
-    assert facts(browser).items() >= {"State": "delayed due in 3 days", "Waits for": "signal approved"}.items()
-    assert column(browser, "Name") == [MARKUP, "pack", "pack", "approved"]
-    assert [text.endswith(" ms") for text in column(browser, "Duration")] == [True, False, False, False]
-    due = browser.run("document.querySelector('.facts time').title")
-    assert column(browser, "Details") == [f'"{MARKUP}"', "pack <7>&", 'pack <7>& completed "packed"', f"until {due}"]
+    browser.click("header a", "Runs")
+    browser.wait_text("waits for signal approved, times out in 3 days", "main")
+    assert (column(browser, "Run"), column(browser, "State")) == (["order(7)"], ["suspended"])
+    browser.click("td a", "order(7)")
+    wait_kinds(browser, "step", "child", "wait")
+    assert facts(browser)["Waits for"] == "signal approved, times out in 3 days"
+    assert column(browser, "Name") == [MARKUP, "pack()", "approved"]
+    assert [" ".join(text.split()) for text in column(browser, "Details")[:3]] == [
+        f'"{MARKUP}"',
+        'pack <7>& completed "packed"',
+        "waits for this signal times out in 3 days",
+    ]
+    assert browser.run("document.querySelector('.pending line').getAttribute('x2')") == "100%"
+    assert column(browser, "Task") == ["pack()"]
     browser.click("td a", "pack <7>&")
     browser.wait_text("Parent", ".facts")
     assert "Timeline" not in browser.text("main")
     browser.click(".facts a", "order-7")
 
-    client.txn(then=[txn.signal("order-7", "approved", {"by": "<b>"})])
+    browser.click("summary", "Send a signal")
+    browser.fill("[name=value]", "yes")
+    browser.click("button", "Send signal")
+    browser.wait_text("must be JSON", ".banner")
+    browser.fill("[name=value]", value := '{"by": "<b>\u00e4", "id": 12345678901234567890}')
+    browser.click("button", "Send signal")
+    browser.wait_text("the signal has arrived", "main")
+    signal = client.tasks.journal("order-7")[-1]
+    assert (signal.name, signal.data) == ("approved", value.encode())
     work_until(app, "order-7", "failed")
-    before = ("step", "child", "child_end", "wait", "signal", "step", "failed")
+    before = ("step", "child", "wait", "signal", "step", "dead-lettered")
     wait_kinds(browser, *before)
-    assert column(browser, "Details")[5].endswith(f"NonRetryable: {MARKUP} a\\u202ecba")
+    assert texts(browser, "td summary.bad")[0].endswith(f"NonRetryable: {MARKUP} a\\u202ecba")
     assert not browser.run("document.querySelector('main :is(img, b)')")
     browser.click("button", "Resume")
     wait_kinds(browser, *before, "resume")
     wait_for(lambda: command(browser).endswith("task retry order-7"))
     work_until(app, "order-7", "done")
     wait_kinds(browser, *before, "resume", "step")
+    browser.click("button", "Delete")
+    browser.click("button", "Delete this run")
+    browser.wait_text("No matching runs")
+    assert "tasks" not in post(member, "tasks/list")
 
 
 def test_timeline_forgets_the_entries_of_a_run_that_is_replaced_or_continues_as_new(browser, client, app):
@@ -176,4 +196,105 @@ def test_run_that_has_compensated_is_resumed_only_after_a_confirmation(browser, 
     browser.wait_text("Resume without undoing the compensation", "main")
     assert client.tasks.get("refunded").state == "failed"
     browser.click("button", "Resume without undoing the compensation")
-    wait_kinds(browser, "value", "step", "step", "failed", "resume")
+    wait_kinds(browser, "value", "step", "step", "dead-lettered", "resume")
+
+
+def respond(browser, path, script):
+    """Answer the page's requests to `path` with the JavaScript expression, in which `request` is the request."""
+    browser.run(f"""{{
+        const send = fetch;
+        window.fetch = async (url, options) => {{
+            const request = url.endsWith({path!r}) && JSON.parse(options.body);
+            return (request && ({script})) || send(url, options);
+        }};
+    }}""")
+
+
+def wait_column(browser, heading, cells):
+    wait_for(lambda: column(browser, heading) == cells, lambda: f"{cells}, not {column(browser, heading)}", 60)
+
+
+def test_tasks_are_filtered_and_deleted_by_the_filters_in_the_url(browser, client):
+    for id_, name, value in (("b", "cut", 2**70), ("c", "cut", "ä<b>"), ("a", "glue", None), ("d", "cut", [True])):
+        client.tasks.submit([make_task(name, [value], {"to": {"x": 1}}, {"id": id_, "queue": "shop"})])
+        if id_ != "d":
+            client.tasks.cancel(id_)
+    go(browser, "#/tasks?queue=shop")
+    calls = [f'{call}, to={{"x": 1}})' for call in ("cut([True]", "glue(None", 'cut("ä<b>"', f"cut({2**70}")]
+    wait_column(browser, "Task", calls)
+    browser.wait_text("waits for a worker; its queue has none", "main")
+    browser.fill("[name=text]", str(2**70))
+    browser.click("button", "Search")
+    wait_column(browser, "ID", ["b"])
+    browser.wait_text("As of", ".results")  # a search is not polled
+    browser.complaints.clear()  # Chromium logs that no task has this ID
+    go(browser, f"#/tasks?queue=shop&since={round(1000 * time.time()) + 3_600_000}")
+    browser.wait_text("No matching tasks")
+    browser.click("a", "Clear")
+    browser.wait_text("Queues", "h1")
+    for name, text in (("name", "cut"), ("since", "2h")):
+        browser.fill(f"[name={name}]", text)
+    browser.click("button", "Search")
+    wait_column(browser, "ID", ["d", "c", "b"])
+    browser.click("button", "Delete finished")
+    browser.wait_text("Delete 2 finished tasks", ".results")
+    client.tasks.retry("b")
+    browser.click("button", "Delete 2 finished tasks")
+    browser.wait_text("1 could not be deleted", ".banner")
+    wait_column(browser, "ID", ["d", "b"])
+    assert client.tasks.get("a").state == "cancelled"
+    browser.complaints.clear()
+
+
+def test_list_is_in_id_order_while_the_member_has_no_index(browser, client):
+    for id_, name in (("old-1", "old"), ("old-2", "other"), ("old-3", "old")):
+        client.tasks.submit([make_task(name, [], {}, {"id": id_})])
+    refusal = 'Response.json({code: 9, message: "still indexing"}, {status: 400})'
+    respond(browser, "tasks/list", f"request.newest_first && {refusal}")
+    go(browser, "#/tasks?name=old")
+    wait_column(browser, "ID", ["old-1", "old-3"])
+    assert "still indexing" in browser.text(".warning")
+    assert "Delete" not in browser.text("main")
+
+
+def test_frames_of_kvstore_are_folded_away(browser):
+    own = '  File "/venv/site-packages/kvstore/tasks/attempt/call.py", line 1, in call\n    run()\n    ^^^^^\n'
+    theirs = '  File "/src/kvstore/shop.py", line 2, in ship\n    fail()\n'
+    error = f"Traceback (most recent call last):\n{own}{theirs}{own}KeyError: 7\n"
+    status = {"status": {"task": {"id": "x"}, "state": "FAILED", "error": error}}
+    respond(browser, "tasks/get", f"Response.json({json.dumps(status)})")
+    go(browser, "#/tasks?id=x")
+    browser.wait_text("with 2 frames", "summary")
+    assert texts(browser, ".value") == [error.replace(own, "").strip(), error.strip()]
+
+
+def test_durations_compare_the_newest_period_with_the_oldest(browser):
+    respond(browser, "tasks/names", 'Response.json({names: ["even", "slow"]})')
+    took = 'request.name === "slow" && !request.until_ms ? [1, 900, 5000] : [300]'
+    respond(browser, "tasks/list", f"Response.json({{tasks: ({took}).map(ms => ({{...done, time_ms: ms + 1}}))}})")
+    browser.run("window.done = {task: {}, state: 'DONE', started_ms: 1}")
+    browser.click("header a", "Durations")
+    wait_column(browser, "Change", ["3.0 \u00d7 slower", "about the same"])
+    assert column(browser, "Task") == ["slow", "even"]
+
+
+def test_user_sees_the_queues_that_they_may_read(browser, client, member):
+    client.tasks.submit([make_task(name, [], {}, {"queue": name}) for name in ("mine", "theirs")])
+    for name in ("root", "ann"):
+        client.auth.user_add(name, "pw")
+        client.auth.role_add(name)
+        client.auth.user_grant_role(name, name)
+    client.auth.role_grant_permission("ann", "read", "kvstore/tasks/mine")
+    client.auth.enable()
+    try:
+        browser.click("header a", "Tasks")
+        browser.fill("[name=user]", "ann")
+        browser.fill("[name=password]", "pw")
+        browser.click("form button", "Log in")
+        wait_column(browser, "Queue", ["mine", "mine"])
+        assert not browser.text(".banner")
+    finally:
+        post(member, "auth/disable", post(member, "auth/authenticate", name="root", password="pw")["token"])
+    browser.open("about:blank")
+    browser.run("1")  # receive the browser's pending events
+    browser.complaints.clear()  # Chromium logs each error response

@@ -1,0 +1,110 @@
+// Deletes finished tasks: one, or all that match a filter.
+
+import { html, nothing } from "../lit-html.js";
+import { call } from "../lib/api.js";
+import { count, plural } from "../lib/format.js";
+import { attempt, messageOf, update } from "../lib/screen.js";
+import { FAILED_PRECONDITION, isFinished, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
+import { featureLevel } from "../lib/writes.js";
+
+const LISTS = 7; // the feature level of `if_state` and of lists by parent
+const CONCURRENCY = 4; // leaves some of the browser's six connections to the polls
+
+/** Delete a finished task unless its state has changed. A run's finished descendants are deleted with it. */
+export async function deleteTask({ task, state }, level = undefined) {
+  level ??= await featureLevel();
+  const request = { id: task.id, dismiss: true, if_state: level >= LISTS ? state : undefined };
+  const children = task.is_workflow && level >= LISTS ? await finishedChildren(task.id) : [];
+  await call("tasks/cancel", request).catch(unless([NOT_FOUND]));
+  for (const child of children) await deleteTask(child, level);
+}
+
+async function finishedChildren(id) {
+  const beyondEnd = { id, after: Number.MAX_SAFE_INTEGER };
+  const { serial } = await call("tasks/journal", beyondEnd).catch(unless([NOT_FOUND, FAILED_PRECONDITION], {}));
+  const isWanted = (one) => isFinished(one) && (serial ?? one.task.parent.serial) === one.task.parent?.serial;
+  return (await new Listing({ parent: id }, isWanted).fill(Infinity, Infinity)).tasks;
+}
+
+/** The button that deletes by a filter. It first lists the tasks, so that the user confirms exactly those. */
+export class Deletion {
+  found = null; // the tasks that match, while they are listed and until they are deleted
+  phase = ""; // "listing", "confirming" or "deleting"
+  deleted = 0;
+  outcome = "";
+  #stop = new AbortController();
+
+  /** listing: returns a new Listing of the filter. signal: aborts when the user leaves the view. */
+  constructor(listing, reload, signal) {
+    Object.assign(this, { listing, reload });
+    signal.addEventListener("abort", () => this.#stop.abort());
+  }
+
+  view(noun) {
+    const stop = (label) =>
+      html`<button @click=${() => (this.#stop.abort(), (this.phase = ""), update())}>${label}</button>`;
+    const total = plural(this.found?.length ?? 0, `finished ${noun}`);
+    if (this.phase === "listing") return html`<button disabled>Found ${total} …</button> ${stop("Cancel")}`;
+    if (this.phase === "deleting")
+      return html`<button disabled>Deleted ${count(this.deleted)} …</button> ${stop("Stop")}`;
+    if (this.phase === "confirming") {
+      const descendants = this.found.some(({ task }) => task.is_workflow) ? " and their finished descendants" : "";
+      return html`<button class="danger" @click=${() => this.#run(this.#delete)}>Delete ${total}${descendants}</button>
+        ${stop("Cancel")}`;
+    }
+    return html`${this.outcome ? html`<span class="note" role="status">${this.outcome}</span>` : nothing}
+      <button title="Delete the finished ${noun}s that match the filters" @click=${() => this.#run(this.#list)}>
+        Delete finished …
+      </button>`;
+  }
+
+  #run(work) {
+    const { signal } = (this.#stop = new AbortController());
+    return attempt(() =>
+      work.call(this, signal).catch((error) => {
+        if (signal === this.#stop.signal) this.phase = "";
+        throw error;
+      }),
+    );
+  }
+
+  async #list(signal) {
+    const [listing, found] = [this.listing(), []];
+    Object.assign(this, { found, phase: "listing", outcome: "" });
+    await listing.fill(Infinity, Infinity, signal, () => {
+      // Payloads and results are dropped, because 100,000 of them might not fit into memory.
+      for (const { task, state } of listing.tasks.splice(0).filter(isFinished)) {
+        found.push({ task: { id: task.id, is_workflow: task.is_workflow }, state });
+      }
+      update();
+    });
+    if (listing.refusal)
+      throw new Error(`Nothing was deleted, because the filters cannot be applied: ${listing.refusal}`);
+    Object.assign(this, found.length ? { phase: "confirming" } : { phase: "", outcome: "Nothing finished matches." });
+  }
+
+  async #delete(signal) {
+    Object.assign(this, { phase: "deleting", deleted: 0 });
+    const [level, left, refusals] = [await featureLevel(), this.found, []];
+    let failure = null;
+    const work = async () => {
+      while (left.length && !failure && !signal.aborted) {
+        try {
+          await deleteTask(left.pop(), level);
+          this.deleted += 1;
+        } catch (error) {
+          if ([FAILED_PRECONDITION, PERMISSION_DENIED].includes(error.code)) refusals.push(error.message);
+          else failure = error;
+        }
+        if (this.deleted % 50 === 0) update();
+      }
+    };
+    await Promise.all(Array.from({ length: CONCURRENCY }, work));
+    Object.assign(this, { phase: "", outcome: `Deleted ${count(this.deleted)}.` });
+    if (failure) throw new Error(`Stopped after deleting ${count(this.deleted)}. ${messageOf(failure)}`);
+    if (left.length) throw new Error(`Stopped after deleting ${count(this.deleted)}; ${count(left.length)} are left.`);
+    await this.reload();
+    if (refusals.length)
+      throw new Error(`${count(refusals.length)} could not be deleted, or only in part: ${refusals[0]}`);
+  }
+}

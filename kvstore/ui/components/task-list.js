@@ -1,0 +1,201 @@
+// A list of tasks or of workflow runs with its filters, which are the parameters of the URL.
+
+import { html, nothing } from "../lit-html.js";
+import { call } from "../lib/api.js";
+import { fromUtf8, utf8 } from "../lib/bytes.js";
+import { kvctl, quoted, record } from "../lib/commands.js";
+import { moment, parseMoment, shown } from "../lib/format.js";
+import { groupOf } from "../lib/reserved.js";
+import { address, attempt, update } from "../lib/screen.js";
+import { isMessage, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
+import { Deletion } from "./deletion.js";
+import { STATES, taskTable } from "./task-parts.js";
+import { empty, loading, showMore, tabs } from "./widgets.js";
+
+const PAGE = 50;
+const SEARCH_REQUESTS = 10; // each scans up to 20,000 tasks
+const POLL_REQUESTS = 3;
+const REST = 20; // a list that was slow to read is refreshed only after this many times as long
+const INVALID_ARGUMENT = 3;
+const NAMES_MAX = 64; // queues in one request
+const FILTERS = ["queue", "state", "name", "parent", "since", "until", "text"];
+const UNITS = { s: 1e3, m: 6e4, min: 6e4, h: 36e5, d: 864e5 };
+
+export class TaskList {
+  listing = null;
+  queues = [];
+  names = [];
+  exact = null; // the task whose ID is the search text
+  readAt = 0;
+  dueAt = 0; // when to refresh the list; Infinity after a search or "Show more", which would cost too much
+
+  /** view: "tasks" or "runs". query: the URL parameters, as bytes. */
+  constructor(view, query, signal) {
+    const filters = Object.fromEntries(FILTERS.map((name) => [name, fromUtf8(query[name] ?? "")]));
+    Object.assign(this, { name: view, filters, signal, group: groupOf(filters.queue) });
+    this.deletion = new Deletion(() => this.newListing(), this.reload, signal);
+    this.recordCommand();
+    const listNames = async () => ({ names: this.names = [] } = await call("tasks/names", {}, signal));
+    listNames().catch(() => {}); // the names are only suggestions, and the list reports the same errors
+  }
+
+  recordCommand() {
+    const { state, since, until, ...others } = this.filters;
+    const [from, to] = [since, until].map((at) => (Number(at) ? new Date(Number(at)).toISOString() : ""));
+    const given = Object.entries({ ...others, state: STATES[state]?.[0], since: from, until: to });
+    const options = given.flatMap(([name, value]) => (value ? [quoted(utf8(`--${name}=${value}`))] : []));
+    const order = this.group === null ? ["--newest-first"] : [];
+    record(kvctl(["task", "list", ...order, ...(this.name === "runs" ? ["--workflows"] : []), ...options]));
+  }
+
+  newListing() {
+    const { state, since, until, ...others } = this.filters;
+    const times = { since_ms: since || 0, until_ms: until || 0 };
+    const request = { ...others, ...times, state: state || 0, only_workflows: this.name === "runs" };
+    return new Listing(request, ({ task }) => this.group !== null || !isMessage(task));
+  }
+
+  reload = () => ((this.dueAt = 0), this.read());
+
+  read = async () => {
+    if (Date.now() >= this.dueAt) await this.readTasks();
+    // A user who may not list all queues gets those that the listed tasks are in.
+    const known = [this.filters.queue, ...this.listing.tasks.map(({ task }) => task.queue)].filter(Boolean);
+    const names = [...new Set(known)].slice(0, NAMES_MAX);
+    const ask = (request) => call("tasks/queues", { ...request, with_finished: true }, this.signal);
+    const all = this.isRestricted ? null : await ask({}).catch(unless([PERMISSION_DENIED], null));
+    this.isRestricted = all === null;
+    this.queues = (all ?? (names.length ? await ask({ names }) : {})).queues ?? [];
+  };
+
+  async readTasks() {
+    const [{ signal }, { text }, listing, began] = [this, this.filters, this.newListing(), Date.now()];
+    if (text) {
+      const missing = unless([NOT_FOUND, PERMISSION_DENIED, INVALID_ARGUMENT], {});
+      this.exact = (await call("tasks/get", { id: text }, signal).catch(missing)).status ?? null;
+      await this.extend(listing);
+    } else await listing.fill(PAGE, this.listing ? POLL_REQUESTS : SEARCH_REQUESTS, signal);
+    if (this.dueAt === Infinity && !text) return; // the user has pressed "Show more" meanwhile
+    const isScan = text || listing.refusal || (listing.more && listing.tasks.length < PAGE);
+    const dueAt = isScan ? Infinity : Date.now() + REST * (Date.now() - began);
+    Object.assign(this, { listing, readAt: began, dueAt });
+  }
+
+  async extend(listing) {
+    Object.assign(this, { listing, dueAt: Infinity, isReading: true });
+    try {
+      await listing.fill(listing.tasks.length + PAGE, SEARCH_REQUESTS, this.signal, update);
+    } catch (error) {
+      this.dueAt = 0;
+      throw error;
+    } finally {
+      this.isReading = false;
+    }
+  }
+
+  link(changes) {
+    const given = Object.entries({ ...this.filters, ...changes }).map(([name, value]) => [name, utf8(value)]);
+    return address(this.name, Object.fromEntries(given));
+  }
+
+  view() {
+    const { group, filters } = this;
+    const noun = group !== null ? "message" : this.name === "runs" ? "run" : "task";
+    const label = (state) => (state === "DELAYED" && group === null ? "delayed or suspended" : STATES[state]?.[0]);
+    const tab = (state) => [label(state) ?? "all", this.link({ state }), state === filters.state];
+    const heading = noun === "run" ? "Workflow runs" : "Tasks";
+    return html`
+      <div class="bar section">
+        <h1>${group === null ? heading : html`Messages of consumer group <bdi>${shown(utf8(group))}</bdi>`}</h1>
+        ${tabs("State", ["", ...Object.keys(STATES)].map(tab))}
+      </div>
+      ${this.form()} ${this.listing ? this.results(noun) : loading()}
+    `;
+  }
+
+  form() {
+    const { filters, group } = this;
+    const field = (name, label, hint, value = filters[name], options = []) =>
+      html`<label>
+        ${label}
+        <input
+          name=${name}
+          type=${name === "text" ? "search" : "text"}
+          list="${name}-list"
+          autocomplete="off"
+          placeholder=${hint}
+          .value=${value}
+        />
+        <datalist id="${name}-list">${options.map((one) => html`<option value=${one}></option>`)}</datalist>
+      </label>`;
+    const time = (name, label, hint) =>
+      field(name, label, hint, Number(filters[name]) ? moment(Number(filters[name])) : "");
+    const queues = this.queues.map(({ name }) => name).filter((name) => groupOf(name) === null);
+    return html`<form
+      class="filters"
+      @submit=${(event) => (event.preventDefault(), attempt(() => this.apply(event.target)))}
+    >
+      ${field("text", group === null ? "ID or argument" : "ID or key", "such as 1042")}
+      ${
+        group === null
+          ? [
+              field("name", "Name", "any", filters.name, this.names),
+              field("queue", "Queue", "any", filters.queue, queues),
+              field("parent", "Parent run", "its ID"),
+              time("since", "Submitted from", "2h, or a time"),
+              time("until", "Submitted before", "now"),
+            ]
+          : nothing
+      }
+      <button class="primary">Search</button>
+      ${group === null && Object.values(filters).some(Boolean) ? html`<a class="button" href=${address(this.name)}>Clear</a>` : nothing}
+    </form>`;
+  }
+
+  apply(form) {
+    const typed = Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, value.trim()]));
+    for (const name of ["since", "until"].filter((one) => typed[one])) {
+      const [, number, unit] = /^(\d+) ?(s|m|min|h|d)$/.exec(typed[name]) ?? [];
+      const at = unit ? Date.now() - number * UNITS[unit] : parseMoment(typed[name]);
+      typed[name] = String(Math.max(1, Math.floor(at / 1000) * 1000));
+      form.elements[name].value = moment(Number(typed[name]));
+    }
+    if (location.hash === this.link(typed)) return this.reload();
+    location.hash = this.link(typed);
+  }
+
+  results(noun) {
+    const { exact, filters, isReading, listing, queues } = this;
+    const { tasks, more, refusal } = listing;
+    const heading = noun[0].toUpperCase() + noun.slice(1);
+    const others = tasks.filter(({ task }) => task.id !== exact?.task.id);
+    const isById = refusal || (this.group !== null && filters.state !== "FAILED");
+    const refresh = html`As of ${moment(this.readAt)}. <button @click=${() => attempt(this.reload)}>Refresh</button>`;
+    const hint = filters.text ? " The search looks for the exact text in IDs and in the JSON of arguments." : "";
+    return html`
+      ${refusal ? html`<p class="warning">These ${noun}s are in the order of their IDs, and the time filters do not apply: ${refusal}</p>` : nothing}
+      ${
+        exact
+          ? html`<h3>With this ID</h3>
+              ${taskTable([exact], queues)}`
+          : nothing
+      }
+      <div class="bar results">
+        <span class="note grow"
+          >${isById ? "By ID." : "Newest first."} ${this.dueAt === Infinity && !isReading ? refresh : nothing}</span
+        >
+        ${this.group === null && !refusal ? this.deletion.view(noun) : nothing}
+      </div>
+      ${others.length ? taskTable(others, queues, heading) : nothing}
+      ${
+        isReading
+          ? html`<p class="note">Searching …</p>`
+          : more
+            ? showMore(() => this.extend(listing), others.length < PAGE ? `Not all ${noun}s have been searched.` : "")
+            : others.length || exact
+              ? nothing
+              : empty(`No matching ${noun}s.${hint}`)
+      }
+    `;
+  }
+}

@@ -1,0 +1,187 @@
+// The page of one task or workflow run.
+
+import { html, nothing } from "../lit-html.js";
+import { call } from "../lib/api.js";
+import { fromBase64, fromUtf8, toBase64, utf8 } from "../lib/bytes.js";
+import { kvctl, record } from "../lib/commands.js";
+import { count, duration, lastLine, shown, shownText } from "../lib/format.js";
+import { operationsOf, readJournal } from "../lib/journal.js";
+import { formatArguments } from "../lib/json.js";
+import { groupOf } from "../lib/reserved.js";
+import { address, attempt } from "../lib/screen.js";
+import { durationOf, isFinished, Listing, NOT_FOUND, queueOf, unless } from "../lib/tasks.js";
+import { perform } from "../lib/writes.js";
+import { block, headerList, preview } from "./content.js";
+import { deleteTask } from "./deletion.js";
+import { runTimeline } from "./run-timeline.js";
+import { callOf, exactTime, stateBadge, taskLink, taskTable, traceback, viewOf, waitsFor } from "./task-parts.js";
+import { confirmButton, empty, loading } from "./widgets.js";
+
+const PAGE = 50;
+
+const fact = (name, content) =>
+  content && content !== nothing ? [html`<dt>${name}</dt>`, html`<dd>${content}</dd>`] : nothing;
+const section = (name, content) => (content ? [html`<h3>${name}</h3>`, content] : nothing);
+
+export class TaskPage {
+  status = undefined; // null: there is no such task
+  queue = undefined;
+  children = null;
+  journal = [];
+  rows = [];
+  limit = PAGE;
+
+  /** id: as bytes. */
+  constructor(id, signal) {
+    this.id = id;
+    this.signal = signal;
+    record(kvctl(["task", "show"], id));
+  }
+
+  read = async () => {
+    const [id, { signal }] = [fromUtf8(this.id), this];
+    const { status } = await call("tasks/get", { id }, signal).catch(unless([NOT_FOUND], { status: null }));
+    if (status?.state === "WAITING") {
+      [this.queue] = (await call("tasks/queues", { names: [status.task.queue] }, signal)).queues ?? [];
+    }
+    const journal = status?.task.is_workflow ? await readJournal(id, this.journal, signal) : [];
+    if (journal !== this.journal) this.rows = operationsOf(journal);
+    const hasChildren = this.rows.some(({ kind }) => kind === "CHILD");
+    // Without the index, each poll would scan all tasks for the children. The timeline links to them anyway.
+    if (!hasChildren) this.children = null;
+    else if (!this.children?.refusal) {
+      const isOwn = ({ task }) => task.parent?.serial === journal[0].serial;
+      this.children = await new Listing({ parent: id }, isOwn).fill(PAGE, 1, signal);
+    }
+    Object.assign(this, { status, journal });
+  };
+
+  view() {
+    const { id, status, rows, limit } = this;
+    if (status === undefined) return loading();
+    if (status === null)
+      return empty(html`There is no task with the ID ${shown(id)}. It may have expired or been deleted.`);
+    const { task, error, result } = status;
+    const children = this.children?.refusal ? [] : (this.children?.tasks ?? []);
+    const hasArguments = task.payload && groupOf(queueOf(task)) === null;
+    const payload = fromBase64(task.payload);
+    const values = [
+      section("Error", error && !status.is_suspended && traceback(error)),
+      section("Arguments", hasArguments && (formatArguments(payload)?.length ?? Infinity) > PAGE && block(payload)),
+      section("Result", result && block(fromBase64(result))),
+      section(
+        "Headers",
+        task.headers && headerList(task.headers.map(({ name, value = "" }) => [name, value].map(utf8))),
+      ),
+    ].filter((one) => one !== nothing);
+    return html`
+      <div class="bar">
+        <h1 class="call">${callOf(status)} ${stateBadge(status)}</h1>
+        ${this.buttons()}
+      </div>
+      <section class="panel">${this.facts()} ${task.is_workflow ? this.signalForm() : values}</section>
+      ${task.is_workflow ? runTimeline(status, rows, children, limit, () => (this.limit *= 2)) : nothing}
+      ${
+        children.length
+          ? html`<div class="bar section">
+                <h1>Children</h1>
+                <a href=${address("tasks", { parent: id })}>${this.children.more ? "List all" : "Filter"} children</a>
+              </div>
+              ${taskTable(children)}`
+          : nothing
+      }
+      ${task.is_workflow && values.length ? html`<section class="panel section values">${values}</section>` : nothing}
+    `;
+  }
+
+  facts() {
+    const { id, status, queue } = this;
+    const { task, state, attempt: attempts = 0, progress, error } = status;
+    const [group, took] = [groupOf(queueOf(task)), durationOf(status)];
+    const isRetrying = status.is_suspended && progress?.includes("retry of ");
+    const failure = isRetrying ? this.rows.findLast(({ last }) => last.kind === "RETRY")?.last.error : error;
+    const inQueue = html`<a href=${address("tasks", { queue: queueOf(task) })}>${shown(group ?? queueOf(task))}</a>`;
+    return html`<div class="pair">
+      <dl class="facts">
+        ${fact("Waits for", waitsFor(status, queue))}
+        ${fact("Error", task.is_workflow && failure && html`<span class="bad">${shown(lastLine(utf8(failure)))}</span>`)}
+        ${fact("Status", status.status && preview("", fromBase64(status.status)))}
+        ${fact("Progress", state === "RUNNING" && progress && shownText(progress))}
+        ${fact("ID", html`<span class="mono">${shown(id)}</span>`)}
+        ${fact(group === null ? "Queue" : "Consumer group", inQueue)}
+        ${fact("Parent", task.parent && taskLink(utf8(task.parent.id), "runs"))}
+        ${fact("Attempts", !task.is_workflow && `${count(attempts)} of ${count((task.retries ?? 3) + 1)}`)}
+        ${fact("Compensated", status.has_compensated && "yes; resuming the run does not undo that")}
+        ${fact("Unread signals", status.unread_signals && count(status.unread_signals))}
+      </dl>
+      <dl class="facts">
+        ${fact("Submitted", exactTime(status.submitted_ms))} ${fact("Started", exactTime(status.started_ms))}
+        ${fact("Finished", isFinished(status) && exactTime(status.time_ms))}
+        ${fact("Duration", took !== null && `${duration(took)}${isFinished(status) ? "" : " so far"}`)}
+      </dl>
+    </div>`;
+  }
+
+  buttons() {
+    const { id, status } = this;
+    const { task, state } = status;
+    const noun = task.is_workflow ? "run" : "task";
+    const act = (action) => () => perform(`tasks/${action}`, { id: task.id }, kvctl(["task", action], id), this.read);
+    const back = address(viewOf(task), { queue: queueOf(task) });
+    const remove = () =>
+      attempt(async () => {
+        await deleteTask(status);
+        record(kvctl(["task", "delete"], id));
+        location.hash = back;
+      });
+    const retry = status.has_compensated
+      ? confirmButton(`resume ${id}`, "Resume", "Resume without undoing the compensation", act("retry"))
+      : html`<button class="primary" @click=${act("retry")}>${task.is_workflow ? "Resume" : "Retry"}</button>`;
+    const what = task.is_workflow ? "run with its journal and its finished descendants" : "task with its result";
+    return html`${["FAILED", "CANCELLED"].includes(state) ? retry : nothing}
+      ${
+        isFinished(status)
+          ? confirmButton(`${state} ${id}`, "Delete", `Delete this ${what}`, remove)
+          : html`<button @click=${act("cancel")}>Cancel ${noun}</button>`
+      } <a class="button" href=${back}>Back</a>`;
+  }
+
+  signalForm() {
+    const { state, progress = "", is_suspended: isSuspended } = this.status;
+    if (["DONE", "CANCELLED"].includes(state)) return nothing;
+    const [, awaited = ""] = (isSuspended && /(?:^|; )signal (.*?)(?:; |$)/.exec(progress)) || [];
+    return html`<details>
+      <summary>Send a signal</summary>
+      <form
+        class="inline signal"
+        @submit=${(event) => (event.preventDefault(), attempt(() => this.send(event.target)))}
+      >
+        <input name="signal" aria-label="Signal name" placeholder="Name" required value=${awaited} />
+        <input
+          name="value"
+          class="grow"
+          aria-label="Signal value"
+          placeholder='Value as JSON, such as {"paid": true}'
+        />
+        <button class="primary">Send signal</button>
+      </form>
+    </details>`;
+  }
+
+  /** The value is sent as it was typed, so that large numbers keep their digits. */
+  async send(form) {
+    const { signal: name, value } = Object.fromEntries(new FormData(form));
+    const data = utf8(value.trim());
+    try {
+      JSON.parse(data || "null");
+    } catch {
+      throw new Error('The value of a signal must be JSON, such as 7, "text" or {"paid": true}.');
+    }
+    const request = { success: [{ request_signal: { id: fromUtf8(this.id), name, data: toBase64(data) } }] };
+    const command = kvctl(["task", "signal"], this.id, utf8(name), ...(data ? [data] : []));
+    const button = form.querySelector("button");
+    button.disabled = true; // a double click must not send two signals
+    await perform("keys/txn", request, command, () => (form.reset(), (form.parentNode.open = false), this.read()));
+    button.disabled = false;
+  }
+}

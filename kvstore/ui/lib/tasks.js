@@ -1,0 +1,85 @@
+// Reads lists of tasks, and derives what the views say about a task.
+
+import { ApiError, call } from "./api.js";
+import { fromBase64, utf8 } from "./bytes.js";
+import { groupOf } from "./reserved.js";
+
+export const NOT_FOUND = 5;
+export const PERMISSION_DENIED = 7;
+export const FAILED_PRECONDITION = 9;
+export const PAGE_MAX = 1000;
+
+export const isFinished = ({ state }) => ["DONE", "FAILED", "CANCELLED"].includes(state);
+
+export const queueOf = (task) => utf8(task.queue ?? "default");
+
+export const isMessage = (task) => groupOf(queueOf(task)) !== null;
+
+/** Return a handler for a rejected request, which gives `value` for errors with these codes and throws the others. */
+export const unless = (codes, value) => (error) => {
+  if (codes.includes(error.code)) return value;
+  throw error;
+};
+
+/** Return the milliseconds for which the last attempt, or a whole run, has taken or is taking, or null if unknown. */
+export function durationOf(status) {
+  const { task, state, started_ms: started, time_ms: finished } = status;
+  if (!started || !(isFinished(status) || state === "RUNNING" || task.is_workflow)) return null;
+  return Math.max(0, (isFinished(status) ? Number(finished) : Date.now()) - Number(started));
+}
+
+/** The tasks that match a request of Tasks.List, newest first if the member can, and else in the order of their IDs. */
+export class Listing {
+  tasks = [];
+  more = true;
+  refusal = ""; // why the member cannot list the newest tasks first
+  #after = "";
+
+  constructor(request, isWanted = () => true) {
+    this.request = request;
+    this.isWanted = isWanted;
+  }
+
+  /** Read until the list has `length` tasks. Each request may scan 20,000 tasks, so their number is bounded too. */
+  async fill(length, requests, signal, onPage = () => {}) {
+    for (let sent = 0; this.more && this.tasks.length < length && sent < requests; sent++) {
+      const page = await this.#read(Math.min(length - this.tasks.length, PAGE_MAX), signal);
+      this.tasks.push(...(page.tasks ?? []).filter((one) => this.isWanted(one) && this.#matches(one)));
+      [this.more, this.#after] = [Boolean(page.more), page.after];
+      onPage();
+    }
+    return this;
+  }
+
+  async #read(limit, signal) {
+    const { queue = "", state } = this.request;
+    const after = this.#after;
+    // Of a consumer group's messages, only the dead letters are in the index.
+    const isGroup = groupOf(queue) !== null;
+    if (!this.refusal && (!isGroup || state === "FAILED")) {
+      try {
+        const page = await call("tasks/list", { ...this.request, newest_first: true, after, limit }, signal);
+        if (page.is_newest_first) return page;
+        // Behind a load balancer, a member of an older release may have responded. It ignores the filters.
+        throw new ApiError({ message: "the member is too old to list tasks by time", code: FAILED_PRECONDITION });
+      } catch (error) {
+        if (error.code !== FAILED_PRECONDITION || after) throw error;
+        this.refusal = error.message;
+      }
+    }
+    const { name, parent, text, only_workflows: onlyRuns } = this.request;
+    const page = { after, limit: name || parent || text || onlyRuns || after ? PAGE_MAX : limit };
+    return call("tasks/list", { queue, state, ...page }, signal);
+  }
+
+  /** A list in ID order is filtered only by queue and state, so the other filters are applied here too. */
+  #matches({ task }) {
+    const { name, parent, text, only_workflows: onlyRuns } = this.request;
+    return (
+      (!name || task.name === name) &&
+      (!parent || task.parent?.id === parent) &&
+      (!onlyRuns || task.is_workflow) &&
+      (!text || !(this.refusal || isMessage(task)) || (utf8(task.id) + fromBase64(task.payload)).includes(utf8(text)))
+    );
+  }
+}
