@@ -1,7 +1,7 @@
 // Deletes finished tasks: one, or all that match a filter.
 
 import { html, nothing } from "../lit-html.js";
-import { call } from "../lib/api.js";
+import { ApiError, call } from "../lib/api.js";
 import { count, plural } from "../lib/format.js";
 import { attempt, messageOf, update } from "../lib/screen.js";
 import { FAILED_PRECONDITION, isFinished, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
@@ -16,15 +16,14 @@ export async function deleteTask({ task, state }, level = undefined) {
   const request = { id: task.id, dismiss: true, if_state: level >= LISTS ? state : undefined };
   const children = task.is_workflow && level >= LISTS ? await finishedChildren(task.id) : [];
   await call("tasks/cancel", request).catch(unless([NOT_FOUND]));
+  if (task.then && (await call("tasks/get", { id: task.id }).catch(unless([NOT_FOUND], null)))) {
+    const message = `The task ${task.id} is kept as cancelled, because its group has not completed.`;
+    throw new ApiError({ message, code: FAILED_PRECONDITION });
+  }
   for (const child of children) await deleteTask(child, level);
 }
 
-async function finishedChildren(id) {
-  const beyondEnd = { id, after: Number.MAX_SAFE_INTEGER };
-  const { serial } = await call("tasks/journal", beyondEnd).catch(unless([NOT_FOUND, FAILED_PRECONDITION], {}));
-  const isWanted = (one) => isFinished(one) && (serial ?? one.task.parent.serial) === one.task.parent?.serial;
-  return (await new Listing({ parent: id }, isWanted).fill(Infinity, Infinity)).tasks;
-}
+const finishedChildren = async (parent) => (await new Listing({ parent }, isFinished).fill(Infinity, Infinity)).tasks;
 
 /** The button that deletes by a filter. It first lists the tasks, so that the user confirms exactly those. */
 export class Deletion {
@@ -74,7 +73,7 @@ export class Deletion {
     await listing.fill(Infinity, Infinity, signal, () => {
       // Payloads and results are dropped, because 100,000 of them might not fit into memory.
       for (const { task, state } of listing.tasks.splice(0).filter(isFinished)) {
-        found.push({ task: { id: task.id, is_workflow: task.is_workflow }, state });
+        found.push({ task: { id: task.id, is_workflow: task.is_workflow, then: task.then }, state });
       }
       update();
     });

@@ -49,10 +49,7 @@ export class TaskPage {
     const hasChildren = this.rows.some(({ kind }) => kind === "CHILD");
     // Without the index, each poll would scan all tasks for the children. The timeline links to them anyway.
     if (!hasChildren) this.children = null;
-    else if (!this.children?.refusal) {
-      const isOwn = ({ task }) => task.parent?.serial === journal[0].serial;
-      this.children = await new Listing({ parent: id }, isOwn).fill(PAGE, 1, signal);
-    }
+    else if (!this.children?.refusal) this.children = await new Listing({ parent: id }).fill(PAGE, 1, signal);
     Object.assign(this, { status, journal });
   };
 
@@ -60,7 +57,7 @@ export class TaskPage {
     const { id, status, rows, limit } = this;
     if (status === undefined) return loading();
     if (status === null)
-      return empty(html`There is no task with the ID ${shown(id)}. It may have expired or been deleted.`);
+      return empty(html`There is no task with the ID ${shown(id)}. It may have expired, or have been deleted or pruned.`);
     const { task, error, result } = status;
     const children = this.children?.refusal ? [] : (this.children?.tasks ?? []);
     const hasArguments = task.payload && groupOf(queueOf(task)) === null;

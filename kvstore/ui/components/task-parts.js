@@ -80,7 +80,7 @@ export function taskTable(tasks, queues = [], heading = "Task") {
     const time = (at) => (at ? relativeTime(Number(at)) : "–");
     return [
       html`<a data-row href=${address(viewOf(task), { id })}>${callOf(status)}</a>`,
-      stateBadge(status),
+      [stateBadge(status), status.is_pruned ? html`<small title="Only its ID is kept, for lack of space">pruned</small>` : ""],
       html`${awaited && html`<div>waits for ${awaited}</div>`}
       ${state === "RUNNING" && progress ? shownText(progress) : ""}
       ${error && !status.is_suspended ? html`<div class="bad">${cut(lastLine(utf8(error)), DETAIL_BYTES)}</div>` : ""}`,

@@ -7,7 +7,7 @@ import { groupOf } from "./reserved.js";
 export const NOT_FOUND = 5;
 export const PERMISSION_DENIED = 7;
 export const FAILED_PRECONDITION = 9;
-export const PAGE_MAX = 1000;
+const PAGE_MAX = 1000;
 
 export const isFinished = ({ state }) => ["DONE", "FAILED", "CANCELLED"].includes(state);
 
@@ -31,32 +31,40 @@ export function durationOf(status) {
 /** The tasks that match a request of Tasks.List, newest first if the member can, and else in the order of their IDs. */
 export class Listing {
   tasks = [];
-  more = true;
   refusal = ""; // why the member cannot list the newest tasks first
-  #after = "";
+  #page = { more: true, after: "" };
+  #spare = []; // tasks that were read beyond the requested length
+  #isSparse = false; // some tasks were left out here, so a small page might add nothing
 
   constructor(request, isWanted = () => true) {
     this.request = request;
     this.isWanted = isWanted;
   }
 
+  get more() {
+    return Boolean(this.#page.more || this.#spare.length);
+  }
+
   /** Read until the list has `length` tasks. Each request may scan 20,000 tasks, so their number is bounded too. */
   async fill(length, requests, signal, onPage = () => {}) {
     for (let sent = 0; this.more && this.tasks.length < length && sent < requests; sent++) {
-      const page = await this.#read(Math.min(length - this.tasks.length, PAGE_MAX), signal);
-      this.tasks.push(...(page.tasks ?? []).filter((one) => this.isWanted(one) && this.#matches(one)));
-      [this.more, this.#after] = [Boolean(page.more), page.after];
+      const missing = Math.min(length - this.tasks.length, PAGE_MAX);
+      if (!this.#spare.length) {
+        this.#page = await this.#read(this.#isSparse ? PAGE_MAX : missing, signal);
+        const { tasks = [], is_newest_first: isFiltered } = this.#page;
+        this.#spare = tasks.filter((one) => this.isWanted(one) && (isFiltered || this.#matches(one)));
+        this.#isSparse ||= this.#spare.length < tasks.length;
+      }
+      this.tasks.push(...this.#spare.splice(0, missing));
       onPage();
     }
     return this;
   }
 
   async #read(limit, signal) {
-    const { queue = "", state } = this.request;
-    const after = this.#after;
+    const [{ queue = "", state }, { after }] = [this.request, this.#page];
     // Of a consumer group's messages, only the dead letters are in the index.
-    const isGroup = groupOf(queue) !== null;
-    if (!this.refusal && (!isGroup || state === "FAILED")) {
+    if (!this.refusal && (groupOf(queue) === null || state === "FAILED")) {
       try {
         const page = await call("tasks/list", { ...this.request, newest_first: true, after, limit }, signal);
         if (page.is_newest_first) return page;
@@ -67,19 +75,17 @@ export class Listing {
         this.refusal = error.message;
       }
     }
-    const { name, parent, text, only_workflows: onlyRuns } = this.request;
-    const page = { after, limit: name || parent || text || onlyRuns || after ? PAGE_MAX : limit };
-    return call("tasks/list", { queue, state, ...page }, signal);
+    return call("tasks/list", { queue, state, after, limit }, signal);
   }
 
-  /** A list in ID order is filtered only by queue and state, so the other filters are applied here too. */
+  /** In ID order, the member filters only by queue and state. */
   #matches({ task }) {
     const { name, parent, text, only_workflows: onlyRuns } = this.request;
     return (
       (!name || task.name === name) &&
       (!parent || task.parent?.id === parent) &&
       (!onlyRuns || task.is_workflow) &&
-      (!text || !(this.refusal || isMessage(task)) || (utf8(task.id) + fromBase64(task.payload)).includes(utf8(text)))
+      (!text || [utf8(task.id), fromBase64(task.payload)].some((one) => one.includes(utf8(text))))
     );
   }
 }

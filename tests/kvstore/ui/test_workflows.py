@@ -291,7 +291,9 @@ def test_user_sees_the_queues_that_they_may_read(browser, client, member):
         browser.fill("[name=user]", "ann")
         browser.fill("[name=password]", "pw")
         browser.click("form button", "Log in")
-        wait_column(browser, "Queue", ["mine", "mine"])
+        browser.wait_text("mine", ".queues")
+        assert column(browser, "Task") == ["mine()"]
+        assert "theirs" not in browser.text("main")
         assert not browser.text(".banner")
     finally:
         post(member, "auth/disable", post(member, "auth/authenticate", name="root", password="pw")["token"])
