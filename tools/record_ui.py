@@ -39,7 +39,7 @@ VIEWS = {  # name: the URL fragment, and a text that appears when the view has l
     "diff": ("changes?in=config/web/&show=diff&from={revision}", "Thursday"),
     "tasks": ("tasks", "7 of 31"),
     "task": ("tasks?id={task}", "no such month"),
-    "runs": ("runs", "signal picked up"),
+    "runs": ("runs", "signal pickup"),
     "run": ("runs?id=order-1042", "waits for this signal"),
     "durations": ("durations", "sampled"),
     "schedules": ("schedules", "Berlin"),
@@ -81,7 +81,7 @@ async def reserve_stock(number: int) -> dict[str, int]:
 
 async def charge_card(number: int) -> str:
     await asyncio.sleep(0.4)
-    if current().attempt == 1:
+    if current().number == 1:
         raise ConnectionError("the bank did not respond")
     return f"payment-{number}"
 
@@ -98,7 +98,7 @@ async def order(number: int) -> None:
     await wf.step(charge_card, number)
     await (await wf.child(print_label.using(id=f"label-{number}"), number, carrier="DHL")).result()
     await wf.set_status("ready for the courier")
-    await wf.wait_for("picked up", timeout=86_400)
+    await wf.wait_for("pickup", timeout=86_400)
 
 
 def limits(rate: int, burst: int) -> str:
@@ -163,7 +163,7 @@ def working(client: SyncClient) -> Iterator[str]:
     try:
         with suppress(TaskFailed):
             failed.result()
-        wait_for(lambda: client.tasks.get("order-1042").progress == "signal picked up", "the run", 60)
+        wait_for(lambda: client.tasks.get("order-1042").progress == "signal pickup", "the run", 60)
         yield failed.id
     finally:
         worker.terminate()
@@ -184,8 +184,8 @@ def show(browser: Browser, client: SyncClient, view: str, **values: str) -> None
         browser.wait_text("Not saved")
 
 
-def take(browser: Browser, look: str, path: Path) -> None:
-    browser.look(**LOOKS[look])
+def take(browser: Browser, look: str, path: Path, **size: int) -> None:
+    browser.look(**{**LOOKS[look], **size})
     browser.picture(path)
     print(path)
 
@@ -208,7 +208,9 @@ def main() -> None:
             for view in VIEWS if options.all else DOCS:
                 show(browser, client, view, revision=middle, task=task)
                 if view in DOCS:
-                    take(browser, DOCS[view], IMAGES / f"ui-{view}.png")
+                    take(
+                        browser, DOCS[view], IMAGES / f"ui-{view}.png", height=880 if view in ("tasks", "run") else 720
+                    )
                 for look in LOOKS if options.all else ():
                     take(browser, look, options.all / f"{view}-{look}.png")
             assert not browser.complaints, browser.complaints

@@ -35,7 +35,7 @@ export function runTimeline(run, rows, children, limit, extend) {
     const child = kind === "CHILD" && children.find(({ task }) => utf8(task.id) === fromBase64(first.data));
     const hasDuration = to[at] > start || kind === "STEP";
     return [
-      first.number,
+      (kind === "STEP" ? last : first).number, // the number from which a run can be retried
       moment(start),
       badge(kind === "FAILED" ? STATES.FAILED[0] : kind.toLowerCase()),
       child ? callOf(child) : shownText(name),
@@ -74,14 +74,15 @@ function details({ kind, first, last, due, failures, isPending }, child) {
   const earlier = failures.findLast((one) => one !== last);
   const outcome = { TIMEOUT: kind === "WAIT" && "timed out", SIGNAL: kind === "WAIT" && "the signal has arrived" };
   const until = { STEP: "next try", SLEEP: "ends", WAIT: "times out" }[kind];
+  const tries = plural(failures.length + Boolean(error && last.kind === "STEP"), "failed try", "failed tries");
   const notes = [
     kind === "CHILD" && taskLink(fromBase64(first.data), child ? viewOf(child.task) : "tasks"),
     kind === "CHILD" && (child || state) && stateBadge(child || last),
     isPending && kind === "WAIT" && html`<b>waits for this signal</b>`,
     outcome[last.kind],
-    failures.length && plural(failures.length + Boolean(error && last.kind === "STEP"), "failed try", "failed tries"),
-    isPending && due && html`<span class="note">${until} ${relativeTime(due)}</span>`,
     data && !error && kind !== "WAIT" && last.kind !== "CHILD" && preview("", fromBase64(data)),
+    failures.length && (error ? tries : html`<span class="note">after ${tries}</span>`),
+    isPending && due && html`<span class="note">(${until} ${relativeTime(due)})</span>`,
     user && kind !== "WAIT" && html`by <bdi>${shownText(user)}</bdi>`,
     error ? foldedError(error) : earlier?.error && foldedError(earlier.error, "note"),
   ];

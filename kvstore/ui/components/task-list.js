@@ -2,7 +2,7 @@
 
 import { html, nothing } from "../lit-html.js";
 import { call } from "../lib/api.js";
-import { fromUtf8, utf8 } from "../lib/bytes.js";
+import { fromBase64, fromUtf8, utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
 import { moment, parseMoment, shown } from "../lib/format.js";
 import { groupOf } from "../lib/reserved.js";
@@ -13,19 +13,24 @@ import { STATES, taskTable } from "./task-parts.js";
 import { empty, loading, showMore, tabs } from "./widgets.js";
 
 const PAGE = 50;
-const SEARCH_REQUESTS = 10; // each scans up to 20,000 tasks
-const POLL_REQUESTS = 3;
+const REQUESTS = 10; // for one page of the list; each scans up to 20,000 tasks
 const REST = 20; // a list that was slow to read is refreshed only after this many times as long
 const INVALID_ARGUMENT = 3;
 const NAMES_MAX = 64; // queues in one request
+const GENERATED_ID = /^[0-9a-f]{32}$/;
 const FILTERS = ["queue", "state", "name", "parent", "since", "until", "text"];
 const UNITS = { s: 1e3, m: 6e4, min: 6e4, h: 36e5, d: 864e5 };
+
+/** True if the search text is only in the middle of a generated ID, as "1042" is in one of about 4,000. */
+const isChance = ({ id, payload }, text) =>
+  GENERATED_ID.test(id) && id.indexOf(text) > 0 && !fromBase64(payload).includes(text);
 
 export class TaskList {
   listing = null;
   queues = [];
   names = [];
   exact = null; // the task whose ID is the search text
+  reading = new AbortController(); // of a search or "Show more"
   readAt = 0;
   dueAt = 0; // when to refresh the list; Infinity after a search or "Show more", which would cost too much
 
@@ -52,7 +57,7 @@ export class TaskList {
     const { state, since, until, ...others } = this.filters;
     const times = { since_ms: since || 0, until_ms: until || 0 };
     const request = { ...others, ...times, state: state || 0, only_workflows: this.name === "runs" };
-    return new Listing(request, ({ task }) => this.group !== null || !isMessage(task));
+    return new Listing(request, ({ task }) => this.group !== null || !(isMessage(task) || isChance(task, others.text)));
   }
 
   reload = () => ((this.dueAt = 0), this.read());
@@ -73,23 +78,28 @@ export class TaskList {
     if (text) {
       const missing = unless([NOT_FOUND, PERMISSION_DENIED, INVALID_ARGUMENT], {});
       this.exact = (await call("tasks/get", { id: text }, signal).catch(missing)).status ?? null;
-      await this.extend(listing);
-    } else await listing.fill(PAGE, this.listing ? POLL_REQUESTS : SEARCH_REQUESTS, signal);
-    if (this.dueAt === Infinity && !text) return; // the user has pressed "Show more" meanwhile
-    const isScan = text || listing.refusal || (listing.more && listing.tasks.length < PAGE);
-    const dueAt = isScan ? Infinity : Date.now() + REST * (Date.now() - began);
-    Object.assign(this, { listing, readAt: began, dueAt });
+      this.readAt = began;
+      attempt(() => this.extend(listing)); // the poll does not wait for it, because a long search is no hung member
+      return;
+    }
+    await listing.fill(PAGE, REQUESTS, signal);
+    if (this.dueAt === Infinity) return; // the user has pressed "Show more" meanwhile
+    const isScan = listing.refusal || (listing.more && listing.tasks.length < PAGE);
+    Object.assign(this, {
+      listing,
+      readAt: began,
+      dueAt: isScan ? Infinity : Date.now() + REST * (Date.now() - began),
+    });
   }
 
   async extend(listing) {
+    this.reading.abort();
+    const { signal } = (this.reading = new AbortController());
     Object.assign(this, { listing, dueAt: Infinity, isReading: true });
     try {
-      await listing.fill(listing.tasks.length + PAGE, SEARCH_REQUESTS, this.signal, update);
-    } catch (error) {
-      this.dueAt = 0;
-      throw error;
+      await listing.fill(listing.tasks.length + PAGE, REQUESTS, AbortSignal.any([signal, this.signal]), update);
     } finally {
-      this.isReading = false;
+      if (!signal.aborted) this.isReading = false;
     }
   }
 

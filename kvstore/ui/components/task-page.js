@@ -4,7 +4,7 @@ import { html, nothing } from "../lit-html.js";
 import { call } from "../lib/api.js";
 import { fromBase64, fromUtf8, toBase64, utf8 } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
-import { count, duration, lastLine, shown, shownText } from "../lib/format.js";
+import { count, duration, shown, shownText } from "../lib/format.js";
 import { operationsOf, readJournal } from "../lib/journal.js";
 import { formatArguments } from "../lib/json.js";
 import { groupOf } from "../lib/reserved.js";
@@ -14,7 +14,17 @@ import { perform } from "../lib/writes.js";
 import { block, headerList, preview } from "./content.js";
 import { deleteTask } from "./deletion.js";
 import { runTimeline } from "./run-timeline.js";
-import { callOf, exactTime, stateBadge, taskLink, taskTable, traceback, viewOf, waitsFor } from "./task-parts.js";
+import {
+  callOf,
+  exactTime,
+  headline,
+  stateBadge,
+  taskLink,
+  taskTable,
+  traceback,
+  viewOf,
+  waitsFor,
+} from "./task-parts.js";
 import { confirmButton, empty, loading } from "./widgets.js";
 
 const PAGE = 50;
@@ -57,7 +67,9 @@ export class TaskPage {
     const { id, status, rows, limit } = this;
     if (status === undefined) return loading();
     if (status === null)
-      return empty(html`There is no task with the ID ${shown(id)}. It may have expired, or have been deleted or pruned.`);
+      return empty(
+        html`There is no task with the ID ${shown(id)}. It may have expired, or have been deleted or pruned.`,
+      );
     const { task, error, result } = status;
     const children = this.children?.refusal ? [] : (this.children?.tasks ?? []);
     const hasArguments = task.payload && groupOf(queueOf(task)) === null;
@@ -73,7 +85,7 @@ export class TaskPage {
     ].filter((one) => one !== nothing);
     return html`
       <div class="bar">
-        <h1 class="call">${callOf(status)} ${stateBadge(status)}</h1>
+        <h1>${callOf(status)} ${stateBadge(status)}</h1>
         ${this.buttons()}
       </div>
       <section class="panel">${this.facts()} ${task.is_workflow ? this.signalForm() : values}</section>
@@ -101,7 +113,7 @@ export class TaskPage {
     return html`<div class="pair">
       <dl class="facts">
         ${fact("Waits for", waitsFor(status, queue))}
-        ${fact("Error", task.is_workflow && failure && html`<span class="bad">${shown(lastLine(utf8(failure)))}</span>`)}
+        ${fact("Error", task.is_workflow && failure && html`<span class="bad">${headline(failure, Infinity)}</span>`)}
         ${fact("Status", status.status && preview("", fromBase64(status.status)))}
         ${fact("Progress", state === "RUNNING" && progress && shownText(progress))}
         ${fact("ID", html`<span class="mono">${shown(id)}</span>`)}

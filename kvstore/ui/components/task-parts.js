@@ -43,6 +43,10 @@ export const taskLink = (id, view = "tasks") => html`<a class="mono" href=${addr
 
 const cut = (bytes, most) => [shown(beginning(bytes, most)), bytes.length > most ? "…" : ""];
 
+/** The last line of an error, without the module of an exception of kvstore. */
+export const headline = (error, most = DETAIL_BYTES) =>
+  cut(lastLine(utf8(error)).replace(/^kvstore[\w.]*\./, ""), most);
+
 /** Display a task as a call, such as order(1042). A consumer group's task is named after the key of its message. */
 export function callOf({ task, is_pruned: isPruned }) {
   const payload = fromBase64(task.payload);
@@ -58,7 +62,7 @@ export function waitsFor(status, queue) {
   const when = Number(time ?? 0) ? relativeTime(Number(time)) : "";
   if (status.is_suspended) {
     const isTimer = progress.split("; ").every((reason) => /^(sleep|retry of)\b/.test(reason));
-    return html`${shownText(progress)}${when && html`<span class="note">, ${isTimer ? "continues" : "times out"} ${when}</span>`}`;
+    return html`${shownText(progress.replace(/(^|; )sleep\b/g, "$1the end of sleep"))}${when && html`<span class="note">, ${isTimer ? "continues" : "times out"} ${when}</span>`}`;
   }
   if (state === "DELAYED") return html`${error ? "its next attempt" : "its start time"} ${when}`;
   if (state === "BLOCKED") return html`its group, ${shownText(progress)} finished`;
@@ -80,10 +84,13 @@ export function taskTable(tasks, queues = [], heading = "Task") {
     const time = (at) => (at ? relativeTime(Number(at)) : "–");
     return [
       html`<a data-row href=${address(viewOf(task), { id })}>${callOf(status)}</a>`,
-      [stateBadge(status), status.is_pruned ? html`<small title="Only its ID is kept, for lack of space">pruned</small>` : ""],
+      [
+        stateBadge(status),
+        status.is_pruned ? html`<small title="Only its ID is kept, for lack of space">pruned</small>` : "",
+      ],
       html`${awaited && html`<div>waits for ${awaited}</div>`}
       ${state === "RUNNING" && progress ? shownText(progress) : ""}
-      ${error && !status.is_suspended ? html`<div class="bad">${cut(lastLine(utf8(error)), DETAIL_BYTES)}</div>` : ""}`,
+      ${error && !status.is_suspended && state !== "CANCELLED" ? html`<div class="bad">${headline(error)}</div>` : ""}`,
       time(submitted),
       time(started),
       took === null ? "–" : html`<span class=${isFinished(status) ? "" : "note"}>${duration(took)}</span>`,
@@ -110,7 +117,7 @@ export function traceback(error) {
 /** The last line of an error, which unfolds to its traceback. */
 export const foldedError = (error, tone = "bad") =>
   html`<details>
-    <summary class=${tone}>${cut(lastLine(utf8(error)), DETAIL_BYTES)}</summary>
+    <summary class=${tone}>${headline(error)}</summary>
     ${traceback(error)}
   </details>`;
 

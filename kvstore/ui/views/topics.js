@@ -7,7 +7,7 @@ import { kvctl, record } from "../lib/commands.js";
 import { count, keyName, milliseconds, moment, plural, shown, shownText } from "../lib/format.js";
 import { readChanges } from "../lib/history.js";
 import { GROUP_QUEUE, TOPIC_KEYS } from "../lib/reserved.js";
-import { address, every } from "../lib/screen.js";
+import { address, every, screen } from "../lib/screen.js";
 import { Listing, PERMISSION_DENIED, unless } from "../lib/tasks.js";
 import { countFolders } from "../lib/tree.js";
 import { perform } from "../lib/writes.js";
@@ -50,7 +50,8 @@ export async function open(query, signal) {
   if (name) record(kvctl(["subscription", "dead-letters"], name));
   else if (topic) record(kvctl(["history", "log", "--reverse", "--limit", String(limit), "--prefix"], prefixOf(topic)));
   else record(kvctl(["subscription", "list", "-w", "table"]));
-  await every(POLL_MS, signal, () => (name ? readDeadLetters(signal) : read(signal)));
+  // A search of dead letters may read thousands, so it is not repeated by each poll.
+  await every(POLL_MS, signal, () => (name ? screen.search || readDeadLetters(signal) : read(signal)));
 }
 
 const prefixOf = (topic) => `${TOPIC_KEYS}${topic}/`;

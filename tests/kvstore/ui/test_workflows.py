@@ -85,7 +85,7 @@ def test_timeline_follows_a_run_and_links_to_its_child(browser, client, app, mem
     assert [" ".join(text.split()) for text in column(browser, "Details")[:3]] == [
         f'"{MARKUP}"',
         'pack <7>& completed "packed"',
-        "waits for this signal times out in 3 days",
+        "waits for this signal (times out in 3 days)",
     ]
     assert browser.run("document.querySelector('.pending line').getAttribute('x2')") == "100%"
     assert column(browser, "Task") == ["pack()"]
@@ -223,6 +223,7 @@ def test_tasks_are_filtered_and_deleted_by_the_filters_in_the_url(browser, clien
     calls = [f'{call}, to={{"x": 1}})' for call in ("cut([True]", "glue(None", 'cut("ä<b>"', f"cut({2**70}")]
     wait_column(browser, "Task", calls)
     browser.wait_text("waits for a worker; its queue has none", "main")
+    client.tasks.submit([make_task("chance", [], {}, {"id": f"f{2**70:f<31}", "queue": "shop"})])
     browser.fill("[name=text]", str(2**70))
     browser.click("button", "Search")
     wait_column(browser, "ID", ["b"])
