@@ -2,6 +2,7 @@
 
 import { html, nothing } from "../lit-html.js";
 import { ApiError, call } from "../lib/api.js";
+import { record } from "../lib/commands.js";
 import { count, plural } from "../lib/format.js";
 import { attempt, messageOf, update } from "../lib/screen.js";
 import { FAILED_PRECONDITION, isFinished, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
@@ -10,20 +11,25 @@ import { featureLevel } from "../lib/writes.js";
 const LISTS = 7; // the feature level of `if_state` and of lists by parent
 const CONCURRENCY = 4; // leaves some of the browser's six connections to the polls
 
-/** Delete a finished task unless its state has changed. A run's finished descendants are deleted with it. */
-export async function deleteTask({ task, state }, level = undefined) {
-  level ??= await featureLevel();
-  const request = { id: task.id, dismiss: true, if_state: level >= LISTS ? state : undefined };
-  const children = task.is_workflow && level >= LISTS ? await finishedChildren(task.id) : [];
-  await call("tasks/cancel", request).catch(unless([NOT_FOUND]));
-  if (task.then && (await call("tasks/get", { id: task.id }).catch(unless([NOT_FOUND], null)))) {
-    const message = `The task ${task.id} is kept as cancelled, because its group has not completed.`;
-    throw new ApiError({ message, code: FAILED_PRECONDITION });
-  }
-  for (const child of children) await deleteTask(child, level);
-}
+const refusal = (message) => new ApiError({ message, code: FAILED_PRECONDITION });
 
-const finishedChildren = async (parent) => (await new Listing({ parent }, isFinished).fill(Infinity, Infinity)).tasks;
+const statusOf = async (id) => (await call("tasks/get", { id }).catch(unless([NOT_FOUND], {}))).status;
+
+/**
+ * Delete a finished task unless its state has changed. A run's finished descendants go first, so that a repeated deletion
+ * finds them. ancestors: the IDs of the runs above it, because reused IDs may form a cycle.
+ */
+export async function deleteTask({ task: { id, is_workflow: isRun, then }, state }, level, ancestors = []) {
+  if (isRun && level >= LISTS) {
+    if (((await statusOf(id))?.state ?? state) !== state) throw refusal(`The state of the run ${id} has changed.`);
+    const path = [...ancestors, id];
+    const children = new Listing({ parent: id }, (one) => isFinished(one) && !path.includes(one.task.id));
+    for (const child of (await children.fill(Infinity, Infinity)).tasks) await deleteTask(child, level, path);
+  }
+  const request = { id, dismiss: true, if_state: level >= LISTS ? state : undefined };
+  await call("tasks/cancel", request).catch(unless([NOT_FOUND]));
+  if (then && (await statusOf(id))) throw refusal(`${id} is kept as cancelled, because its group has not completed.`);
+}
 
 /** The button that deletes by a filter. It first lists the tasks, so that the user confirms exactly those. */
 export class Deletion {
@@ -33,9 +39,9 @@ export class Deletion {
   outcome = "";
   #stop = new AbortController();
 
-  /** listing: returns a new Listing of the filter. signal: aborts when the user leaves the view. */
-  constructor(listing, reload, signal) {
-    Object.assign(this, { listing, reload });
+  /** listing: returns a new Listing of the filter. command: the kvctl command. signal: aborts when the user leaves the view. */
+  constructor(listing, command, reload, signal) {
+    Object.assign(this, { listing, command, reload });
     signal.addEventListener("abort", () => this.#stop.abort());
   }
 
@@ -102,6 +108,7 @@ export class Deletion {
     Object.assign(this, { phase: "", outcome: `Deleted ${count(this.deleted)}.` });
     if (failure) throw new Error(`Stopped after deleting ${count(this.deleted)}. ${messageOf(failure)}`);
     if (left.length) throw new Error(`Stopped after deleting ${count(this.deleted)}; ${count(left.length)} are left.`);
+    if (this.deleted) record(this.command);
     await this.reload();
     if (refusals.length)
       throw new Error(`${count(refusals.length)} could not be deleted, or only in part: ${refusals[0]}`);

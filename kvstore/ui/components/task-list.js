@@ -38,19 +38,21 @@ export class TaskList {
   constructor(view, query, signal) {
     const filters = Object.fromEntries(FILTERS.map((name) => [name, fromUtf8(query[name] ?? "")]));
     Object.assign(this, { name: view, filters, signal, group: groupOf(filters.queue) });
-    this.deletion = new Deletion(() => this.newListing(), this.reload, signal);
-    this.recordCommand();
+    const options = this.options();
+    const deleting = kvctl(["task", "delete", ...(options.length ? options : ["--all"])]);
+    this.deletion = new Deletion(() => this.newListing(), deleting, this.reload, signal);
+    record(kvctl(["task", "list", "-w", "table", ...(this.group === null ? [] : ["--order=id"]), ...options]));
     const listNames = async () => ({ names: this.names = [] } = await call("tasks/names", {}, signal));
     listNames().catch(() => {}); // the names are only suggestions, and the list reports the same errors
   }
 
-  recordCommand() {
+  /** Return the filters as options of kvctl. */
+  options() {
     const { state, since, until, ...others } = this.filters;
     const [from, to] = [since, until].map((at) => (Number(at) ? new Date(Number(at)).toISOString() : ""));
     const given = Object.entries({ ...others, state: STATES[state]?.[0], since: from, until: to });
     const options = given.flatMap(([name, value]) => (value ? [quoted(utf8(`--${name}=${value}`))] : []));
-    const order = this.group === null ? ["--newest-first"] : [];
-    record(kvctl(["task", "list", ...order, ...(this.name === "runs" ? ["--workflows"] : []), ...options]));
+    return this.name === "runs" ? ["--workflows", ...options] : options;
   }
 
   newListing() {

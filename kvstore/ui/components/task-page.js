@@ -10,7 +10,7 @@ import { formatArguments } from "../lib/json.js";
 import { groupOf } from "../lib/reserved.js";
 import { address, attempt } from "../lib/screen.js";
 import { durationOf, isFinished, Listing, NOT_FOUND, queueOf, unless } from "../lib/tasks.js";
-import { perform } from "../lib/writes.js";
+import { featureLevel, perform } from "../lib/writes.js";
 import { block, headerList, preview } from "./content.js";
 import { deleteTask } from "./deletion.js";
 import { runTimeline } from "./run-timeline.js";
@@ -35,6 +35,7 @@ const section = (name, content) => (content ? [html`<h3>${name}</h3>`, content] 
 
 export class TaskPage {
   status = undefined; // null: there is no such task
+  reason = ""; // why there is none
   queue = undefined;
   children = null;
   journal = [];
@@ -50,7 +51,8 @@ export class TaskPage {
 
   read = async () => {
     const [id, { signal }] = [fromUtf8(this.id), this];
-    const { status } = await call("tasks/get", { id }, signal).catch(unless([NOT_FOUND], { status: null }));
+    const missing = (error) => unless([NOT_FOUND], { status: null, reason: error.message })(error);
+    const { status, reason } = await call("tasks/get", { id }, signal).catch(missing);
     if (status?.state === "WAITING") {
       [this.queue] = (await call("tasks/queues", { names: [status.task.queue] }, signal)).queues ?? [];
     }
@@ -60,16 +62,13 @@ export class TaskPage {
     // Without the index, each poll would scan all tasks for the children. The timeline links to them anyway.
     if (!hasChildren) this.children = null;
     else if (!this.children?.refusal) this.children = await new Listing({ parent: id }).fill(PAGE, 1, signal);
-    Object.assign(this, { status, journal });
+    Object.assign(this, { status, reason, journal });
   };
 
   view() {
     const { id, status, rows, limit } = this;
     if (status === undefined) return loading();
-    if (status === null)
-      return empty(
-        html`There is no task with the ID ${shown(id)}. It may have expired, or have been deleted or pruned.`,
-      );
+    if (status === null) return empty(html`Cannot show ${shown(id)}: ${this.reason}`);
     const { task, error, result } = status;
     const children = this.children?.refusal ? [] : (this.children?.tasks ?? []);
     const hasArguments = task.payload && groupOf(queueOf(task)) === null;
@@ -139,7 +138,7 @@ export class TaskPage {
     const back = address(viewOf(task), { queue: queueOf(task) });
     const remove = () =>
       attempt(async () => {
-        await deleteTask(status);
+        await deleteTask(status, await featureLevel());
         record(kvctl(["task", "delete"], id));
         location.hash = back;
       });

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import subprocess
 import time
 from datetime import timedelta
 
@@ -14,6 +15,7 @@ from kvstore.tasks.function import make_task
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.ui.test_views import MARKUP, OVERRIDE, column, command, go, post, texts
 from tests.support.browser import PROGRAM
+from tests.support.programs import kvctl
 from tests.support.waiting import until, wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(PROGRAM is None, reason="Chromium is not installed")]
@@ -237,6 +239,9 @@ def test_tasks_are_filtered_and_deleted_by_the_filters_in_the_url(browser, clien
         browser.fill(f"[name={name}]", text)
     browser.click("button", "Search")
     wait_column(browser, "ID", ["d", "c", "b"])
+    with kvctl() as folder:
+        listing = subprocess.check_output(f"{folder}/{command(browser)}", shell=True, text=True)
+    assert (listing.count("cut("), listing.count("glue(")) == (3, 0)
     browser.click("button", "Delete finished")
     browser.wait_text("Delete 2 finished tasks", ".results")
     client.tasks.retry("b")
