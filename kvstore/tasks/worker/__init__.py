@@ -13,6 +13,7 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, final
 
+from kvstore.client import tracing
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import ClientError, NoSpace, NotFound, Overloaded, QuotaExceeded, SessionExpired, Unavailable
 from kvstore.client.logs import Logger
@@ -22,7 +23,7 @@ from kvstore.pb.tasks_pb2 import TaskWorkResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.log_context import label_records
 from kvstore.tasks.attempt.outcome import STOPPED, Outcome
-from kvstore.tasks.hooks import around, around_async
+from kvstore.tasks.hooks import Hook, around, around_async
 from kvstore.tasks.processes.child import Children
 from kvstore.tasks.processes.keeper import Keeper
 from kvstore.tasks.worker.job import GIVEN_BACK, NOT_STARTED, Job, ReportLinger
@@ -111,6 +112,7 @@ class Worker:
         self._keeper = Keeper(app, self._queues)
         self._runner = Runner(app, concurrency, children, self._keeper, task_log, self._stopping)
         self._reporter = Reporter(app, task_log)
+        self._outcome_hooks: list[Hook] = []
         self._metrics = self._new_metrics(metrics_address) if metrics_address else None
 
     def _new_metrics(self, address: str) -> "Metrics":
@@ -280,6 +282,9 @@ class Worker:
     def _dispatch(self, session: Session, stream: WorkStream, message: TaskWorkResponse) -> None:
         create_task, stopped = asyncio.get_running_loop().create_task, GIVEN_BACK if self.is_stopping else None
         linger = ReportLinger()
+        # A program may set a tracer provider or add a hook at any time. Looking once per batch keeps short tasks cheap.
+        self._runner.is_tracing = tracing.tracer() is not None
+        self._outcome_hooks = [*self._app.hooks.outcome, *([self._metrics.observe] if self._metrics else [])]
         for assigned in message.attempts:
             token = assigned.token
             if token not in self._jobs:  # assignments are resent after a reconnect
@@ -317,8 +322,8 @@ class Worker:
             if stall is not None:
                 stall.cancel()
             del self._jobs[job.assigned.token]
-            if self._app.hooks.outcome or self._metrics is not None or job.span is not None:
-                notify([*self._app.hooks.outcome, *([self._metrics.observe] if self._metrics else [])], job)
+            if self._outcome_hooks or job.span is not None:
+                notify(self._outcome_hooks, job)
 
     async def _execute(self, session: Session, stream: WorkStream, job: Job) -> Outcome:
         name, functions = job.task.name, self._app.functions

@@ -60,10 +60,6 @@ class Job:
     failure: Failure | None = LEASE_LOST  # what was reported; None if the task has completed
     state: str = ""  # the task's state after the report, if it is known
 
-    @property
-    def took_ms(self) -> int:
-        return round(1000 * self.seconds)
-
     def stop(self, outcome: Failure) -> None:
         """Stop the attempt, unless it has an outcome already."""
         if self.stopped is None:

@@ -79,7 +79,7 @@ class Reporter:
             success.txn,
             success.tasks,
             received_signals=success.received_signals,
-            took_ms=job.took_ms,
+            took_ms=int(1000 * job.seconds),
         )
         try:
             response = await self._retry(session, job, call, (Overloaded, DataLoss, ResponseDropped))
@@ -137,7 +137,7 @@ class Reporter:
                 delay=failure.delay,
                 is_cancelled=failure.is_cancelled,
                 suspension=failure.suspension,
-                took_ms=job.took_ms,
+                took_ms=int(1000 * job.seconds),
             ),
             (ClientError,),
         )

@@ -13,7 +13,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, final
 
-from kvstore.client import tracing
 from kvstore.client.errors import ClientError
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream
@@ -58,6 +57,7 @@ class Runner:
         self._suspect = asyncio.Lock()
         self._threads = Threads()
         self._on_loop: dict[Attempt, Job] = {}
+        self.is_tracing = False
         self.in_threads: set[Attempt] = set()
         self.abandoned: set[Attempt] = set()
 
@@ -118,7 +118,7 @@ class Runner:
 
     async def _run_timed(self, job: Job, call: Call, child: Child | None) -> Outcome:
         task, timer = job.task, None
-        if tracing.tracer() is not None:
+        if self.is_tracing:
             start_span(job)
         self._log.started(job)
         job.started_at = time.monotonic()
