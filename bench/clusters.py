@@ -39,6 +39,9 @@ TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 STATUS_PATH: Final = "/etcdserverpb.Maintenance/Status"
 MOVE_LEADER_PATH: Final = "/etcdserverpb.Maintenance/MoveLeader"
 
+PASSWORD: Final = "benchmark"
+USER_RANGES: Final = ((b"/go/", b"/go0"), (b"/puts/", b"/puts0"), (b"connected", b""))  # the keys of bench/go
+
 
 class NotServedError(Exception):
     """The system does not support the feature that the row measures."""
@@ -102,8 +105,9 @@ class Members:
         self._folder = folder
         self.context: ssl.SSLContext | None = None
         self._flags = list(flags)
+        self.login: dict[str, str] | None = None  # for the Go client, once authentication is on
         if tls:
-            certificates = Certificates(folder)
+            certificates = self._certificates = Certificates(folder)
             self.context = client_context(certificates)
             self._flags += tls_flags(certificates, certificates.server)
         scheme = "https" if tls else "http"
@@ -189,6 +193,24 @@ class Members:
         if leader != number and (state := await self.state(number)) is not None:
             await self.ask(leader, MOVE_LEADER_PATH, pb.MoveLeaderRequest(targetID=state.member_id).SerializeToString())
         return await self.settled()
+
+    async def enable_auth(self) -> None:
+        """Turn authentication on, with a user who may use only the benchmark's keys. The cluster must have TLS.
+
+        The user has the name in the client certificate, so that requests for a member's status need no token.
+        """
+        pair, name = self._certificates.client, "client"
+        ranges = [{"key": key, "range_end": end, "permType": "READWRITE"} for key, end in USER_RANGES]
+        for method, request in [
+            *[("UserAdd", pb.AuthUserAddRequest(name=one, password=PASSWORD)) for one in ("root", name)],
+            *[("RoleAdd", pb.AuthRoleAddRequest(name=one)) for one in ("root", name)],
+            *[("RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name=name, perm=one)) for one in ranges],
+            *[("UserGrantRole", pb.AuthUserGrantRoleRequest(user=one, role=one)) for one in ("root", name)],
+            ("AuthEnable", pb.AuthEnableRequest()),
+        ]:
+            await self.ask(0, f"/etcdserverpb.Auth/{method}", request.SerializeToString())
+        files = {"CA": self._certificates.ca, "Cert": pair.cert, "Key": pair.key}
+        self.login = {"User": name, "Password": PASSWORD} | {kind: str(path) for kind, path in files.items()}
 
     def check_running(self) -> None:
         for number, process in self._processes.items():

@@ -30,6 +30,7 @@ async def load(
         "Keys": round(share * effort.keys),
         "Seconds": effort.seconds,
         "WarmUp": effort.warm_up,
+        "Login": scene.members.login,
         **task,
     }
     before = await scene.state()

@@ -32,6 +32,7 @@ class Stage:
     is_main: bool = False  # the stage has the most important rows, so it is measured first
     size: int = 3
     tls: bool = False
+    has_user: bool = False  # authentication is on, and the Go client logs in as a user who is not root
     seeded: bool = False  # the cluster starts with some keys
     first: str = ""  # the measurement that must come first, since the others need its keys
     delays_ms: tuple[float, ...] = ()  # by member; the round trip between two members is the sum of theirs
@@ -62,6 +63,8 @@ PACED: Final = [(call, where) for call in ("put", "get") for where in ("leader",
 STAGES: Final = {  # in this order; a stage that takes long or whose result does not vary has one round
     "go": Stage(rounds=5, is_main=True, seeded=True),
     "go-kubernetes": Stage(rounds=5, is_main=True),
+    "user": Stage(rounds=5, is_main=True, tls=True, has_user=True, seeded=True),
+    "user-kubernetes": Stage(rounds=5, is_main=True, tls=True, has_user=True),
     **{name: Stage(is_main=True, seeded=True, delays_ms=one.delays_ms) for name, one in DELAYED.items()},
     **{
         f"{name}-kubernetes": Stage(rounds=ROUNDS if one.kubernetes[0] else 1, is_main=True, delays_ms=one.delays_ms)
@@ -144,6 +147,15 @@ def go(workload: str, clients: int, share: float = 0.0, *, follower: bool = Fals
     return partial(go_client.load, workload=workload, clients=clients, share=share, follower=follower, **task)
 
 
+def _go_measures(stage: str) -> list[Measure]:
+    return [
+        Measure(f"{stage}-put-1", stage, go("put", 1)),
+        Measure(f"{stage}-put-50", stage, go("put", 50)),
+        Measure(f"{stage}-get-50", stage, go("get", 50, 0.01)),
+        Measure(f"{stage}-kubernetes", f"{stage}-kubernetes", go("kubernetes", go_client.CALLERS, 0.01)),
+    ]
+
+
 def _network_measures(name: str) -> list[Measure]:
     found = [
         Measure(f"{name}-{where}-{call}", name, go(call, 50, 0.001, follower=where == "follower", Rate=PACED_RATE))
@@ -159,10 +171,8 @@ def _network_measures(name: str) -> list[Measure]:
 
 
 _MEASURES: Final = [
-    Measure("go-put-1", "go", go("put", 1)),
-    Measure("go-put-50", "go", go("put", 50)),
-    Measure("go-get-50", "go", go("get", 50, 0.01)),
-    Measure("go-kubernetes", "go-kubernetes", go("kubernetes", go_client.CALLERS, 0.01)),
+    *_go_measures("go"),
+    *_go_measures("user"),
     Measure("go-big-reads", "go-reads", go("big-reads", 1, 0.02)),
     Measure("go-big-delete", "go-delete", go("big-delete", 1, 0.3)),
     *[one for name in NETWORKS for one in _network_measures(name)],
@@ -349,6 +359,11 @@ TABLES: Final = {  # the tables of the manual, by title
 PUBLISHED: Final = [row for rows in TABLES.values() for row in rows]
 ROWS: Final = [  # the rows that are not published run only if they are named
     *PUBLISHED,
+    *[  # the first four rows, with 0.9 of their targets
+        Row(name, f"{row.what}; TLS and a user", name, row.must and round(0.9 * row.must, 2), binds_plain=False)
+        for row in _GO[:4]
+        for name in [row.name.replace("go-", "user-")]
+    ],
     Row("objects-update", "150,000 pods on one member: updates", "objects", 1.5),
     Row("objects-list", "150,000 pods: a full list", "objects", 1.0, None, "list_s", "s", lower=True),
     Row("objects-memory", "150,000 pods: RSS", "objects", 1 / 3, None, "rss_mb", "MB", lower=True),

@@ -129,11 +129,14 @@ class Runner:
             size=stage.size,
             tls=stage.tls,
             delays_ms=stage.delays_ms,
+            flags=["--bcrypt-cost=4"] * stage.has_user,  # logins come before the measurement, and would only delay it
         )
         try:
             scene = Scene(*await running.enter_async_context(members), self._effort)
             if stage.seeded:
                 await seed(scene, self._effort.seed)
+            if stage.has_user:
+                await scene.members.enable_auth()
         except ERRORS as error:
             for one in todo:
                 self._add(system, one, _failure(error))

@@ -53,7 +53,7 @@ func fill(client *etcd.Client, count, size int) string {
 
 // measurePuts puts new keys during `window`, in which others create `otherRevisions` revisions.
 func measurePuts(task Task, window func(), otherRevisions int64) Figures {
-	clients, prefix := connect(task.Members[0], task.Clients), "/puts"+newPrefix()
+	clients, prefix := task.connect(task.Members[0], task.Clients), "/puts"+newPrefix()
 	before := revision(clients[0])
 	var next atomic.Int64
 	figures, total := measure(task, task.Clients, func(caller int) {
@@ -70,7 +70,7 @@ func puts(task Task) Figures {
 }
 
 func gets(task Task) Figures {
-	clients := connect(task.Members[0], task.Clients)
+	clients := task.connect(task.Members[0], task.Clients)
 	prefix := fill(clients[0], task.Keys, smallBytes)
 	figures, _ := measure(task, task.Clients, func(caller int) {
 		number := rand.IntN(task.Keys)
@@ -81,7 +81,7 @@ func gets(task Task) Figures {
 }
 
 func putsBesideBigReads(task Task) Figures {
-	readers := connect(task.Members[0], bigReaders)
+	readers := task.connect(task.Members[0], bigReaders)
 	prefix := fill(readers[0], task.Keys, listedBytes)
 	var reads atomic.Int64
 	for _, reader := range readers {
@@ -102,7 +102,7 @@ func putsBesideBigReads(task Task) Figures {
 }
 
 func putsBesideBigDelete(task Task) Figures {
-	client := connect(task.Members[0], 1)[0]
+	client := task.connect(task.Members[0], 1)[0]
 	prefix := fill(client, task.Keys, smallBytes)
 	var took time.Duration
 	figures := measurePuts(task, func() {

@@ -74,7 +74,7 @@ func (all *objects) watch(client *etcd.Client, first int64) *atomic.Int64 {
 func kubernetes(task Task) Figures {
 	var clients []*etcd.Client
 	for _, url := range task.Members {
-		clients = append(clients, connect(url, 1)...)
+		clients = append(clients, task.connect(url, 1)...)
 	}
 	all := createObjects(clients[0], task, func(number int) string {
 		return incompressible(rand.IntN(1<<20), 2048+number*7919%6145)
@@ -113,7 +113,7 @@ func kubernetes(task Task) Figures {
 
 // largeStore creates pods, updates each several times with a compaction after each pass, and then lists them all.
 func largeStore(task Task) Figures {
-	client := connect(task.Members[0], 1)[0]
+	client := task.connect(task.Members[0], 1)[0]
 	all := createObjects(client, task, pod)
 	times, meter := make([]time.Duration, task.Keys*task.Updates), startMeter(task)
 	for pass := range task.Updates {

@@ -6,6 +6,8 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -29,6 +31,12 @@ type Task struct {
 	Rate     float64 // calls per second; 0: each client calls again as soon as it has a response
 	Bytes    int     // of each value that the workload "put" writes; 0: smallBytes
 	Routes   []Route // of the workload "delay"
+	Login    *Login  // nil: the cluster has neither TLS nor users
+}
+
+type Login struct {
+	User, Password string
+	CA, Cert, Key  string // paths of PEM files
 }
 
 type Figures map[string]float64
@@ -70,10 +78,20 @@ func call[T any](method func(context.Context) (T, error)) T {
 }
 
 // connect opens one connection for each client.
-func connect(url string, count int) []*etcd.Client {
+func (task Task) connect(url string, count int) []*etcd.Client {
+	config := etcd.Config{Endpoints: []string{url}, Logger: zap.NewNop()}
+	if login := task.Login; login != nil {
+		pair, err := tls.LoadX509KeyPair(login.Cert, login.Key)
+		check(err)
+		authority, err := os.ReadFile(login.CA)
+		check(err)
+		config.TLS = &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: x509.NewCertPool()}
+		config.TLS.RootCAs.AppendCertsFromPEM(authority)
+		config.Username, config.Password = login.User, login.Password
+	}
 	clients := make([]*etcd.Client, count)
 	forEach(count, count, func(i int) {
-		client, err := etcd.New(etcd.Config{Endpoints: []string{url}, Logger: zap.NewNop()})
+		client, err := etcd.New(config)
 		check(err)
 		get(client, "connected")
 		clients[i] = client
