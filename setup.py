@@ -29,16 +29,16 @@ MODULES: Final = {
     "raft/core": "election follower_commit following log membership progress quorum raw_node reads replication roles "
     "snapshots state step transfer",
     "raft/storage": "cache directory disk_log file_system record recovery segment",
-    "kvstore/auth": "changes",
+    "kvstore/auth": "changes ranges requests table tokens",
     "kvstore/common": "histogram key_ranges transactions",
     "kvstore/mvcc/reads": "counts lookahead page_counts range versions",
     "kvstore/mvcc": "deletes encoding events latest live receipts scans schema store transaction ttls",
     "kvstore/mvcc/history": "records ttl_records",
     "kvstore/mvcc/watch": "catch_up encoding hub index",
     "kvstore/state": "applier checks command compares counters expiry operations origins plain_puts queue_commands "
-    "receipts txn",
+    "receipts shortcuts txn",
     "kvstore/state/tasks/ledger": "assignment queue_state usage",
-    "kvstore/state/tasks": "attempts checkpoints consumer_groups fast_path index journals lifecycle quotas rows "
+    "kvstore/state/tasks": "attempts checkpoints consumer_groups index journals lifecycle quotas rows "
     "signals submission timer_rows timers",
     "kvstore/state/topics": "dispatch selection",
     "kvstore/server": "leases lessor",

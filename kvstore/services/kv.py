@@ -40,7 +40,7 @@ from kvstore.services.permissions import check, is_only_learner
 from kvstore.services.writes import Writes, request_id_of
 from kvstore.state.checks import check_range
 from kvstore.state.command import Op
-from kvstore.state.plain_puts import is_guarded_put, is_plain_put
+from kvstore.state.plain_puts import is_compare_and_set, is_plain_put
 from kvstore.state.txn import read_txn
 
 log = structlog.get_logger(__name__)
@@ -140,7 +140,7 @@ class KvService:
 
     def txn(self, calls: list[Call]) -> None:
         max_ops = self._server.config.max_txn_ops
-        if max_ops > 0 and not self._server.quota.tight and all(is_guarded_put(call.request) for call in calls):
+        if max_ops > 0 and not self._server.quota.tight and all(is_compare_and_set(call.request) for call in calls):
             self._writes.propose(Op.TXN, calls)
             return
         local: list[tuple[Call, Read]] = []

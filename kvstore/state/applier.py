@@ -10,12 +10,13 @@ missing row) is raised and must stop the member, because skipping the entry woul
 Results are built only for requests that this member has received since its start, because no other caller waits on this
 member. The exception is a request with an idempotency key: its result is replicated state, stored as a receipt.
 
-There are three paths, from the fastest to the most general: `_apply_plain_puts_fast` for an entry of plain or guarded
-puts (plain_puts.py), `try_fast_path` for a single common request, and `_apply_request` for any request. A request with
-an idempotency key passes through `_apply_once`, which looks for its receipt first and stores one afterwards.
+`_apply_request` is the general path, which can apply any request. Before it, the applier offers the whole entry and
+then each request to the shortcuts (shortcuts.py). A request with an idempotency key passes through `_apply_once`, which
+looks for its receipt first and stores one afterwards.
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol, final
 
 from kvstore import errors
@@ -28,26 +29,25 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.deletes import revoke
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.leases import LeaseChange
-from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.store import READ_AHEAD, MvccStore
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
-from kvstore.state import auth
+from kvstore.state import auth, shortcuts
 from kvstore.state.checks import single_key
 from kvstore.state.cluster import alarms, members
 from kvstore.state.command import UnknownRequest, parse_batch
 from kvstore.state.draining import is_draining
 from kvstore.state.leases import leases_to_revoke
 from kvstore.state.newer_fields import without_newer_fields
-from kvstore.state.operations import NO_RESULT, Result, apply_operation, try_fast_path, txn_in
-from kvstore.state.origins import encode_author, encode_origin, encode_plain_origin, encode_record
-from kvstore.state.plain_puts import Run, runs_of, time_of
+from kvstore.state.operations import Result, apply_operation, txn_in
+from kvstore.state.origins import encode_origin, encode_record
+from kvstore.state.plain_puts import time_of
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
 from kvstore.state.response_size import are_small, reads_of
 from kvstore.state.tasks import attempts
 from kvstore.state.tasks.permissions import refuse_guarded
-from kvstore.state.txn import AppliedResult, try_guarded_put
+from kvstore.state.txn import AppliedResult
 
 __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]
 
@@ -59,8 +59,6 @@ GROUP_BYTES: Final = 256 << 10
 
 _WARMED_KEYS_MAX: Final = 4096  # maximum number of keys prefetched at once (about 10 ms of cache lookups)
 _NO_MEMBER: Final = -1  # no member has this id
-
-_PAUSE_MASK: Final = 15  # on the fast path, check the time slice only every 16 requests
 
 
 class LogEntry(Protocol):
@@ -122,8 +120,7 @@ class Applier:
         `token_sink` is also called when only users or roles have changed.
         """
         self._store = store
-        self._member_id = member_id
-        self._boot = boot
+        self._own = (member_id, boot)
         self._sinks = sinks
         self._read_configuration = read_configuration
         self._lease_sink = lease_sink
@@ -196,85 +193,30 @@ class Applier:
         sinks.applied(entry.index, entry.term)
 
     async def _apply_command(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
-        runs = [] if self._alarms or group.auth.table.enabled else runs_of(entry.data)
-        if group.feature_level < schema.LEVEL_NEWEST and any(run.last is not None for run in runs):
-            runs = []  # the general path removes the fields that this level does not have
-        if runs and _are_new(group, runs) and (group.quotas is None or not _has_quota(group.quotas, runs)):
+        origins: list[bytes] = []
+        results: list[tuple[int, Result]] | None = None
+        if not self._alarms and (runs := shortcuts.runs_to_apply(group, entry.data)):
             self._begin_entry(group, time_of(entry.data))
-            tags = [tag for run in runs for tag in run.tags]
-            revisions: list[int] = []
-            if not tags:
-                return await self._apply_plain_puts_fast(group, entry, runs, revisions)
-            names = self.receipts.new_names(tags) if group.feature_level >= schema.LEVEL_WRITES else None
-            if names is not None:
-                results = await self._apply_plain_puts_fast(group, entry, runs, revisions)
-                self.receipts.remember_puts(names, tags, _tagged_revisions(runs, revisions))
-                return results
-        return await self._apply_batch(group, entry)
+            general = partial(self._apply_request, group, entry.term, origins)
+            results = await shortcuts.try_runs(group, runs, self._own, self.receipts, general, origins)
+        if results is None:
+            results = await self._apply_batch(group, entry, origins)
+        if origins:
+            group.put_record(encode_record(entry.index, entry.term, group.entry_time, origins))
+        return results
 
     def _begin_entry(self, group: WriteGroup, time: int) -> None:
         group.begin_entry(time)
         self.receipts.begin_entry(group.entry_time)
         self.tasks.begin_entry(group)
 
-    async def _apply_plain_puts_fast(  # noqa: PLR0912
-        self, group: WriteGroup, entry: LogEntry, runs: list[Run], revisions: list[int]
-    ) -> list[tuple[int, Result]]:
-        """Fast equivalent of `_apply_batch` for an entry that `runs_of` accepts and that no quota can refuse.
-
-        The revision after each request is appended to `revisions`. They need not be consecutive, because a put over an
-        expired key first deletes that key in a separate revision.
-        """
-        results: list[tuple[int, Result]] = []
-        origins: list[bytes] = []
-        budget = group.budget()
-        for run in runs:
-            author, ours = encode_author(run.member), run.member == self._member_id and run.boot == self._boot
-            for at, key in enumerate(run.keys):
-                if not at % READ_AHEAD:
-                    if origins:
-                        await budget.pause_if_spent()
-                    if self._store.engine.cold.is_active():
-                        await self._store.engine.cold.warm_for_apply(run.keys[at : at + READ_AHEAD])
-                    group.read_ahead(run.keys[at : at + READ_AHEAD])
-                position, guard = len(revisions), run.guards.get(at) if run.guards else None
-                result: Result | None
-                if guard is None:
-                    revision = group.put_plain(key, run.values[at])
-                    result = AppliedResult(revision, b"") if ours else NO_RESULT
-                else:
-                    result = try_guarded_put(group, key, run.values[at], guard.mod_revision, ours)
-                if result is not None:
-                    origins.append(encode_plain_origin(group.revision_varint, position, author))
-                else:
-                    assert guard is not None
-                    request = Request.FromString(entry.data[guard.start : guard.end])
-                    result = await self._apply_request(group, request, entry.term, position, ours, origins)
-                revisions.append(group.current_revision)
-                if ours:
-                    results.append((run.sequences[at], result))
-                if position & _PAUSE_MASK == _PAUSE_MASK and budget.spent():
-                    await budget.pause()
-            if run.last is not None:
-                outcome = await self._apply_request(group, run.last, entry.term, len(revisions), ours, origins)
-                revisions.append(group.current_revision)
-                if ours:
-                    results.append((run.sequences[-1], outcome))
-                await budget.pause_if_spent()
-            group.see(run.member, (run.boot, run.sequences[-1]))
-        if origins:
-            group.put_record(encode_record(entry.index, entry.term, group.entry_time, origins))
-        return results
-
-    async def _apply_batch(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
+    async def _apply_batch(self, group: WriteGroup, entry: LogEntry, origins: list[bytes]) -> list[tuple[int, Result]]:
         is_current = group.feature_level >= schema.LEVEL_NEWEST
         batch = parse_batch(entry.data if is_current else without_newer_fields(entry.data, group.feature_level))
         self._begin_entry(group, batch.time)
         results: list[tuple[int, Result]] = []
-        origins: list[bytes] = []
         budget = group.budget()
-        source, seen, author = _NO_MEMBER, (0, 0), b""  # the previous request's member, and its newest (boot, sequence)
-        fast_path_ok = not (self._alarms or group.auth.table.enabled)
+        source, seen = _NO_MEMBER, (0, 0)  # the previous request's member, and its newest (boot, sequence)
         requests = batch.requests[:]
         for position, request in enumerate(requests):
             if not position % READ_AHEAD:
@@ -284,8 +226,8 @@ class Applier:
             if member != source:
                 if source != _NO_MEMBER:
                     group.see(source, seen)
-                source, seen, author = member, group.seen(member), encode_author(member)
-            ours = member == self._member_id and identity[0] == self._boot
+                source, seen = member, group.seen(member)
+            ours = member == self._own[0] and identity[0] == self._own[1]
             if identity <= seen:
                 # The request was forwarded twice, or a later request from the same member was applied first. Skip the
                 # request, and report its outcome as unknown.
@@ -294,27 +236,17 @@ class Applier:
                 continue
             seen = identity
             group.user = request.user
-            revision = group.current_revision
-            has_tag = bool(request.idempotency_tag) and group.feature_level >= schema.LEVEL_WRITES
-            result = self._try_fast(group, request, ours, has_tag) if fast_path_ok else None
-            if result is None:
-                result = await (
-                    self._apply_once(group, request, entry.term, position, ours, origins)
-                    if has_tag
-                    else self._apply_request(group, request, entry.term, position, ours, origins)
-                )
-                fast_path_ok = not (self._alarms or group.auth.table.enabled)
-                await budget.pause_if_spent()
-            elif group.current_revision > revision:
-                origins.append(encode_origin(group.revision_varint, position, author, request))
+            result: Result | None
+            if request.idempotency_tag and group.feature_level >= schema.LEVEL_WRITES:
+                result = await self._apply_once(group, entry.term, origins, request, position, ours)
+            elif (result := self._try_shortcut(group, origins, request, position, ours)) is None:
+                result = await self._apply_request(group, entry.term, origins, request, position, ours)
             if ours:
                 results.append((sequence, result))
-            if position & _PAUSE_MASK == _PAUSE_MASK and budget.spent():
+            if budget.spent():
                 await budget.pause()
         if source != _NO_MEMBER:
             group.see(source, seen)
-        if origins:
-            group.put_record(encode_record(entry.index, entry.term, group.entry_time, origins))
         return results
 
     async def _prefetch(self, group: WriteGroup, requests: list[Request]) -> None:
@@ -323,30 +255,29 @@ class Applier:
         if len(requests) > 1:
             _read_ahead(group, requests)
 
-    def _try_fast(self, group: WriteGroup, request: Request, ours: bool, has_tag: bool) -> Result | None:
-        """Like `try_fast_path`, but also handles plain puts with an idempotency key. On None, nothing has changed."""
-        if not has_tag:
-            return try_fast_path(group, self.tasks, request, ours)
-        if not request.HasField("put"):
-            return None
-        tag, user = request.idempotency_tag, request.user
-        result = self.receipts.recall(tag, user)
-        if result is None and (result := try_fast_path(group, self.tasks, request, True)) is not None:
-            self.receipts.remember(tag, user, group.current_revision, b"", False, None)
+    def _try_shortcut(
+        self, group: WriteGroup, origins: list[bytes], request: Request, position: int, answer: bool
+    ) -> Result | None:
+        revision = group.current_revision
+        result = None if self._alarms else shortcuts.try_request(group, self.tasks, request, answer)
+        if group.current_revision > revision:
+            origins.append(encode_origin(group.revision_varint, position, request))
         return result
 
     async def _apply_once(
-        self, group: WriteGroup, request: Request, term: int, position: int, ours: bool, origins: list[bytes]
+        self, group: WriteGroup, term: int, origins: list[bytes], request: Request, position: int, ours: bool
     ) -> Result:
         """Apply a request with an idempotency key, or return the outcome stored in its receipt if it is a repeat."""
         receipts, tag, user = self.receipts, request.idempotency_tag, request.user
         earlier = receipts.recall(tag, user)
         if earlier is not None:
             return (await self._refuse_repeat(group, request) if group.auth.table.enabled else None) or earlier
-        reads = reads_of(txn_in(request))
+        reads = [] if request.HasField("put") and not request.put.prev_kv else reads_of(txn_in(request))
         is_small = not reads or await are_small(group, reads, receipts.response_bytes_max(tag))
         group.begin_keyed_request(is_metered=not is_small)
-        result = await self._apply_request(group, request, term, position, ours or is_small, origins)
+        result = self._try_shortcut(group, origins, request, position, ours or is_small)
+        if result is None:
+            result = await self._apply_request(group, term, origins, request, position, ours or is_small)
         group.is_metered = True
         if isinstance(result, AppliedResult) and is_small:
             body = result.body or _password_hash(request)
@@ -366,10 +297,10 @@ class Applier:
         return refused
 
     async def _apply_request(
-        self, group: WriteGroup, request: Request, term: int, position: int, answer: bool, origins: list[bytes]
+        self, group: WriteGroup, term: int, origins: list[bytes], request: Request, position: int, answer: bool
     ) -> Result:
         """The general path: apply any request with all checks, and make its changes one revision."""
-        txn, revision = txn_in(request), group.current_revision
+        txn = txn_in(request)
         if group.auth.table.enabled:
             denied = await auth.refuse(group, request, txn, self.tasks.ledger)
             if denied is not None:
@@ -379,13 +310,9 @@ class Applier:
             return refused
         if request.HasField("lease_revoke"):
             return await self._revoke(group, request, term, position, origins)
-        result = None if request.HasField("task") else try_fast_path(group, self.tasks, request, answer)
-        if result is None:
-            result = await apply_operation(group, self.tasks, request, txn, term, answer)
-            revision = group.current_revision
-            group.end_request()
-        if group.current_revision > revision:
-            origins.append(encode_origin(group.revision_varint, position, encode_author(request.member), request))
+        result = await apply_operation(group, self.tasks, request, txn, term, answer)
+        if group.end_request():
+            origins.append(encode_origin(group.revision_varint, position, request))
         if request.HasField("alarm"):
             self._alarms = alarms.raised(group)
         elif request.HasField("feature_level"):
@@ -411,7 +338,7 @@ class Applier:
             await revoke(group, lease)
             await attempts.worker_gone(self.tasks.lifecycle, group, lease)
             if group.end_request():
-                origins.append(encode_origin(group.revision_varint, position, encode_author(request.member), request))
+                origins.append(encode_origin(group.revision_varint, position, request))
         return AppliedResult(group.current_revision, b"")
 
 
@@ -439,28 +366,3 @@ def _named_keys(requests: list[Request]) -> list[bytes]:
 def _password_hash(request: Request) -> bytes:
     """Return the password hash to store with an idempotency key, so that a retry's password can be verified."""
     return (request.auth_user_add.hashedPassword or request.auth_user_change_password.hashedPassword).encode()
-
-
-def _are_new(group: WriteGroup, runs: list[Run]) -> bool:
-    """Whether none of these puts has already been applied, or overtaken by a later request."""
-    seen: dict[int, tuple[int, int]] = {}
-    for run in runs:
-        if (run.boot, run.sequences[0]) <= (seen.get(run.member) or group.seen(run.member)):
-            return False
-        seen[run.member] = (run.boot, run.sequences[-1])
-    return True
-
-
-def _tagged_revisions(runs: list[Run], revisions: list[int]) -> list[int]:
-    """Given the revisions of all requests, return those of the puts that have an idempotency tag."""
-    tagged: list[int] = []
-    first = 0
-    for run in runs:
-        tagged += [revisions[first + at] for at in run.tagged]
-        first += len(run.sequences)
-    return tagged
-
-
-def _has_quota(quotas: QuotaChanges, runs: list[Run]) -> bool:
-    """Whether a quota could refuse any of these puts."""
-    return any(quotas.covering(key) for run in runs for key in run.keys)

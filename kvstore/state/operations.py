@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from kvstore import errors
-from kvstore.common.transactions import AnyTxn, txn_of
+from kvstore.common.transactions import AnyTxn, has_signals, txn_of
 from kvstore.errors import KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
@@ -15,12 +15,10 @@ from kvstore.state.expiry import delete_expired
 from kvstore.state.leases import apply_checkpoint, apply_grant
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.quota_commands import apply_quota
-from kvstore.state.tasks.fast_path import try_task
-from kvstore.state.txn import AppliedResult, is_plain, single, try_compare_and_set, try_single_key
+from kvstore.state.tasks.txns import run_signals
+from kvstore.state.txn import AppliedResult, single, txn
 
 Result: TypeAlias = AppliedResult | KvError
-
-NO_RESULT: Final = AppliedResult(0, b"")  # placeholder for requests whose client is on another member
 
 
 def txn_in(request: Request) -> AnyTxn | None:
@@ -28,7 +26,7 @@ def txn_in(request: Request) -> AnyTxn | None:
     return None if op is None else txn_of(getattr(request, op))
 
 
-async def apply_operation(
+async def apply_operation(  # noqa: PLR0911
     group: WriteGroup, tasks: Tasks, request: Request, wanted: AnyTxn | None, term: int, answer: bool
 ) -> Result:
     """Apply any request by the general path. `wanted` is what `txn_in` returns for the request."""
@@ -37,7 +35,9 @@ async def apply_operation(
         if op in ("task", "ack", "time"):
             return await tasks.apply(group, request, answer)
         if wanted is not None and (op == "txn" or request.keys.HasField("request_txn")):
-            return await tasks.apply_txn(group, wanted, answer)
+            if has_signals(wanted):
+                return await run_signals(tasks.lifecycle, group, wanted, answer)
+            return (await txn(group, wanted, answer)).result
         if wanted is not None:
             return await single(group, wanted.success[0], answer)
         if op == "quota":
@@ -47,27 +47,6 @@ async def apply_operation(
     except KvError as error:
         return error.with_traceback(None)
     raise UnknownRequest(f"unknown request type {op}: upgrade this member")
-
-
-def try_fast_path(group: WriteGroup, tasks: Tasks, request: Request, answer: bool) -> Result | None:
-    """The fast path for common requests: a plain put, a compare-and-set, a counter, a TTL or a plain task command.
-
-    The request's changes become one revision. For any other request, this returns None and changes nothing.
-    """
-    if request.HasField("put"):
-        plain = request.put
-        if not is_plain(plain) or (group.quotas is not None and group.quotas.covering(plain.key)):
-            return None
-        revision = group.put_plain(plain.key, plain.value)
-        return AppliedResult(revision, b"") if answer else NO_RESULT
-    if request.HasField("task"):
-        return try_task(tasks.lifecycle, group, request.task)
-    try:
-        if request.HasField("txn"):
-            return try_compare_and_set(group, request.txn, answer)
-        return try_single_key(group, request.keys) if request.HasField("keys") else None
-    except KvError as error:
-        return error.with_traceback(None)
 
 
 def _apply_expiry(group: WriteGroup, request: Request, _term: int) -> Result:

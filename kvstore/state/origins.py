@@ -11,16 +11,14 @@ _FIXED64: Final = Struct("<Q")
 _SFIXED64: Final = Struct("<q")
 
 
-def encode_author(member: int) -> bytes:
-    """Encode Origin.member."""
-    return b"\x19" + _FIXED64.pack(member)
+def encode_author(member: int, user: str) -> bytes:
+    """Encode Origin.member and Origin.user."""
+    return b"\x19" + _FIXED64.pack(member) + (field(b"\x22", user.encode()) if user else b"")
 
 
-def encode_origin(revision: bytes, position: int, author: bytes, request: Request) -> bytes:
+def encode_origin(revision: bytes, position: int, request: Request) -> bytes:
     """Encode one of EntryRecord.origins. `revision` is already a varint."""
-    user, request_id = request.user, request.request_id
-    if user:
-        author += field(b"\x22", user.encode())
+    author, request_id = encode_author(request.member, request.user), request.request_id
     if request_id:
         author += field(b"\x2a", request_id.encode())
     return encode_plain_origin(revision, position, author)

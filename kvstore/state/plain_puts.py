@@ -1,10 +1,10 @@
-"""Parses puts that have only a key and a value directly from their bytes, for the fast path of apply.
+"""Parses puts that have only a key and a value directly from their bytes, for a shortcut of apply.
 
-The same goes for guarded puts, with which Kubernetes writes its objects. These are txns that put a key if its mod
-revision is the expected one, and otherwise get that key or do nothing.
+The same goes for the compare-and-set with which Kubernetes writes its objects: a txn that puts a key if its mod
+revision is the expected one, and otherwise gets that key or does nothing.
 
 The dispatches and acknowledgements of consumer groups usually share their entries with published messages. They are
-parsed by protobuf, and do not keep those puts off the fast path.
+parsed by protobuf, and do not keep those puts off the shortcut.
 
 Protobuf's objects would take a fifth of the time of a put, and half of that of a txn. Only the usual encoding is
 recognised. Everything else is left to protobuf, so whatever this parser accepts must mean the same to protobuf.
@@ -15,6 +15,7 @@ from typing import Final, final
 
 from google.protobuf.message import DecodeError
 
+from kvstore.auth.table import NOBODY, Identity
 from kvstore.pb.command_pb2 import Request
 
 _BATCH: Final = b"\x08\x01\x11"  # format 1, and the tag of the time
@@ -25,6 +26,8 @@ _NO: Final = -1
 
 # Tags
 _REQUEST: Final = 0x1A
+_USER: Final = 0x22
+_AUTH_REVISION: Final = 0x28
 _IDEMPOTENCY_TAG: Final = 0x3A
 _KEY: Final = 0x0A
 _VALUE: Final = 0x12
@@ -43,31 +46,38 @@ _REQUEST_PUT: Final = 0x12
 
 
 @final
-class Guard:
+class Condition:
     """The compare of a txn that puts a key only if the key has the expected mod revision."""
 
-    __slots__ = ("end", "mod_revision", "start")
+    __slots__ = ("_batch", "_end", "_start", "compare")
 
-    def __init__(self, mod_revision: int, start: int, end: int) -> None:
-        self.mod_revision = mod_revision  # 0 if the key must not exist
-        self.start = start  # the encoded Request's offset in its batch
-        self.end = end
+    def __init__(self, compare: bytes, batch: bytes, start: int, end: int) -> None:
+        """`compare` is an encoded Compare, and batch[start:end] the encoded Request."""
+        self.compare = compare
+        self._batch = batch
+        self._start = start
+        self._end = end
+
+    def request(self) -> Request:
+        return Request.FromString(self._batch[self._start : self._end])
 
 
 @final
 class Run:
-    """Consecutive puts from one member, with increasing sequence numbers."""
+    """Consecutive puts from one member and user, with increasing sequence numbers."""
 
     def __init__(self, member: int, boot: int, head: bytes) -> None:
         self.member = member
         self.boot = boot
         self.head = head  # the bytes that each request of the run begins with
+        self.identity = b""  # the encoded fields `user` and `auth_revision` of each request
+        self.who = NOBODY
         self.sequences: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
         self.tags: list[bytes] = []  # the idempotency tags of the puts that have one
         self.tagged: list[int] = []  # the positions in `keys` of the puts that have a tag
-        self.guards: dict[int, Guard] = {}  # the compares of the guarded puts, by position in `keys`
+        self.conditions: dict[int, Condition] = {}  # the compares of the puts that have one, by position in `keys`
         # A dispatch or an acknowledgement that follows the puts and ends the run. It has the last of `sequences`.
         self.last: Request | None = None
 
@@ -80,10 +90,10 @@ def is_plain_put(raw: bytes) -> bool:
         return False
 
 
-def is_guarded_put(raw: bytes) -> bool:
-    """True if `raw` is the TxnRequest of a guarded put, which needs no further validation either."""
+def is_compare_and_set(raw: bytes) -> bool:
+    """True if `raw` is the TxnRequest of such a compare-and-set, which needs no further validation either."""
     try:
-        return _guarded_put(raw, 0, len(raw))[0] != _NO
+        return _compare_and_set(raw, 0, len(raw))[0] != _NO
     except IndexError:
         return False
 
@@ -94,7 +104,7 @@ def time_of(batch: bytes) -> int:
 
 
 def runs_of(batch: bytes) -> list[Run]:
-    """Parse an encoded RequestBatch. Returns [] unless it has only plain or guarded puts without user or request id."""
+    """Parse an encoded RequestBatch. Returns [] unless it has only such requests, without a request id."""
     runs: list[Run] = []
     at = _REQUESTS_AT if batch.startswith(_BATCH) else _NO
     try:
@@ -105,7 +115,7 @@ def runs_of(batch: bytes) -> list[Run]:
     return runs if at == len(batch) else []
 
 
-def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR0911
+def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR0911, PLR0912
     """Add the request at `at` to `runs`. Returns the position where it ends, or _NO."""
     at, end = _content(data, at, _REQUEST)
     if end == _NO:
@@ -120,11 +130,21 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR091
     sequence, at = _number(data, at + len(run.head))
     if sequence <= (run.sequences[-1] if run.sequences else 0):
         return _NO
+    start, at = at, _after_identity(data, at)
+    if at == _NO:
+        return _NO
+    if (at > start or run.identity) and data[start:at] != run.identity:
+        if run.sequences:
+            run = Run(run.member, run.boot, run.head)
+            runs.append(run)
+        run.identity = data[start:at]
+        named = Request.FromString(run.identity)
+        run.who = Identity(named.user, named.auth_revision)
     if _is_of_consumer_group(data, at, end):
         run.sequences.append(sequence)
         run.last = Request.FromString(data[first:end])
         return end
-    is_guarded = data[at] == _TXN
+    is_txn = data[at] == _TXN
     if data[at] == _IDEMPOTENCY_TAG:
         start, at = _content(data, at, _IDEMPOTENCY_TAG)
         if at <= start:
@@ -132,21 +152,30 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR091
         run.tags.append(data[start:at])
         run.tagged.append(len(run.keys))
     start, op_end = _content(data, at + 1, 0x01)
-    if op_end != end or not (is_guarded or data[at] == _PUT):
+    if op_end != end or not (is_txn or data[at] == _PUT):
         return _NO
-    if is_guarded:
-        mod_revision, key_start, key_end, value_start, value_end = _guarded_put(data, start, end)
-        run.guards[len(run.keys)] = Guard(mod_revision, first, end)
+    if is_txn:
+        key_start, key_end, value_start, value_end = _compare_and_set(data, start, end)
     else:
         key_start, key_end, value_start = _put(data, start, end)
         value_end = end
     # Check before slicing, because compiled code raises an error for a slice that ends before it begins.
     if key_end == _NO:
         return _NO
+    if is_txn:
+        start, compare_end = _content(data, start, _COMPARE)
+        run.conditions[len(run.keys)] = Condition(data[start:compare_end], data, first, end)
     run.sequences.append(sequence)
     run.keys.append(data[key_start:key_end])
     run.values.append(data[value_start:value_end])
     return end
+
+
+def _after_identity(data: bytes, at: int) -> int:
+    """Return the position after the user and auth revision that may begin at `at`, or _NO."""
+    if data[at] == _USER:
+        at = _content(data, at, _USER)[1]
+    return _number(data, at + 1)[1] if at != _NO and data[at] == _AUTH_REVISION else at
 
 
 def _is_of_consumer_group(data: bytes, at: int, end: int) -> bool:
@@ -165,12 +194,9 @@ def _put(data: bytes, at: int, end: int) -> tuple[int, int, int]:
     return key_start, key_end if key_end > key_start and value_end == end else _NO, value_start
 
 
-def _guarded_put(data: bytes, at: int, end: int) -> tuple[int, int, int, int, int]:
-    """Return the expected mod revision of the txn in data[at:end], and the bounds of its key and of its value.
-
-    All are _NO if it is not a guarded put.
-    """
-    no = _NO, _NO, _NO, _NO, _NO
+def _compare_and_set(data: bytes, at: int, end: int) -> tuple[int, int, int, int]:
+    """Return the bounds of the key and of the value of the compare-and-set in data[at:end], or else _NO for each."""
+    no = _NO, _NO, _NO, _NO
     at, compare_end = _content(data, at, _COMPARE)
     start, compared_end = _content(data, at + 2, _COMPARED_KEY)
     if data[at] != 0x10 or data[at + 1] != 0x02 or compared_end == _NO:  # the target is MOD, and the result EQUAL
@@ -186,7 +212,7 @@ def _guarded_put(data: bytes, at: int, end: int) -> tuple[int, int, int, int, in
     key_start, key_end, value_start = _put(data, at, put_end)
     if key_end == _NO or data[key_start:key_end] != key or not (put_end == end or _is_get(data, put_end, end, key)):
         return no
-    return mod_revision, key_start, key_end, value_start, put_end
+    return key_start, key_end, value_start, put_end
 
 
 def _is_get(data: bytes, at: int, end: int, key: bytes) -> bool:

@@ -10,7 +10,6 @@
     attempts.py     the commands of workers
     checkpoints.py  the steps of workflow runs
     signals.py      the signals in transactions
-    fast_path.py    a shorter way for plain submissions and completions
     timers.py       delays, timeouts and schedules that are due
     lifecycle.py    the transitions of a task, which these share
     assignment.py   which worker gets which task
@@ -20,11 +19,9 @@ different versions must compute the same hashes.
 """
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final, NamedTuple, final
 
 from kvstore.auth.table import Identity
-from kvstore.common.transactions import AnyTxn
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
@@ -38,7 +35,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSetScheduleRequest,
 )
 from kvstore.state.command import UnknownRequest
-from kvstore.state.tasks import attempts, checkpoints, deletion, indexing, quotas, signals, submission, timers
+from kvstore.state.tasks import attempts, checkpoints, deletion, indexing, quotas, submission, timers
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.limits import check_room
 from kvstore.state.tasks.permissions import refuse, refuse_guarded
@@ -53,7 +50,7 @@ from kvstore.state.topics.subscriptions import (
     delete_subscription,
     set_subscription,
 )
-from kvstore.state.txn import AppliedResult, txn
+from kvstore.state.txn import AppliedResult
 
 # The next two limits apply from LEVEL_GUARDED on. Tasks over a limit wait for the leader's next proposal
 # (server/tasks/timers.py).
@@ -176,7 +173,7 @@ class Tasks:
             return timers.change_time(tasks, group, request.time)
         kind = command.WhichOneof("command")
         if kind not in ("due", "mark", "feed", "checked", "index", "prune"):
-            self._check(group, command, who)
+            self.check(group, command, who)
         body: bytes | KvError | None = None
         if kind == "submit":
             body = await submission.submit(tasks, group, command.submit, answer, who.user)
@@ -207,14 +204,7 @@ class Tasks:
         tasks.match(now)
         return body if isinstance(body, KvError) else AppliedResult(group.latest_revision, body or b"")
 
-    async def apply_txn(self, group: WriteGroup, request: AnyTxn, answer: bool) -> AppliedResult | KvError:
-        """Apply a transaction that comes without tasks. It may send signals. Raises KvError."""
-        outcome = await txn(group, request, answer, partial(signals.check, self.lifecycle, group, ()))
-        if signals.send(self.lifecycle, group, outcome.ops):
-            self.lifecycle.match(group.entry_time)
-        return outcome.result
-
-    def _check(self, group: WriteGroup, command: TaskCommand, who: Identity) -> None:
+    def check(self, group: WriteGroup, command: TaskCommand, who: Identity) -> None:
         """Check the permissions and the limits for a client's command. Raises KvError."""
         table = group.auth.table
         if table.enabled:

@@ -48,6 +48,10 @@ def generation_of(time_ms: int) -> bytes:
     return (time_ms // RETENTION_MS).to_bytes(GENERATION_BYTES, "big")
 
 
+def _suffix(user: str) -> bytes:
+    return b"\0" + user.encode()  # unambiguous, since an idempotency key has no zero bytes
+
+
 @final
 class Receipts:
     def __init__(self, store: MvccStore) -> None:
@@ -74,7 +78,7 @@ class Receipts:
         """
         generation = tag[DIGEST_BYTES:_KEY_AT]
         if user:
-            tag += b"\0" + user.encode()  # unambiguous, since an idempotency key has no zero bytes
+            tag += _suffix(user)
         if generation != OPAQUE:
             return [tag[DIGEST_BYTES:]] if generation in self._kept else []
         previous, key = self._kept[0], tag[_KEY_AT:]
@@ -137,7 +141,12 @@ class Receipts:
     def _put(self, name: bytes, tag: bytes, kind: int, revision: int, rest: bytes) -> None:
         self.rows.put_receipts([name], [_RECEIPT.pack(tag, kind, revision) + rest])
 
-    # The fast path for plain puts, which have no user and an empty response
+    # For the shortcut of a whole entry of plain puts, whose responses are empty
+
+    def of_user(self, tags: list[bytes], user: str) -> list[bytes]:
+        """Return the tags in the form that the next two methods take."""
+        suffix = _suffix(user) if user else b""
+        return [tag + suffix for tag in tags] if suffix else tags
 
     def new_names(self, tags: list[bytes]) -> list[bytes] | None:
         """Return the receipt row name for each tag, or None if any key is a repeat or has an out-of-range timestamp."""

@@ -22,7 +22,7 @@ from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.deletes import delete_keys
 from kvstore.mvcc.encoding import KVS_TAG, PREV_KVS_TAG, RESPONSES_TAG, field, key_of, range_response
-from kvstore.mvcc.entry_cost import SHARE_BYTES, EntryCost
+from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.latest import StoredScan
 from kvstore.mvcc.overlay import add_interval
 from kvstore.mvcc.reads.meter import Meter
@@ -33,10 +33,10 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.mvcc.ttls import MILLISECOND, NEVER
 from kvstore.pb.keys_pb2 import KeysOp, KeysPutRequest
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from kvstore.state import prefix_quotas
 from kvstore.state.checks import check_op, check_txn, single_key, written_key
-from kvstore.state.compares import choose_path, compares, holds_for_none
+from kvstore.state.compares import choose_path
 from kvstore.state.counters import increment, new_values
 from kvstore.state.expiry import expire, time_to_live
 from raft.varint import varint
@@ -46,8 +46,8 @@ _EMPTY_HEADER: Final = b"\x0a\x00"
 
 # Tags of ResponseOp.response
 _RESPONSE_RANGE: Final = b"\x0a"
-_RESPONSE_PUT: Final = b"\x12"
-_RESPONSE_DELETE: Final = b"\x1a"
+RESPONSE_PUT: Final = b"\x12"
+RESPONSE_DELETE: Final = b"\x1a"
 _RESPONSE_TXN: Final = b"\x22"
 _RESPONSE_INCREMENT: Final = b"\x2a"
 _RESPONSE_EXPIRE: Final = b"\x32"
@@ -78,11 +78,6 @@ class AppliedResult:
 # -- put ---------------------------------------------------------------------------------------------
 
 
-def is_plain(request: AnyPut) -> bool:
-    """Whether a put has no options. Nearly all requests are such puts, so they have a fast path."""
-    return not (request.lease or request.prev_kv or request.ignore_value or request.ignore_lease) and bool(request.key)
-
-
 def refuse_put(reader: Reader, request: AnyPut) -> KvError | None:
     """Return why the state does not allow a put, or None. As in etcd, the lease is checked before the key."""
     if request.lease and not reader.has_lease(request.lease):
@@ -100,7 +95,7 @@ def _charge_put(reader: Reader, request: AnyPut, cost: EntryCost) -> None:
         cost.compares.charge(0, len(reader.get_latest(request.key) or b""))
 
 
-def _put(group: WriteGroup, request: AnyPut) -> bytes | None:
+def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
     """Put, and return the previous KeyValue."""
     key = request.key
     prev = group.get_latest(key)
@@ -239,7 +234,11 @@ async def single(group: WriteGroup, op: AnyOp, answer: bool) -> AppliedResult | 
 
 
 async def txn(
-    group: WriteGroup, request: AnyTxn, answer: bool, check: Callable[[bool, list[AnyOp]], None], queue: str = ""
+    group: WriteGroup,
+    request: AnyTxn,
+    answer: bool,
+    check: Callable[[bool, list[AnyOp]], None] | None = None,
+    queue: str = "",
 ) -> TxnOutcome:
     """Carry out a txn. If it raises KvError, nothing is changed.
 
@@ -250,7 +249,8 @@ async def txn(
     cost = group.begin_metered_request()
     path = await _plan(group, request, cost if group.feature_level >= schema.LEVEL_GUARDED else None)
     ops = list(_on_path(request, iter(path)))
-    check(path[0], ops)
+    if check is not None:
+        check(path[0], ops)
     await _check_writes(group, ops, cost, queue)
     group.txns += 1
     group.txn_succeeded = path[0]
@@ -281,103 +281,6 @@ async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: M
         while not scan.done:
             meter.keep([kv for _, kv in scan.rows(_CHUNK)])
             await budget.pause_if_spent()
-
-
-def try_compare_and_set(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedResult | None:
-    """The fast path for a typical compare-and-set: compares of single keys, then one plain put or delete of a key.
-
-    Returns None for any other txn, and raises KvError for an invalid one. In both cases nothing has been changed.
-    """
-    success, failure = request.success, request.failure
-    if len(success) > 1 or len(failure) > 1:
-        return None
-    succeeded, size, key = True, 0, b""
-    parsed: KeyValue | None = None  # the current KeyValue of `key`
-    for compare in request.compare:
-        key = compare.key
-        kv = group.get_unexpired(key) if succeeded else None
-        if kv is not None:
-            size += len(kv)
-        if not key or compare.range_end or size > SHARE_BYTES:
-            return None
-        parsed = None if kv is None else KeyValue.FromString(kv)
-        if succeeded:
-            succeeded = holds_for_none(compare) if parsed is None else compares(compare, parsed)
-    taken, other = (success, failure) if succeeded else (failure, success)
-    wants = taken[0].request_put if taken else None  # an empty PutRequest if the operation is not a put
-    deleted = b"" if wants is None or wants.key else _plainly_deleted(taken[0].request_delete_range)
-    if wants is not None and not deleted and not _is_plain_without_quota(group, wants):
-        return None
-    if other:
-        if other[0].HasField("request_txn"):
-            return None
-        check_op(other[0], None)
-    group.txns += 1
-    group.txn_succeeded = succeeded
-    body = b"\x10\x01" if succeeded else b""
-    if deleted:
-        response = _delete_plain(group, deleted)
-        body += response if answer else b""
-    elif wants is not None:
-        written = wants.key
-        revision = group.put_plain(written, wants.value, parsed if written == key else None)
-        body += _put_response(revision) if answer else b""
-    return AppliedResult(group.current_revision, body)
-
-
-def _is_plain_without_quota(group: WriteGroup, request: AnyPut) -> bool:
-    return is_plain(request) and (group.quotas is None or not group.quotas.covering(request.key))
-
-
-def _plainly_deleted(request: DeleteRangeRequest) -> bytes:
-    """Return the key of a delete that has no range and no options, or b"" for any other."""
-    return b"" if request.range_end or request.prev_kv else request.key
-
-
-def _delete_plain(group: WriteGroup, key: bytes) -> bytes:
-    """Delete a key in a revision of its own, if it exists. Returns the response as a field of a TxnResponse."""
-    group.deletes += 1
-    prev = group.get_unexpired(key)
-    if prev is not None:
-        group.delete(key, prev)
-    count = b"\x10\x01" if group.end_request() else b""
-    return field(RESPONSES_TAG, field(_RESPONSE_DELETE, _nested_header(group.current_revision) + count))
-
-
-def try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
-    """The fast path for an increment, or a put with only a TTL. If it returns None or raises, nothing is changed."""
-    key, is_put = written_key(op), op.HasField("request_put")
-    if (
-        not key
-        or (is_put and not is_plain(op.request_put))
-        or (group.quotas is not None and group.quotas.covering(key))
-    ):
-        return None
-    if group.expired_until() and group.get_unexpired(key) != group.get_latest(key):
-        return None
-    check_op(op, None)
-    body = b"" if is_put else increment(group, op.request_increment)
-    if is_put:
-        _put(group, op.request_put)
-    group.end_request()
-    return AppliedResult(group.current_revision, body)
-
-
-def try_guarded_put(
-    group: WriteGroup, key: bytes, value: bytes, mod_revision: int, answer: bool
-) -> AppliedResult | None:
-    """The fast path for a put that is conditional on the key's mod revision. If it returns None, nothing changed."""
-    kv = group.get_unexpired(key)
-    parsed = None if kv is None else KeyValue.FromString(kv)
-    if mod_revision != (0 if parsed is None else parsed.mod_revision) or (kv is not None and len(kv) > SHARE_BYTES):
-        return None
-    group.txns += 1
-    revision = group.put_plain(key, value, parsed)
-    return AppliedResult(revision, b"\x10\x01" + _put_response(revision) if answer else b"")
-
-
-def _put_response(revision: int) -> bytes:
-    return field(RESPONSES_TAG, field(_RESPONSE_PUT, _nested_header(revision)))
 
 
 async def read_txn(reader: Reader, request: AnyTxn, meter: Meter) -> AppliedResult:
@@ -416,7 +319,7 @@ class _Run:
                 kept.clear()
 
     def put(self, group: WriteGroup, request: AnyPut) -> bytes:
-        prev = _put(group, request)
+        prev = put_key(group, request)
         prevs: list[bytes] = []
         if request.prev_kv and prev is not None:
             self._keep(prevs, [prev])
@@ -482,7 +385,7 @@ class _Run:
             return _RESPONSE_TIME_TO_LIVE, time_to_live(self._reader, op.request_time_to_live.key)
         assert group is not None, "a txn that writes runs in a group"
         if kind == "request_put":
-            return _RESPONSE_PUT, self.put(group, op.request_put)
+            return RESPONSE_PUT, self.put(group, op.request_put)
         if isinstance(op, KeysOp) and kind == "request_increment":
             return _RESPONSE_INCREMENT, increment(group, op.request_increment)
         if isinstance(op, KeysOp) and kind == "request_expire":
@@ -490,7 +393,7 @@ class _Run:
         if kind == "request_signal":
             return _RESPONSE_SIGNAL, b""
         body = await self.delete(group, op.request_delete_range)
-        return _RESPONSE_DELETE, body
+        return RESPONSE_DELETE, body
 
     async def txn(
         self, group: WriteGroup | None, request: AnyTxn, path: Iterator[bool], budget: Budget | None = None
@@ -508,7 +411,7 @@ class _Run:
             if self._meter is None:
                 parts.clear()
             else:
-                header = _EMPTY_HEADER if tag == _RESPONSE_TXN else _nested_header(self._reader.latest_revision)
+                header = _EMPTY_HEADER if tag == _RESPONSE_TXN else nested_header(self._reader.latest_revision)
                 size = len(header) + sum(map(len, body))
                 head = tag + varint(size)
                 parts += (RESPONSES_TAG, varint(len(head) + size), head, header, *body)
@@ -516,5 +419,5 @@ class _Run:
         return parts
 
 
-def _nested_header(revision: int) -> bytes:
+def nested_header(revision: int) -> bytes:
     return field(b"\x0a", b"\x18" + varint(revision))

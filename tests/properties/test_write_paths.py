@@ -1,5 +1,6 @@
-"""Tests that apply's fast paths match the general path, and that a txn has the same effect in any kind of request."""
+"""Tests that apply's shortcuts match the general path, and that a txn has the same effect in any kind of request."""
 
+from functools import partial
 from random import Random
 
 import pytest
@@ -7,7 +8,7 @@ import pytest
 from kvstore.client import txn
 from kvstore.client.commits import txn_field
 from kvstore.common.transactions import txn_of
-from kvstore.errors import KvError
+from kvstore.errors import AUTH_OLD_REVISION, PERMISSION_DENIED, USER_EMPTY, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
 from kvstore.pb import rpc_pb2 as pb
@@ -15,7 +16,7 @@ from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysExpiry, KeysOp, KeysTxnRequest
 from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCommand
-from kvstore.state import applier
+from kvstore.state import shortcuts
 from kvstore.state.command import Op, encode_batch, encode_request
 from kvstore.state.receipts import OPAQUE
 from tests.kvstore.state.support import MEMBER, OPS, Entry, State, state_hash
@@ -25,6 +26,8 @@ KEYS = ["a", "b", "c", "q/a", "q/b", "q/c"]
 SEEDS = range(100 if tries_all() else 2)
 ENTRIES = 300
 LEASE = 1
+# Each user's permission and the end of the keys that it covers. The keys of the queues begin with "kvstore/".
+USERS = {"ann": ("READWRITE", b"z"), "bob": ("READWRITE", b"c"), "reader": ("READ", b"z"), "writer": ("WRITE", b"z")}
 
 
 def operation(rng):
@@ -73,7 +76,29 @@ def in_checkpoint(op, attempts):
     return command
 
 
-async def run(path, seed, carry, level=schema.LEVEL_NEWEST, events_min=ENTRIES / 3):
+async def enable_auth(state):
+    requests = []
+    for name, (kind, end) in (USERS | {"root": ("READ", b"b")}).items():
+        permission = {"permType": kind, "key": b"a", "range_end": end}
+        requests += [
+            (Op.AUTH_USER_ADD, pb.AuthUserAddRequest(name=name, options={"no_password": True})),
+            (Op.AUTH_ROLE_ADD, pb.AuthRoleAddRequest(name=name)),
+            (Op.AUTH_ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name=name, perm=permission)),
+            (Op.AUTH_USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role=name)),
+        ]
+    requests.append((Op.AUTH_ENABLE, pb.AuthEnableRequest()))
+    encoded = [encode_request(op, one.SerializeToString(), 1, 1, at) for at, (op, one) in enumerate(requests, 1)]
+    await state.feed([Entry(state.store.applied_index + 1, encode_batch(1, encoded))])
+    assert state.store.auth.enabled
+
+
+def some_identity(rng, revision):
+    """Return a user who is allowed, denied, unknown, stale or missing."""
+    others = [*[(name, revision) for name in (*USERS, "root", "nobody")], ("ann", revision - 1), ("", 0)]
+    return ("ann", revision) if rng.random() < 0.5 else rng.choice(others)
+
+
+async def run(path, seed, carry, level=schema.LEVEL_NEWEST, events_min=ENTRIES / 3, has_users=False):
     """Apply a seed's random operations. Return the results, events, key-related rows and a hash of all rows."""
     state, rng = State(path), Random(seed)
     quota = QuotaCommand(set={"prefix": {"prefix": b"q/", "max_keys": 2, "max_bytes": 12}})
@@ -84,6 +109,8 @@ async def run(path, seed, carry, level=schema.LEVEL_NEWEST, events_min=ENTRIES /
     worker = {"worker": LEASE, "queues": ["w"], "capacity": len(tasks)}
     await state.apply(quota, TaskCommand(submit={"tasks": tasks}), TaskCommand(work=worker))
     attempts = list(state.applier.tasks.ledger.held.values())
+    if has_users:
+        await enable_auth(state)
     for number in range(1, ENTRIES):
         encoded = []
         for _ in range(rng.choice([1, 1, 3])):
@@ -91,7 +118,8 @@ async def run(path, seed, carry, level=schema.LEVEL_NEWEST, events_min=ENTRIES /
             tag = bytes(8) + OPAQUE + b"%d" % rng.randrange(200) if rng.random() < 0.3 else b""
             state.sequence += 1
             raw = request.SerializeToString()
-            encoded.append(encode_request(OPS[type(request)], raw, MEMBER, 1, state.sequence, tag=tag))
+            who = some_identity(rng, state.store.auth.revision) if has_users else ()
+            encoded.append(encode_request(OPS[type(request)], raw, MEMBER, 1, state.sequence, *who, tag=tag))
         await state.feed([Entry(state.store.applied_index + 1, encode_batch(number * 50_000_000, encoded))])
     events = [(one.revision, [(event.event, event.prev) for event in one.events]) for one in state.sinks.revisions]
     kinds = (schema.LATEST, schema.EVENT, schema.RECORD, schema.TTL, schema.TTL_RECORD, schema.QUOTA)
@@ -102,17 +130,53 @@ async def run(path, seed, carry, level=schema.LEVEL_NEWEST, events_min=ENTRIES /
     return found
 
 
-@pytest.mark.parametrize("level", range(schema.LEVEL_WRITES, schema.LEVEL_NEWEST + 1))
-@pytest.mark.parametrize("seed", SEEDS)
-async def test_fast_paths_give_the_same_result_as_the_general_path(tmp_path, monkeypatch, seed, level):
-    fast = await run(tmp_path / "fast", seed, alone, level)
-    monkeypatch.setattr(applier, "runs_of", lambda _: [])
-    monkeypatch.setattr(applier, "try_fast_path", lambda *_: None)
-    assert await run(tmp_path / "general", seed, alone, level) == fast
+async def check_shortcuts(tmp_path, monkeypatch, run_in):
+    """Compare a run with shortcuts to one without. Returns its results, and the users whose requests took each."""
+    taken, try_request, try_runs = set(), shortcuts.try_request, shortcuts.try_runs
+
+    def noting_request(group, tasks, request, answer):
+        if result := try_request(group, tasks, request, answer):
+            taken.add((request.WhichOneof("op"), request.user))
+        return result
+
+    def noting_runs(group, runs, *others):
+        taken.update(("entry", run.who.user) for run in runs)
+        return try_runs(group, runs, *others)
+
+    monkeypatch.setattr(shortcuts, "try_request", noting_request)
+    monkeypatch.setattr(shortcuts, "try_runs", noting_runs)
+    fast = await run_in(tmp_path / "fast")
+    monkeypatch.setattr(shortcuts, "runs_to_apply", lambda *_: [])
+    monkeypatch.setattr(shortcuts, "try_request", lambda *_: None)
+    assert await run_in(tmp_path / "general") == fast
+    return fast[0], taken
 
 
+@pytest.mark.parametrize("has_users", [False, True])
+@pytest.mark.parametrize("level", range(schema.LEVEL_NEWEST + 1))
+@pytest.mark.parametrize("seed", SEEDS if tries_all() else [0])
+async def test_shortcuts_give_the_same_result_as_the_general_path(tmp_path, monkeypatch, seed, level, has_users):
+    def alone_or_task(op, attempts):
+        """Some requests submit or complete a task. Its id may be taken in either queue, and its attempt stale."""
+        attempt = attempts.pop()
+        rng = Random(f"{seed} {attempt.item}")
+        if rng.random() < 0.1:
+            return TaskCommand(complete={"id": attempt.item, "token": attempt.number + (rng.random() < 0.1)})
+        if rng.random() < 0.2:
+            id_ = rng.choice([attempt.item, f"new {rng.randrange(9)}", f"new {attempt.item}"])
+            return TaskCommand(submit={"tasks": [Task(id=id_, queue=rng.choice("wx"))]})
+        return alone(op, attempts)
+
+    run_in = partial(run, seed=seed, carry=alone_or_task, level=level, events_min=30, has_users=has_users)
+    results, taken = await check_shortcuts(tmp_path, monkeypatch, run_in)
+    assert {(kind, "ann" * has_users) for kind in ("entry", "put", "txn", "task")} <= taken
+    assert ("keys", "ann" * has_users) in taken or level < schema.LEVEL_WRITES
+    assert not has_users or all(error in results for error in (PERMISSION_DENIED, AUTH_OLD_REVISION, USER_EMPTY))
+
+
+@pytest.mark.parametrize("has_users", [False, True])
 @pytest.mark.parametrize("level", range(schema.LEVEL_WORKFLOWS, schema.LEVEL_NEWEST + 1))
-async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp_path, monkeypatch, level):
+async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp_path, monkeypatch, level, has_users):
     def in_some_checkpoint(op, attempts):
         """Half of the steps have no writes. Some of those are repeats, or come from a stale attempt."""
         if rng.random() < 0.5:
@@ -122,11 +186,13 @@ async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp
         token = attempt.number + (rng.random() < 0.1)
         return TaskCommand(complete={"id": attempt.item, "token": token, "checkpoint": wanted})
 
-    rng = Random(1)
-    fast = await run(tmp_path / "fast", 1, in_some_checkpoint, level, events_min=1)
-    monkeypatch.setattr(applier, "try_fast_path", lambda *_: None)
-    rng = Random(1)
-    assert await run(tmp_path / "general", 1, in_some_checkpoint, level, events_min=1) == fast
+    def run_in(path):
+        rng.seed(1)
+        return run(path, 1, in_some_checkpoint, level, events_min=1, has_users=has_users)
+
+    rng = Random()
+    _, taken = await check_shortcuts(tmp_path, monkeypatch, run_in)
+    assert ("task", "ann" * has_users) in taken
 
 
 @pytest.mark.parametrize("seed", SEEDS)

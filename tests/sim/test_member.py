@@ -62,7 +62,7 @@ def test_entries_and_read_rounds_are_pipelined_only_on_a_slow_network(one_way_us
 def test_all_features_mode_exercises_each_feature() -> None:
     outcome = run(Plan.of(3, seconds=3, all_features=True).only(set()))
     assert outcome.ok, outcome.violation
-    used = ("member_joined", "message_consumed", "pruned_under_faults", "guarded_put_fast", "auth_changed")
+    used = ("member_joined", "message_consumed", "pruned_under_faults", "compare_and_set_fast", "auth_changed")
     assert [mark for mark in used if not outcome.marks[mark]] == []
 
 

@@ -44,6 +44,7 @@ from kvstore.state.tasks.txns import run_txn, with_txn
 from kvstore.state.txn import AppliedResult
 
 REASON_LENGTH_MAX: Final = 128
+COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
 
 STALE_ATTEMPT: Final = KvError(
     Code.FAILED_PRECONDITION, errors.STALE_ATTEMPT + "the task has finished or was reassigned"

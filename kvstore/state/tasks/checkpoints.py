@@ -4,7 +4,6 @@ The fencing token keeps an earlier attempt from writing. `Checkpoint.after` keep
 step that has run twice, from committing twice.
 """
 
-from contextlib import suppress
 from typing import Final
 
 from kvstore import errors
@@ -42,31 +41,22 @@ CHILD_EXISTS: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: another task h
 
 
 async def checkpoint(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool) -> bytes | KvError:
-    held, head = _find_run(tasks, wanted)
+    held, head = find_run(tasks, wanted)
     if not wanted.checkpoint.HasField("entry"):
         tasks.journals.drop(wanted.id, head, wanted.checkpoint.drop)
         return TaskCompleteResponse(completed=True).SerializeToString()
-    if not _is_new(tasks, head, wanted.checkpoint):
+    if not is_new(tasks, head, wanted.checkpoint):
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
     check_following(tasks, group, wanted)
     if wanted.checkpoint.entry.kind == JournalEntry.CHILD:
         _adopt(tasks, wanted, head)
     succeeded, done, ops = await run_txn(tasks, group, wanted, answer, "", ())
-    response = _append(tasks, held, head, wanted, group.entry_time) if succeeded else TaskCompleteResponse()
+    response = append(tasks, held, head, wanted, group.entry_time) if succeeded else TaskCompleteResponse()
     signals.send(tasks, group, ops)
     return with_txn(response, done)
 
 
-def try_checkpoint(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> bytes | None:
-    """The fast path for a request without a transaction or tasks. Returns None, and changes nothing, in rare cases."""
-    with suppress(KvError):
-        held, head = _find_run(tasks, wanted)
-        if wanted.checkpoint.HasField("entry") and _is_new(tasks, head, wanted.checkpoint):
-            return _append(tasks, held, head, wanted, now).SerializeToString()
-    return None
-
-
-def _find_run(tasks: Lifecycle, wanted: TaskCompleteRequest) -> tuple[Delivery, JournalHead]:
+def find_run(tasks: Lifecycle, wanted: TaskCompleteRequest) -> tuple[Delivery, JournalHead]:
     held = held_attempt(tasks, wanted.id, wanted.token)
     if held is None or held.task.is_cancelled:
         raise STALE_ATTEMPT.fresh()
@@ -75,7 +65,7 @@ def _find_run(tasks: Lifecycle, wanted: TaskCompleteRequest) -> tuple[Delivery, 
     return held, head
 
 
-def _is_new(tasks: Lifecycle, head: JournalHead, wanted: Checkpoint) -> bool:
+def is_new(tasks: Lifecycle, head: JournalHead, wanted: Checkpoint) -> bool:
     """Whether the entry is no repeat. Raises KvError if the journal has no room for it."""
     entry = wanted.entry
     if tasks.journals.last_with_key(head, entry.key) != wanted.after:
@@ -86,7 +76,7 @@ def _is_new(tasks: Lifecycle, head: JournalHead, wanted: Checkpoint) -> bool:
     return True
 
 
-def _append(
+def append(
     tasks: Lifecycle, held: Delivery, head: JournalHead, wanted: TaskCompleteRequest, now: int
 ) -> TaskCompleteResponse:
     entry = (checkpoint := wanted.checkpoint).entry

@@ -1,9 +1,9 @@
-"""The transaction that a request may carry when it submits or completes a task."""
+"""The transactions that involve tasks: those of submissions and completions, and those that send signals."""
 
 from collections.abc import Sequence
 from functools import partial
 
-from kvstore.common.transactions import AnyOp, txn_of
+from kvstore.common.transactions import AnyOp, AnyTxn, txn_of
 from kvstore.errors import KvError
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.transaction import WriteGroup
@@ -11,7 +11,15 @@ from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskCompleteResponse
 from kvstore.state.tasks import signals
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.quotas import check_new
-from kvstore.state.txn import txn
+from kvstore.state.txn import AppliedResult, txn
+
+
+async def run_signals(tasks: Lifecycle, group: WriteGroup, request: AnyTxn, answer: bool) -> AppliedResult | KvError:
+    """Run a txn that comes without tasks, but may send signals. Raises KvError."""
+    outcome = await txn(group, request, answer, partial(signals.check, tasks, group, ()))
+    if signals.send(tasks, group, outcome.ops):
+        tasks.match(group.entry_time)
+    return outcome.result
 
 
 async def run_txn(

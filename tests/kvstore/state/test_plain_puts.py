@@ -13,11 +13,15 @@ from kvstore.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, Txn
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteManyRequest, TaskCompleteRequest, TasksFeed
 from kvstore.state.applier import Applier
 from kvstore.state.command import Op, encode_batch, encode_request
-from kvstore.state.plain_puts import is_guarded_put, is_plain_put, runs_of, time_of
-from kvstore.state.txn import is_plain
+from kvstore.state.plain_puts import is_compare_and_set, is_plain_put, runs_of, time_of
 from raft.types import Entry
 
 ACK = TaskCompleteManyRequest(is_ack=True, attempts=[TaskCompleteRequest(id="none", token=1)])
+IDENTITIES = [("", 0)] * 3 + [("ann", 2), ("ann", 300), ("é" * 70, 2), ("", 2), ("ann", 0)]
+
+
+def is_plain(put):
+    return put.key and not (put.lease or put.prev_kv or put.ignore_value or put.ignore_lease)
 
 
 def test_bytes_accepted_as_a_plain_put_parse_as_one_with_protobuf():
@@ -33,7 +37,7 @@ def test_bytes_accepted_as_a_plain_put_parse_as_one_with_protobuf():
     assert passed > 1000
 
 
-def guarded(key, value, mod_revision, gets):
+def compare_and_set(key, value, mod_revision, gets):
     return TxnRequest(
         compare=[Compare(key=key, target=Compare.MOD, mod_revision=mod_revision)],
         success=[RequestOp(request_put=PutRequest(key=key, value=value))],
@@ -41,53 +45,57 @@ def guarded(key, value, mod_revision, gets):
     )
 
 
-def is_guarded(txn):
+def has_its_form(txn):
     [compare], [op] = txn.compare, txn.success
-    return is_plain(op.request_put) and txn == guarded(
+    return is_plain(op.request_put) and txn == compare_and_set(
         compare.key, op.request_put.value, compare.mod_revision, txn.failure
     )
 
 
 @pytest.mark.parametrize("rounds", [8000, pytest.param(30_000, marks=pytest.mark.long)])
-def test_bytes_accepted_as_a_guarded_put_parse_as_one_with_protobuf(rounds):
+def test_bytes_accepted_as_a_compare_and_set_parse_as_one_with_protobuf(rounds):
     rng, passed = random.Random(1), 0
     for _ in range(rounds):
         key, value = rng.randbytes(rng.choice([0, 1, 1, 2, 128])), bytes(rng.choice([0, 1, 1, 128, 16_384]))
-        raw = bytearray(guarded(key, value, rng.choice([0, 1, 300, 2**60, -1]), rng.randrange(2)).SerializeToString())
+        raw = bytearray(
+            compare_and_set(key, value, rng.choice([0, 1, 300, 2**60, -1]), rng.randrange(2)).SerializeToString()
+        )
         for _ in range(rng.randint(1, 2)):
             at = rng.choice([rng.randrange(24), len(raw) - rng.randrange(10)])
             raw[at : at + rng.randrange(2)] = bytes(
                 [rng.choice([rng.randrange(4), rng.randrange(256)])] * rng.randrange(2)
             )
-        if is_guarded_put(bytes(raw)):
+        if is_compare_and_set(bytes(raw)):
             passed += 1
-            assert is_guarded(TxnRequest.FromString(bytes(raw)))
+            assert has_its_form(TxnRequest.FromString(bytes(raw)))
     assert passed > rounds // 60
 
 
 def batch_of(rng, sequences, most):
-    requests, member = [], 1
+    requests, member, who = [], 1, rng.choice(IDENTITIES)
     for _ in range(rng.randint(1, most)):
         member = member if rng.randrange(most) else rng.choice([1, 2, 2**64 - 1])
+        who = who if rng.randrange(5) else rng.choice(IDENTITIES)
         sequences[member] += rng.choice([1, 1, 200]) if rng.randrange(3 * most) else 0
         key, value = b"%d" % rng.randrange(50) * rng.choice([1, 1, 70]), rng.randbytes(rng.choice([1, 1, 128, 5000]))
         op, request = Op.PUT, PutRequest(key=key, value=value)
         if not rng.randrange(3):
             key = rng.choice([key, b"new%d" % rng.randrange(300)])
-            op, request = Op.TXN, guarded(key, value * 4, rng.choice([0, rng.randrange(9)]), rng.randrange(2))
+            op, request = Op.TXN, compare_and_set(key, value * 4, rng.choice([0, rng.randrange(9)]), rng.randrange(2))
         elif not rng.randrange(8):
             op, request = rng.choice([(Op.ACK, ACK), (Op.TASK, TaskCommand(feed=TasksFeed(queue="none")))])
-        requests.append(encode_request(op, request.SerializeToString(), member, 1, sequences[member]))
+        requests.append(encode_request(op, request.SerializeToString(), member, 1, sequences[member], *who))
     return encode_batch(rng.getrandbits(60), requests)
 
 
-def request_in(batch, run, at):
+def request_in(run, at):
     if at == len(run.keys):
         return run.last
     request = Request(member=run.member, boot=run.boot, sequence=run.sequences[at])
-    if guard := run.guards.get(at):
-        gets = Request.FromString(batch[guard.start : guard.end]).txn.failure
-        request.txn.CopyFrom(guarded(run.keys[at], run.values[at], guard.mod_revision, gets))
+    request.user, request.auth_revision = run.who
+    if condition := run.conditions.get(at):
+        revision, gets = Compare.FromString(condition.compare).mod_revision, condition.request().txn.failure
+        request.txn.CopyFrom(compare_and_set(run.keys[at], run.values[at], revision, gets))
     else:
         request.put.CopyFrom(PutRequest(key=run.keys[at], value=run.values[at]))
     return request
@@ -102,7 +110,7 @@ def test_fast_batch_parser_agrees_with_protobuf_even_on_corrupt_batches(rounds):
         raw[at : at + rng.choice([0, 1, 1])] = rng.randbytes(rng.choice([0, 1, 1]))
         if runs := runs_of(bytes(raw)):
             read += 1
-            requests = [request_in(bytes(raw), run, at) for run in runs for at in range(len(run.sequences))]
+            requests = [request_in(run, at) for run in runs for at in range(len(run.sequences))]
             assert RequestBatch.FromString(bytes(raw)) == RequestBatch(
                 format=1, time=time_of(bytes(raw)), requests=requests
             )
@@ -117,7 +125,7 @@ async def test_fast_parser_and_protobuf_produce_the_same_rows_and_results(tmp_pa
     batches.insert(20, encode_batch(1, [encode_request(Op.FEATURE_LEVEL, level, 3, 1, 1)]))
     found = []
     for name, reader in (("by hand", runs_of), ("by protobuf", lambda _: [])):
-        monkeypatch.setattr("kvstore.state.applier.runs_of", reader)
+        monkeypatch.setattr("kvstore.state.shortcuts.runs_of", reader)
         store, sinks = MvccStore.open(tmp_path / name), Mock()
         entries = [Entry(index, 1, one) for index, one in enumerate([*batches, *batches[-5:]], 1)]
         await Applier(store, 1, 1, sinks).apply(entries)

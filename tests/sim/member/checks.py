@@ -47,7 +47,7 @@ class Truth:
         self.repeated = 0
         self.stale_revokes = 0
         self.repeated_keys = 0
-        self.guarded_puts = 0  # conditional puts that qualify for apply's fast path
+        self.compare_and_sets = 0  # conditional puts that qualify for apply's fast path
         self._keys: set[str] = set()
         self._time = 0
         seen: dict[int, tuple[int, int]] = {}
@@ -58,7 +58,7 @@ class Truth:
         for index in indexes:
             if log[index].kind == EntryKind.COMMAND:
                 batch = decode_batch(log[index].data)
-                self.guarded_puts += sum([len(run.guards) for run in runs_of(log[index].data)])
+                self.compare_and_sets += sum([len(run.conditions) for run in runs_of(log[index].data)])
                 self._time = self.model.now = max(self._time, batch.time)
                 for request in batch.requests:
                     self._add(request, seen, log[index])

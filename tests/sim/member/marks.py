@@ -60,6 +60,6 @@ ALL_MARKS: Final = MARKS | {  # with --all-features
     "message_consumed": "a message of a topic was acknowledged",
     "pruned_under_faults": "history was pruned before the faults had ended",
     "pruning_held": "a subscription held history back from pruning",
-    "guarded_put_fast": "an entry with Kubernetes' txns had the form that the fast path takes",
+    "compare_and_set_fast": "an entry with Kubernetes' txns had the form that the fast path takes",
     "big_delete": "a delete went through a table file",
 }

@@ -360,7 +360,7 @@ def _mark_history(world: World, operations: list[Asked], truth: checks.Truth) ->
             world.mark("refused_in_apply")
     world.marks["repeated"] += truth.repeated
     world.marks["key_repeated"] += truth.repeated_keys
-    world.marks["guarded_put_fast"] += truth.guarded_puts
+    world.marks["compare_and_set_fast"] += truth.compare_and_sets
     world.marks["stale_revoke"] += truth.stale_revokes
     world.marks["expired_key_replaced"] += truth.model.replaced
     world.marks["lease_expired"] += sum([1 for ends in truth.lease_ends.values() if ends[0][1]])

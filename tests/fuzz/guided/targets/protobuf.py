@@ -10,13 +10,13 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from kvstore.mvcc import encoding
-from kvstore.pb.command_pb2 import Request, RequestBatch
+from kvstore.pb.command_pb2 import RequestBatch
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.services.kv import KvService
 from kvstore.state import command
 from kvstore.state.command import Op
-from kvstore.state.plain_puts import is_guarded_put, is_plain_put, runs_of, time_of
+from kvstore.state.plain_puts import is_compare_and_set, is_plain_put, runs_of, time_of
 from raft import codec, messages
 from raft.errors import MalformedMessage
 from raft.pb.peer_pb2 import MessageBatch
@@ -30,8 +30,12 @@ M = TypeVar("M", bound=Message)
 
 
 def seeds() -> list[bytes]:
-    put, txn, kv = PutRequest(key=b"k", value=b"v"), _guarded(b"k", b"v", 300), KeyValue(key=b"k", value=b"v", lease=-1)
-    requests = [put, PutRequest(key=b"k" * 130, value=b"v"), txn, _guarded(b"k", b"v", 0, has_get=True)]
+    put, txn, kv = (
+        PutRequest(key=b"k", value=b"v"),
+        _compare_and_set(b"k", b"v", 300),
+        KeyValue(key=b"k", value=b"v", lease=-1),
+    )
+    requests = [put, PutRequest(key=b"k" * 130, value=b"v"), txn, _compare_and_set(b"k", b"v", 0, has_get=True)]
     raw = [(Op.TXN if isinstance(one, TxnRequest) else Op.PUT, one.SerializeToString()) for one in requests]
     wrapped = [command.encode_request(op, data, 7, 1 + at // 2, at + 1) for at, (op, data) in enumerate(raw)]
     entries = [Entry(5, 2, b"a", EntryKind.COMMAND), Entry(6, 3, b"", EntryKind.NOOP)]
@@ -60,7 +64,7 @@ def check(data: bytes) -> bool:
     # Also wrap the input in a batch, so that the fuzzer need not guess the enclosing length fields.
     batches = [command.encode_batch(9, [command.encode_request(op, data, 7, 1, 1)]) for op in (Op.PUT, Op.TXN)]
     accepted = [_check_batch(one) for one in (data, command.encode_batch(9, [data]), *batches)]
-    assert accepted[2:] == [is_plain_put(data), is_guarded_put(data)]
+    assert accepted[2:] == [is_plain_put(data), is_compare_and_set(data)]
     return any([*accepted, _check_range(data), _check_key_value(data), _check_frame(data)])
 
 
@@ -71,7 +75,7 @@ def _parsed(kind: type[M], data: bytes) -> M | None:
         return None
 
 
-def _guarded(key: bytes, value: bytes, revision: int, has_get: bool = False) -> TxnRequest:
+def _compare_and_set(key: bytes, value: bytes, revision: int, has_get: bool = False) -> TxnRequest:
     return TxnRequest(
         compare=[Compare(key=key, target=Compare.MOD, mod_revision=revision)],
         success=[RequestOp(request_put=PutRequest(key=key, value=value))],
@@ -95,9 +99,10 @@ def _check_batch(data: bytes) -> bool:
             request = expected.requests.add(
                 member=run.member, boot=run.boot, sequence=sequence, idempotency_tag=tags.get(at)
             )
-            if guard := run.guards.get(at):
-                whole = Request.FromString(data[guard.start : guard.end])
-                request.txn.CopyFrom(_guarded(key, value, guard.mod_revision, bool(whole.txn.failure)))
+            request.user, request.auth_revision = run.who
+            if condition := run.conditions.get(at):
+                whole, revision = condition.request(), Compare.FromString(condition.compare).mod_revision
+                request.txn.CopyFrom(_compare_and_set(key, value, revision, bool(whole.txn.failure)))
                 assert whole == request
             else:
                 request.put.CopyFrom(PutRequest(key=key, value=value))

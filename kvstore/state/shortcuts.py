@@ -1,0 +1,280 @@
+"""The shortcuts of apply: faster ways to the same state and results as the general path (`Applier._apply_request`).
+
+A shortcut takes only a request that succeeds. It leaves every other request, such as one that its user may not make, to
+the general path and changes nothing. So each error has one source. The general path never calls a shortcut.
+
+
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeAlias
+
+from kvstore.auth.requests import refuse_op, refuse_put, refuse_txn
+from kvstore.auth.table import AuthTable, Identity
+from kvstore.common.transactions import AnyPut
+from kvstore.errors import KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import RESPONSES_TAG, field
+from kvstore.mvcc.entry_cost import SHARE_BYTES
+from kvstore.mvcc.store import READ_AHEAD
+from kvstore.mvcc.transaction import WriteGroup
+from kvstore.pb.command_pb2 import Request
+from kvstore.pb.keys_pb2 import KeysOp
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.rpc_pb2 import Compare, TxnRequest
+from kvstore.pb.tasks_pb2 import TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest
+from kvstore.state import txn
+from kvstore.state.checks import check_op, written_key
+from kvstore.state.compares import compares, holds_for_none
+from kvstore.state.counters import increment
+from kvstore.state.operations import Result
+from kvstore.state.origins import encode_author, encode_plain_origin
+from kvstore.state.plain_puts import Run, runs_of
+from kvstore.state.queue_commands import Tasks
+from kvstore.state.receipts import Receipts
+from kvstore.state.tasks import attempts, checkpoints
+from kvstore.state.tasks.ids import id_in_queue
+from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.quotas import full_prefix, growing_queues, queues_of
+from kvstore.state.txn import AppliedResult
+
+# The general path for one request. It gets the request's position in the entry, and whether a caller waits here.
+General: TypeAlias = Callable[[Request, int, bool], Awaitable[Result]]
+
+_PAUSE_MASK: Final = 15  # in an entry of puts, the time slice is checked only after every 16
+_NO_RESULT: Final = AppliedResult(0, b"")  # for requests whose client is on another member
+
+# -- a whole entry of puts ---------------------------------------------------------------------------
+
+
+def runs_to_apply(group: WriteGroup, batch: bytes) -> list[Run]:
+    """Return the runs of an entry if all its requests are new, and no permission or quota can refuse its puts."""
+    runs, table = runs_of(batch), group.auth.table
+    seen: dict[int, tuple[int, int]] = {}
+    for run in runs:
+        if (
+            (run.boot, run.sequences[0]) <= (seen.get(run.member) or group.seen(run.member))
+            # Below the newest level, the general path removes the fields that the level does not have.
+            or (run.last is not None and group.feature_level < schema.LEVEL_NEWEST)
+            or (run.tags and group.feature_level < schema.LEVEL_WRITES)
+            or (group.quotas is not None and any(_has_quota(group, key) for key in run.keys))
+            or (table.enabled and not _is_allowed(table, run))
+        ):
+            return []
+        seen[run.member] = (run.boot, run.sequences[-1])
+    return runs
+
+
+def _is_allowed(table: AuthTable, run: Run) -> bool:
+    return not (
+        any(table.refuse_write(run.who, key) for key in run.keys)
+        or any(table.refuse_read(run.who, run.keys[at]) for at in run.conditions)
+    )
+
+
+async def try_runs(  # noqa: PLR0912
+    group: WriteGroup, runs: list[Run], own: tuple[int, int], receipts: Receipts, general: General, origins: list[bytes]
+) -> list[tuple[int, Result]] | None:
+    """Apply what `runs_to_apply` has returned, unless it has a repeat. `own` is this member's id and boot number."""
+    tags = [tag for run in runs for tag in receipts.of_user(run.tags, run.who.user)]
+    names = receipts.new_names(tags) if tags else []
+    if names is None:
+        return None
+    results: list[tuple[int, Result]] = []
+    tagged: list[int] = []  # the revisions of the puts with a tag
+    position, budget, cold = 0, group.budget(), group.store.engine.cold
+    for run in runs:
+        author, ours = encode_author(run.member, run.who.user), run.member == own[0] and run.boot == own[1]
+        group.user = run.who.user
+        revisions: list[int] = []  # not always consecutive, since a put over an expired key first deletes that key
+        for at, key in enumerate(run.keys):
+            if not at % READ_AHEAD:
+                if origins:
+                    await budget.pause_if_spent()
+                if cold.is_active():
+                    await cold.warm_for_apply(run.keys[at : at + READ_AHEAD])
+                group.read_ahead(run.keys[at : at + READ_AHEAD])
+            condition = run.conditions.get(at) if run.conditions else None
+            result: Result | None
+            if condition is None:
+                result = _put(group, key, run.values[at], ours)
+            else:
+                result = _compare_and_set(group, [Compare.FromString(condition.compare)], key, run.values[at], ours)
+            if result is not None:
+                origins.append(encode_plain_origin(group.revision_varint, position, author))
+            else:
+                assert condition is not None
+                result = await general(condition.request(), position, ours)
+            revisions.append(group.current_revision)
+            if ours:
+                results.append((run.sequences[at], result))
+            position += 1
+            if not position & _PAUSE_MASK and budget.spent():
+                await budget.pause()
+        if run.last is not None:
+            outcome = await general(run.last, position, ours)
+            position += 1
+            if ours:
+                results.append((run.sequences[-1], outcome))
+            await budget.pause_if_spent()
+        tagged += [revisions[at] for at in run.tagged]
+        group.see(run.member, (run.boot, run.sequences[-1]))
+    if tags:
+        receipts.remember_puts(names, tags, tagged)
+    return results
+
+
+# -- one request -------------------------------------------------------------------------------------
+
+
+def try_request(group: WriteGroup, tasks: Tasks, request: Request, answer: bool) -> AppliedResult | None:
+    """Apply a request in at most one revision of its own, or return None. Do not call this while an alarm is active."""
+    table = group.auth.table
+    who = Identity(request.user, request.auth_revision) if table.enabled else None
+    try:
+        if request.HasField("put"):
+            put = request.put
+            is_taken = _is_plain(group, put) and not (who and refuse_put(table, who, put))
+            return _put(group, put.key, put.value, answer) if is_taken else None
+        if request.HasField("task"):
+            return _try_task(group, tasks, request, who)
+        if request.HasField("txn") and not (who and refuse_txn(table, who, request.txn)):
+            return _try_txn(group, request.txn, answer)
+        if request.HasField("keys") and not (who and refuse_op(table, who, request.keys)):
+            return _try_single_key(group, request.keys)
+    except KvError:
+        pass
+    return None
+
+
+def _has_quota(group: WriteGroup, key: bytes) -> bool:
+    return group.quotas is not None and bool(group.quotas.covering(key))
+
+
+def _is_plain(group: WriteGroup, put: AnyPut) -> bool:
+    """Whether a put has a key, but neither a quota nor any of etcd's options."""
+    key, has_option = put.key, put.lease or put.prev_kv or put.ignore_value or put.ignore_lease
+    return bool(key) and not has_option and not _has_quota(group, key)
+
+
+def _put(group: WriteGroup, key: bytes, value: bytes, answer: bool) -> AppliedResult:
+    revision = group.put_plain(key, value)
+    return AppliedResult(revision, b"") if answer else _NO_RESULT
+
+
+def _try_txn(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedResult | None:
+    """Take a txn that puts or deletes one key if its compares hold, and otherwise only reads."""
+    success = request.success
+    if len(success) != 1:
+        return None
+    for other in request.failure:
+        if not other.HasField("request_range"):
+            return None
+        check_op(other, None)
+    put = success[0].request_put
+    if _is_plain(group, put):
+        return _compare_and_set(group, request.compare, put.key, put.value, answer)
+    delete = success[0].request_delete_range
+    if not delete.key or delete.range_end or delete.prev_kv:
+        return None
+    return _compare_and_set(group, request.compare, delete.key, None, answer)
+
+
+def _compare_and_set(
+    group: WriteGroup, conditions: Sequence[Compare], key: bytes, value: bytes | None, answer: bool
+) -> AppliedResult | None:
+    """Put the key, or delete it if `value` is None, provided that all compares are of single keys and hold."""
+    size, compared = 0, b""
+    parsed: KeyValue | None = None  # the current KeyValue of `compared`
+    for compare in conditions:
+        compared = compare.key
+        kv = group.get_unexpired(compared)
+        size += len(kv or b"")
+        if not compared or compare.range_end or size > SHARE_BYTES:
+            return None
+        parsed = None if kv is None else KeyValue.FromString(kv)
+        if not (holds_for_none(compare) if parsed is None else compares(compare, parsed)):
+            return None
+    group.txns += 1
+    group.txn_succeeded = True
+    if value is not None:
+        group.put_plain(key, value, parsed if compared == key else None)
+        tag, count = txn.RESPONSE_PUT, b""
+    else:
+        group.deletes += 1
+        if (prev := group.get_unexpired(key)) is not None:
+            group.delete(key, prev)
+        tag, count = txn.RESPONSE_DELETE, b"\x10\x01" if group.end_request() else b""
+    if not answer:
+        return _NO_RESULT
+    response = field(tag, txn.nested_header(group.current_revision) + count)
+    return AppliedResult(group.current_revision, b"\x10\x01" + field(RESPONSES_TAG, response))
+
+
+def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
+    """Take an increment, or a put whose only option is a TTL."""
+    key, is_put = written_key(op), op.HasField("request_put")
+    if not (_is_plain(group, op.request_put) if is_put else key and not _has_quota(group, key)):
+        return None
+    if group.expired_until() and group.get_unexpired(key) != group.get_latest(key):
+        return None
+    check_op(op, None)
+    body = b"" if is_put else increment(group, op.request_increment)
+    if is_put:
+        txn.put_key(group, op.request_put)
+    group.end_request()
+    return AppliedResult(group.current_revision, body)
+
+
+def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity | None) -> AppliedResult | None:
+    """Take the submission or completion of one task, or a step, if it has no transaction and no idempotency key."""
+    command, lifecycle = request.task, tasks.lifecycle
+    kind = command.WhichOneof("command")
+    if kind not in ("submit", "complete") or request.idempotency_tag:
+        return None
+    wanted = command.submit if kind == "submit" else command.complete
+    if wanted.HasField("txn") or wanted.HasField("keys_txn") or len(wanted.tasks) != (1 if kind == "submit" else 0):
+        return None
+    if group.quotas is not None:
+        queues = queues_of(wanted.tasks) + growing_queues(lifecycle, command)
+        if full_prefix(lifecycle, group, queues) is not None:
+            return None
+    if who is not None:
+        tasks.check(group, command, who)
+    if isinstance(wanted, TaskSubmitRequest):
+        response = _try_submit(group, lifecycle, wanted)
+    else:
+        response = _try_complete(lifecycle, wanted, group.entry_time)
+    if response is None:
+        return None
+    lifecycle.match(group.entry_time)
+    return AppliedResult(group.current_revision, response)
+
+
+def _try_submit(group: WriteGroup, tasks: Lifecycle, wanted: TaskSubmitRequest) -> bytes | None:
+    task = wanted.tasks[0]
+    if (
+        wanted.HasField("part")
+        or task.then
+        or task.waits_for
+        or task.unique_key
+        or task.queue not in tasks.ledger.queues  # the general path checks the limit on queues
+        or tasks.is_known(task.id)
+        or (tasks.isolates(group) and id_in_queue(tasks.rows, task.queue, task.id) != task.id)
+    ):
+        return None
+    return field(b"\x12", tasks.create(task, group.entry_time).encode())  # TaskSubmitResponse.ids
+
+
+def _try_complete(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> bytes | None:
+    if wanted.HasField("checkpoint"):
+        held, head = checkpoints.find_run(tasks, wanted)
+        if not (wanted.checkpoint.HasField("entry") and checkpoints.is_new(tasks, head, wanted.checkpoint)):
+            return None
+        return checkpoints.append(tasks, held, head, wanted, now).SerializeToString()
+    if attempts.held_attempt(tasks, wanted.id, wanted.token) is None:
+        return None
+    unread = attempts.finish(tasks, wanted, now)
+    if not unread:
+        return attempts.COMPLETED
+    return TaskCompleteResponse(completed=True, unread_signals=unread).SerializeToString()
