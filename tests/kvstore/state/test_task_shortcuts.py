@@ -1,4 +1,4 @@
-"""The task fast path only saves time: apply computes the same state with or without it."""
+"""The shortcuts for tasks only save time: apply computes the same state with or without them."""
 
 from pathlib import Path
 from random import Random
@@ -6,8 +6,9 @@ from random import Random
 import pytest
 
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskSetQueueRequest, TaskSubmitRequest
+from kvstore.state import shortcuts
 from kvstore.state.applier import AppliedResult
-from kvstore.state.tasks import fast_path, rows
+from kvstore.state.tasks import rows
 from tests.kvstore.state.support import state_hash
 from tests.kvstore.state.test_tasks import Cluster
 
@@ -39,8 +40,8 @@ async def run(path: Path) -> list[object]:
     return seen
 
 
-async def test_fast_path_does_not_change_results_or_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_shortcuts_do_not_change_results_or_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     short = await run(tmp_path / "short")
     for name in ("_try_submit", "_try_complete"):
-        monkeypatch.setattr(fast_path, name, lambda *_: None)
+        monkeypatch.setattr(shortcuts, name, lambda *_: None)
     assert await run(tmp_path / "long") == short
