@@ -86,10 +86,14 @@ class ClusterCalls:
         """Return the cluster's feature level. Raises `Unimplemented` if the member predates level 3, or is etcd."""
         return (await self._calls.read(lambda e: e.peers.Features, peer_pb2.FeaturesRequest(), timeout)).level
 
+    async def check_feature_level(self, level: int, *, timeout: float | None = None) -> None:
+        """Raise `UpgradeRequired`, with the reason, unless the cluster has this level or could be raised to it."""
+        await self._calls.require_level(level, "its features", timeout)
+
     async def raise_feature_level(self, *, timeout: float | None = None) -> int:
         """Raise the feature level to the newest and return it. No member can be rolled back afterwards. Requires root.
 
-        Raises `PreconditionFailed` if a member runs an older release, and `Unavailable` if one is unreachable.
+        Raises `PreconditionFailed` if a member is older or holds the level, and `Unavailable` if one is unreachable.
         """
         request = peer_pb2.RaiseFeatureLevelRequest()
         return (await self._calls.mutate(lambda e: e.peers.RaiseFeatureLevel, request, timeout)).level

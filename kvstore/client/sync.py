@@ -460,6 +460,7 @@ class SyncClient(Blocking[Client]):
     cluster_time = blocking(Client.cluster_time)
     correct_time = blocking(Client.correct_time)
     feature_level = blocking(Client.feature_level)
+    check_feature_level = blocking(Client.check_feature_level)
     raise_feature_level = blocking(Client.raise_feature_level)
     member_invite = blocking(Client.member_invite)
     member_add = blocking(Client.member_add)

@@ -21,3 +21,5 @@ RUN_STATUS: Final = 6
 # Level 7: tasks are indexed by the time of submission, have headers, and can be deleted once they have finished. All
 # that a queue stores counts in its quota, and a task that is pruned for lack of space keeps its id.
 TASK_INDEX: Final = 7
+
+NEWEST: Final = TASK_INDEX

@@ -35,7 +35,7 @@ LEVEL_TRANSACTIONS: Final = levels.TRANSACTIONS
 LEVEL_WORKFLOWS: Final = levels.WORKFLOWS
 LEVEL_RUN_STATUS: Final = levels.RUN_STATUS
 LEVEL_TASK_INDEX: Final = levels.TASK_INDEX
-LEVEL_NEWEST: Final = LEVEL_TASK_INDEX
+LEVEL_NEWEST: Final = levels.NEWEST
 
 REVISION_MAX: Final = 2**63 - 1
 RESTORED_REVISION_MAX: Final = REVISION_MAX - 2**50  # leaves room for 35 years of a million writes a second

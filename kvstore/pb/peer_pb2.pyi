@@ -46,18 +46,24 @@ class FeaturesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NEEDED_LEVEL_FIELD_NUMBER: _builtins.int
+    ONLY_CHECK_FIELD_NUMBER: _builtins.int
     needed_level: _builtins.int
     """The feature level that the caller's next request needs. If the cluster is below it, the cluster is raised to the
     newest level. An older member ignores this field, so check the response's `level`. 0: none.
+    """
+    only_check: _builtins.bool
+    """Do not raise the level, but check that it can be raised, and return the result in `usable_level`. The request that
+    needs the level then raises it. This is implied if `needed_level` is above 5.
     """
     def __init__(
         self,
         *,
         needed_level: _builtins.int = ...,
+        only_check: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["needed_level", b"needed_level"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["needed_level", b"needed_level", "only_check", b"only_check"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -92,6 +98,7 @@ class FeaturesResponse(_message.Message):
     RETENTION_MS_FIELD_NUMBER: _builtins.int
     MAX_TXN_OPS_FIELD_NUMBER: _builtins.int
     MAX_REQUEST_BYTES_FIELD_NUMBER: _builtins.int
+    USABLE_LEVEL_FIELD_NUMBER: _builtins.int
     level: _builtins.int
     """The cluster's feature level."""
     log_time_ms: _builtins.int
@@ -102,6 +109,8 @@ class FeaturesResponse(_message.Message):
     """This member's --max-txn-ops. Older members send 0."""
     max_request_bytes: _builtins.int
     """This member's --max-request-bytes. Older members send 0."""
+    usable_level: _builtins.int
+    """With `only_check`: a level that all members support and that none holds back. Do not cache it. Older members send 0."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     def __init__(
@@ -113,10 +122,11 @@ class FeaturesResponse(_message.Message):
         retention_ms: _builtins.int = ...,
         max_txn_ops: _builtins.int = ...,
         max_request_bytes: _builtins.int = ...,
+        usable_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "level", b"level", "log_time_ms", b"log_time_ms", "max_request_bytes", b"max_request_bytes", "max_txn_ops", b"max_txn_ops", "retention_ms", b"retention_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "level", b"level", "log_time_ms", b"log_time_ms", "max_request_bytes", b"max_request_bytes", "max_txn_ops", b"max_txn_ops", "retention_ms", b"retention_ms", "usable_level", b"usable_level"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -481,6 +491,7 @@ class MemberView(_message.Message):
     HAS_PREFIX_AGES_FIELD_NUMBER: _builtins.int
     HAS_ACKS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    HELD_LEVEL_FIELD_NUMBER: _builtins.int
     TIMELINE_FIELD_NUMBER: _builtins.int
     LEADER_PRIORITY_FIELD_NUMBER: _builtins.int
     IS_STOPPING_FIELD_NUMBER: _builtins.int
@@ -513,7 +524,11 @@ class MemberView(_message.Message):
     has_acks: _builtins.bool
     """This member supports Request.ack."""
     feature_level: _builtins.int
-    """The highest feature level that this member supports."""
+    """The highest feature level that this member supports. With --hold-feature-level it is 0, so that older members,
+    which know no hold, do not raise the level either.
+    """
+    held_level: _builtins.int
+    """With --hold-feature-level: the highest feature level that this member supports."""
     timeline: _builtins.str
     """Name of the cluster's shipped log. Empty if it has none yet."""
     leader_priority: _builtins.int
@@ -561,6 +576,7 @@ class MemberView(_message.Message):
         has_prefix_ages: _builtins.bool = ...,
         has_acks: _builtins.bool = ...,
         feature_level: _builtins.int = ...,
+        held_level: _builtins.int = ...,
         timeline: _builtins.str = ...,
         leader_priority: _builtins.int = ...,
         is_stopping: _builtins.bool = ...,
@@ -570,7 +586,7 @@ class MemberView(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "founder", b"founder", "learner_forwards", b"learner_forwards"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "chosen_term", b"chosen_term", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "index", b"index", "is_stopping", b"is_stopping", "lacks_majority", b"lacks_majority", "leader_priority", b"leader_priority", "learner_forwards", b"learner_forwards", "member", b"member", "members", b"members", "removed", b"removed", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards", "chosen_term", b"chosen_term", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "first", b"first", "founder", b"founder", "has_acks", b"has_acks", "has_history", b"has_history", "has_history_state", b"has_history_state", "has_prefix_ages", b"has_prefix_ages", "has_subscriptions", b"has_subscriptions", "has_tasks", b"has_tasks", "held_level", b"held_level", "index", b"index", "is_stopping", b"is_stopping", "lacks_majority", b"lacks_majority", "leader_priority", b"leader_priority", "learner_forwards", b"learner_forwards", "member", b"member", "members", b"members", "removed", b"removed", "ticket", b"ticket", "timeline", b"timeline", "version", b"version", "vote_after_ms", b"vote_after_ms", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__learner_forwards: _TypeAlias = _typing.Literal["learner_forwards"]  # noqa: Y015
     _WhichOneofArgType__learner_forwards: _TypeAlias = _typing.Literal["_learner_forwards", b"_learner_forwards"]  # noqa: Y015

@@ -850,7 +850,8 @@ class PeersServicer:
     def RaiseFeatureLevel(self, request, context):
         """Raises the feature level to the newest one. Members cannot be rolled back to an older release afterwards.
         Permission: the root role.
-        Errors: FAILED_PRECONDITION if a member runs an older release. UNAVAILABLE if a member is unreachable.
+        Errors: FAILED_PRECONDITION if a member runs an older release or has --hold-feature-level. UNAVAILABLE if a member
+        is unreachable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -859,7 +860,8 @@ class PeersServicer:
     def Features(self, request, context):
         """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing
         unless `needed_level` is above the cluster's level.
-        Permission: none, not even a token. Only raising the level with `needed_level` needs an authenticated user.
+        Permission: none, not even a token. A `needed_level` above the cluster's needs an authenticated user, and without
+        `only_check`, one who may write some key.
         Errors: as for RaiseFeatureLevel, if the level has to be raised.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -311,12 +311,14 @@ class PeersStub:
     RaiseFeatureLevel: _grpc.UnaryUnaryMultiCallable[_peer_pb2.RaiseFeatureLevelRequest, _peer_pb2.FeaturesResponse]
     """Raises the feature level to the newest one. Members cannot be rolled back to an older release afterwards.
     Permission: the root role.
-    Errors: FAILED_PRECONDITION if a member runs an older release. UNAVAILABLE if a member is unreachable.
+    Errors: FAILED_PRECONDITION if a member runs an older release or has --hold-feature-level. UNAVAILABLE if a member
+    is unreachable.
     """
     Features: _grpc.UnaryUnaryMultiCallable[_peer_pb2.FeaturesRequest, _peer_pb2.FeaturesResponse]
     """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing
     unless `needed_level` is above the cluster's level.
-    Permission: none, not even a token. Only raising the level with `needed_level` needs an authenticated user.
+    Permission: none, not even a token. A `needed_level` above the cluster's needs an authenticated user, and without
+    `only_check`, one who may write some key.
     Errors: as for RaiseFeatureLevel, if the level has to be raised.
     """
     Backup: _grpc.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]
@@ -369,12 +371,14 @@ class PeersAsyncStub(PeersStub):
     RaiseFeatureLevel: _aio.UnaryUnaryMultiCallable[_peer_pb2.RaiseFeatureLevelRequest, _peer_pb2.FeaturesResponse]  # type: ignore[assignment]
     """Raises the feature level to the newest one. Members cannot be rolled back to an older release afterwards.
     Permission: the root role.
-    Errors: FAILED_PRECONDITION if a member runs an older release. UNAVAILABLE if a member is unreachable.
+    Errors: FAILED_PRECONDITION if a member runs an older release or has --hold-feature-level. UNAVAILABLE if a member
+    is unreachable.
     """
     Features: _aio.UnaryUnaryMultiCallable[_peer_pb2.FeaturesRequest, _peer_pb2.FeaturesResponse]  # type: ignore[assignment]
     """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing
     unless `needed_level` is above the cluster's level.
-    Permission: none, not even a token. Only raising the level with `needed_level` needs an authenticated user.
+    Permission: none, not even a token. A `needed_level` above the cluster's needs an authenticated user, and without
+    `only_check`, one who may write some key.
     Errors: as for RaiseFeatureLevel, if the level has to be raised.
     """
     Backup: _aio.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]  # type: ignore[assignment]
@@ -472,7 +476,8 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_peer_pb2.FeaturesResponse, _abc.Awaitable[_peer_pb2.FeaturesResponse]]:
         """Raises the feature level to the newest one. Members cannot be rolled back to an older release afterwards.
         Permission: the root role.
-        Errors: FAILED_PRECONDITION if a member runs an older release. UNAVAILABLE if a member is unreachable.
+        Errors: FAILED_PRECONDITION if a member runs an older release or has --hold-feature-level. UNAVAILABLE if a member
+        is unreachable.
         """
 
     @_abc_1.abstractmethod
@@ -483,7 +488,8 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_peer_pb2.FeaturesResponse, _abc.Awaitable[_peer_pb2.FeaturesResponse]]:
         """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing
         unless `needed_level` is above the cluster's level.
-        Permission: none, not even a token. Only raising the level with `needed_level` needs an authenticated user.
+        Permission: none, not even a token. A `needed_level` above the cluster's needs an authenticated user, and without
+        `only_check`, one who may write some key.
         Errors: as for RaiseFeatureLevel, if the level has to be raised.
         """
 

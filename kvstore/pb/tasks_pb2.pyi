@@ -1634,7 +1634,7 @@ class TaskListRequest(_message.Message):
     until_ms: _builtins.int
     """Only tasks that were submitted before this Unix time. 0: no limit."""
     text: _builtins.str
-    """Only tasks whose id or payload contains this text."""
+    """Only tasks whose id or payload contains this text. A generated id matches only at its start."""
     def __init__(
         self,
         *,

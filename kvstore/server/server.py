@@ -306,7 +306,7 @@ class KvServer:
         Each proposal's `done` is called exactly once, on the loop, and possibly before this method returns.
         """
         if not self.features.has_level:
-            proposals = self.features.hold_tagged(proposals)
+            proposals = self.features.hold_back(proposals)
         if self._batcher.add(proposals, self.now()):
             self.node.wake()
 

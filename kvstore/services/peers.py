@@ -2,10 +2,10 @@
 
 from collections.abc import AsyncIterator
 from contextlib import aclosing
-from typing import Any
+from typing import Any, Final
 
 from kvstore.common.idempotency import RETENTION_MS
-from kvstore.errors import MEMBER_NOT_FOUND
+from kvstore.errors import MEMBER_NOT_FOUND, PERMISSION_DENIED
 from kvstore.mvcc import schema
 from kvstore.pb import peer_pb2 as pb
 from kvstore.pb.peer_pb2_grpc import PeersServicer
@@ -15,6 +15,9 @@ from kvstore.server.members.features import VOTER_TARGET
 from kvstore.server.server import KvServer
 from kvstore.services.downloads import until_stalled
 from kvstore.services.permissions import check, check_root, identify, while_allowed
+
+# Clients that predate `only_check` need at most this level, and go on only if their query has raised the cluster to it.
+RAISED_BY_QUERY_MAX: Final = schema.LEVEL_WORKFLOWS
 
 
 class PeersService(PeersServicer):
@@ -54,13 +57,21 @@ class PeersService(PeersServicer):
     async def Features(self, request: pb.FeaturesRequest, context: Any) -> pb.FeaturesResponse:
         server = self._server
         await server.features.catch_up()
-        if server.store.feature_level < request.needed_level <= schema.LEVEL_NEWEST:
-            check(server.store.auth.refuse_user(identify(server, context)))
-            await server.features.require_level(f"feature level {request.needed_level}", request.needed_level)
+        needed, usable = request.needed_level, 0
+        if server.store.feature_level < needed <= schema.LEVEL_NEWEST:
+            table, who = server.store.auth, identify(server, context)
+            check(table.refuse_user(who))
+            if request.only_check or needed > RAISED_BY_QUERY_MAX:
+                await server.features.check_raising(f"feature level {needed}")
+                usable = schema.LEVEL_NEWEST
+            else:
+                check(PERMISSION_DENIED if table.enabled and not table.may_write_something(who.user) else None)
+                await server.features.require_level(f"feature level {needed}", needed, who.user)
         level = server.store.feature_level
         return pb.FeaturesResponse(
             header=server.header_message(0),
             level=level,
+            usable_level=max(level, usable),
             log_time_ms=server.log_time() // 1_000_000,
             retention_ms=RETENTION_MS if level >= schema.LEVEL_WRITES else 0,
             max_txn_ops=server.config.max_txn_ops,
@@ -69,7 +80,9 @@ class PeersService(PeersServicer):
 
     async def RaiseFeatureLevel(self, request: pb.RaiseFeatureLevelRequest, context: Any) -> pb.FeaturesResponse:
         await check_root(self._server, context)
-        await self._server.features.require_level(f"feature level {schema.LEVEL_NEWEST}")
+        await self._server.features.require_level(
+            f"feature level {schema.LEVEL_NEWEST}", user=identify(self._server, context).user
+        )
         await self._server.versions.advance()
         return await self.Features(pb.FeaturesRequest(), context)
 

@@ -4,7 +4,6 @@ from typing import Any
 
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.topics import topic_key
-from kvstore.mvcc import schema
 from kvstore.pb import quota_pb2 as pb
 from kvstore.pb.quota_pb2_grpc import QuotasServicer
 from kvstore.rpc.server.generated import ContextCaller
@@ -37,13 +36,9 @@ class QuotaService(QuotasServicer):
         )
 
     async def Set(self, request: pb.SetQuotaRequest, context: Any) -> pb.SetQuotaResponse:
-        if request.HasField("topic"):
-            await self._server.features.require_level("topic limits", schema.LEVEL_TRANSACTIONS)
-        await self._server.features.require_level("quotas", schema.LEVEL_WRITES)
         return pb.SetQuotaResponse.FromString(await self._propose(pb.QuotaCommand(set=request), context))
 
     async def Remove(self, request: pb.RemoveQuotaRequest, context: Any) -> pb.RemoveQuotaResponse:
-        await self._server.features.require_level("quotas", schema.LEVEL_WRITES)
         return pb.RemoveQuotaResponse.FromString(await self._propose(pb.QuotaCommand(remove=request), context))
 
     async def _propose(self, command: pb.QuotaCommand, context: Any) -> bytes:

@@ -17,9 +17,8 @@ from kvstore import errors
 from kvstore.auth.requests import refuse_txn
 from kvstore.auth.table import NOBODY
 from kvstore.common.key_ranges import range_bounds
-from kvstore.common.transactions import AnyTxn, all_ops, has_signals, keeps_ttl, txn_of
+from kvstore.common.transactions import AnyTxn, all_ops, keeps_ttl, txn_of
 from kvstore.errors import Code, KvError
-from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.entry_cost import EntryCost
 from kvstore.mvcc.reads.meter import Meter
@@ -53,11 +52,6 @@ _MESSAGES: Final[dict[Op, Any]] = {
     Op.TXN: TxnRequest,
     Op.KEYS: KeysOp,
 }
-_FEATURES: Final = {
-    schema.LEVEL_WRITES: "TTLs and increments",
-    schema.LEVEL_TRANSACTIONS: "keep_ttl, or TTLs and increments together with tasks,",
-    schema.LEVEL_WORKFLOWS: "signals",
-}
 
 
 @final
@@ -90,11 +84,10 @@ class Writes:
                     writes.append((call, (txn, is_costly)))
         if self._server.quota.tight:
             writes = [(call, one) for call, one in writes if self._has_space(call, one[0])]
-        level = schema.LEVEL_WRITES if op is Op.KEYS else 0
         admitted = [
             call
             for call, (txn, is_costly) in writes
-            if self.admit(call, [txn], is_costly, level, partial(self.propose, op, [call], arm))
+            if self.admit(call, [txn], is_costly, partial(self.propose, op, [call], arm))
         ]
         self.propose(op, admitted, arm)
         return reads
@@ -112,13 +105,12 @@ class Writes:
         call.fail(errors.NO_SPACE)
         return False
 
-    def admit(self, call: Call, txns: Sequence[AnyTxn], is_costly: bool, level: int, later: Callable[[], None]) -> bool:
+    def admit(self, call: Call, txns: Sequence[AnyTxn], is_costly: bool, later: Callable[[], None]) -> bool:
         """Return whether a call with these valid txns may be proposed at once.
 
         If not, the call is either refused, or checked further in the background and then proposed through `later`.
 
         is_costly: whether `check_txn` has returned True for any of the txns.
-        level: the feature level that this kind of call needs.
         """
         try:
             for txn in txns:
@@ -126,15 +118,12 @@ class Writes:
                     self._check_deletes(call, txn)
                 if keeps_ttl(txn):
                     _check_kept_ttls(txn)
-                    level = max(level, schema.LEVEL_TRANSACTIONS)
-                if has_signals(txn):
-                    level = schema.LEVEL_WORKFLOWS
         except KvError as error:
             call.fail(error)
             return False
-        if not is_costly and self._server.store.feature_level >= level:
+        if not is_costly:
             return True
-        self._background.start(self._admit_slowly(call, txns if is_costly else [], level, later))
+        self._background.start(self._admit_slowly(call, txns, later))
         return False
 
     def propose(self, op: Op, calls: list[Call], arm: bytes = b"") -> None:
@@ -186,24 +175,15 @@ class Writes:
                     "writes; delete in chunks, as `kvctl del --chunk-size` does",
                 )
 
-    async def _admit_slowly(self, call: Call, costly: Sequence[AnyTxn], level: int, later: Callable[[], None]) -> None:
+    async def _admit_slowly(self, call: Call, costly: Sequence[AnyTxn], later: Callable[[], None]) -> None:
         with fail_on_error(call, "could not measure a transaction"):
             async with self._slots:
-                cost = await self._measure(
-                    [txn for txn in costly if not call.cancelled and self._is_permitted(call, txn)]
-                )
-            # The cost limits need a higher feature level. Raising the level rules out a downgrade, so do it only if
-            # this request could hit those limits.
-            is_limited = cost.compares.exceeds_share or cost.copies.exceeds_share
-            if level:
-                await self._server.features.require_level(_FEATURES[level], level)
-            elif is_limited and self._server.store.feature_level < schema.LEVEL_GUARDED:
-                await self._server.features.prefer_level()
+                await self._measure([txn for txn in costly if not call.cancelled and self._is_permitted(call, txn)])
             if not call.cancelled:
                 later()
 
-    async def _measure(self, txns: Sequence[AnyTxn]) -> EntryCost:
-        """Return what the txns would cost in apply on the current state. Raises KvError if that is too much."""
+    async def _measure(self, txns: Sequence[AnyTxn]) -> None:
+        """Raise KvError if the txns would cost too much in apply on the current state."""
         store, cost = self._server.store, EntryCost()
         try:
             with store.view() as view, Meter(store.responses, cost.ranges) as meter:
@@ -213,7 +193,6 @@ class Writes:
             if error == errors.RESPONSE_MEMORY_FULL or error.message.startswith(errors.NOT_APPLIED):
                 raise
             raise errors.not_applied(error.message.removeprefix("kvstore: ")) from None
-        return cost
 
 
 def _check_kept_ttls(txn: AnyTxn) -> None:

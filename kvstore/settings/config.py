@@ -103,6 +103,7 @@ class ServerConfig:
     autopilot: bool = True
     voters_max: int = 7
     leader_priority: int = 0
+    hold_feature_level: bool = False
     replace_after: float = 300.0  # seconds that a voter must be unreachable before it is replaced; 0: never
     initial_cluster_token: str = "etcd-cluster"
     heartbeat_interval: int = 100  # milliseconds; also the length of a Raft tick
@@ -424,6 +425,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         demoted_forwards=values.boolean("learner-forwards"),
         autopilot=values.boolean("autopilot"),
         voters_max=values.integer("voters-max", 1, 100),
+        hold_feature_level=values.boolean("hold-feature-level"),
         leader_priority=values.integer("leader-priority", 0, 1000),
         replace_after=values.seconds("replace-after"),
         initial_cluster_token=values.text("initial-cluster-token"),

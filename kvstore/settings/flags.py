@@ -245,6 +245,13 @@ _CLUSTERING: Final = [
         "This member's priority as the leader, from 0 to 1000. The leader hands over to a voter with a higher "
         "priority once that voter has been healthy and caught up for 10 seconds, or longer after a recent handover.",
     ),
+    Setting(
+        "hold-feature-level",
+        "bool",
+        "false",
+        "Keep an upgraded cluster at its feature level, so that all members can be rolled back. While any member has "
+        "this setting, requests that need a higher level are refused. A new cluster still starts at the newest level.",
+    ),
 ]
 
 _SECURITY: Final = [

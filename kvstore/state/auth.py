@@ -97,16 +97,21 @@ _RULES: Final[dict[str, Rule]] = {
 }
 
 
+def refuse_at_once(table: AuthTable, who: Identity, request: Request, txn: AnyTxn | None) -> KvError | None:
+    """The part of `refuse` that needs no state but the users and roles."""
+    rule = _RULES.get(request.WhichOneof("op") or "")
+    if rule is None:
+        return errors.PERMISSION_DENIED
+    return rule(table, who, request) or (None if txn is None else requests.refuse_txn(table, who, txn))
+
+
 async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger: Ledger) -> KvError | None:
     """Return why the request is forbidden, or None. Call this only while authentication is on. Works in slices."""
     table, who = group.auth.table, Identity(request.user, request.auth_revision)
     op = request.WhichOneof("op")
     if op is None:
         return None  # a request type from a newer version; applying it will stop this member
-    rule = _RULES.get(op)
-    if rule is None:
-        return errors.PERMISSION_DENIED
-    refused = rule(table, who, request) or (None if txn is None else requests.refuse_txn(table, who, txn))
+    refused = refuse_at_once(table, who, request, txn)
     if refused is not None or table.is_root(who.user):
         return refused
     is_guarded = group.feature_level >= schema.LEVEL_GUARDED

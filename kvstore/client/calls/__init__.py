@@ -60,19 +60,20 @@ class Calls:
         return self._keys.limits
 
     async def require_level(self, level: int, feature: str, timeout: float | None) -> None:
-        """Raise `UpgradeRequired` if the cluster's feature level is below `level`.
+        """Raise `UpgradeRequired` unless the cluster has this feature level, or the next request can raise it.
 
         Call this before sending a field that an older member would ignore.
         """
         if self._keys.level >= level:
             return
-        reason = "see `kvctl feature-level`"
+        reason, usable = "see `kvctl feature-level`", 0
         try:
-            request = FeaturesRequest(needed_level=level)
-            self._keys.level = (await self.read_small(lambda e: e.peers.Features, request, timeout)).level
+            request = FeaturesRequest(needed_level=level, only_check=True)
+            response = await self.read_small(lambda e: e.peers.Features, request, timeout)
+            self._keys.level, usable = response.level, max(response.level, response.usable_level)
         except (UpgradeRequired, Unimplemented) as error:
             reason = error.message
-        if self._keys.level < level:
+        if usable < level:
             raise UpgradeRequired(
                 f"cannot use {feature}: all members must run kvstore at feature level {level} ({reason})"
             )

@@ -4,9 +4,11 @@ from typing import Annotated
 
 import typer
 
-from kvstore.client.errors import Unavailable, Unimplemented
+from kvstore.client.errors import ClientError, Unavailable, Unimplemented, UpgradeRequired
+from kvstore.common import levels
 from kvstore.kvctl.failures import ExitCode, Failure
-from kvstore.kvctl.session import SimpleOrJson
+from kvstore.kvctl.formats import say
+from kvstore.kvctl.session import Session, SimpleOrJson
 
 
 async def feature_level(
@@ -22,6 +24,7 @@ async def feature_level(
 ) -> None:
     """Show the cluster's feature level, or raise it after an upgrade.
 
+    Below the newest level, it also says whether an older member or --hold-feature-level keeps the cluster there.
     From level 3 on, kvctl and the Python client retry writes when a member fails, without applying any twice.
 
     Examples:
@@ -40,3 +43,16 @@ async def feature_level(
         step = "check the members with `kvctl peers`, and run this command again"
         raise Failure(f"{error.message}; {step}", ExitCode.UNAVAILABLE) from None
     session.show({"level": level}, f"feature level: {level}")
+    if level < levels.NEWEST:
+        await _explain(session)
+
+
+async def _explain(session: Session) -> None:
+    try:
+        await session.client.check_feature_level(levels.NEWEST)
+    except UpgradeRequired as error:
+        say(f"The level stays as it is: {error.message}")
+    except ClientError as error:
+        say(f"Could not check whether the level is held: {error.message}")
+    else:
+        say(f"The level is not held. `--raise`, or a request that needs a newer feature, raises it to {levels.NEWEST}.")

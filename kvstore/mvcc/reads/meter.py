@@ -35,10 +35,6 @@ class Allowance:
         self.keys = keys + self._share[0]
         self.size = size + self._share[1]
 
-    @property
-    def exceeds_share(self) -> bool:
-        return self.keys < self._common[0] or self.size < self._common[1]
-
     def charge(self, keys: int, size: int) -> None:
         """Deduct keys and bytes from the allowance. Raises KvError if it is exceeded."""
         self.keys -= keys

@@ -86,9 +86,9 @@ class Eraser:
 
     # Requests
 
-    async def check_possible(self) -> None:
+    async def check_possible(self, user: str) -> None:
         """Raises KvError if a member runs an older version, or lacks the disk space to rewrite its files."""
-        await self._features.require_level("erasing history", schema.LEVEL_DELIVERY)
+        await self._features.require_level("erasing history", schema.LEVEL_DELIVERY, user)
         for one in await self._ask_all():
             if one.no_room:
                 raise KvError(Code.RESOURCE_EXHAUSTED, f"{one.no_room} (on member {one.name})")

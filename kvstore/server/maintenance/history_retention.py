@@ -42,7 +42,7 @@ class HistoryPruner:
     def __init__(self, replica: Replica, features: FeatureGate) -> None:
         self._replica = replica
         self._features = features
-        self.subscriptions = SubscriptionRetention(replica, features)
+        self.subscriptions = SubscriptionRetention(replica)
         # The history that is kept beyond the policy for subscriptions, for all keys and for single prefixes. Only the
         # leader knows these sizes.
         self._held_bytes = self._prefix_bytes = 0
@@ -90,7 +90,7 @@ class HistoryPruner:
 
     async def set_unread_bytes(self, size: int, user: str, auth_revision: int) -> None:
         """Set the limit that `unread_bytes` returns. Raises KvError."""
-        await self._features.require_level("a limit for unread history", schema.LEVEL_DELIVERY)
+        await self._features.require_level("a limit for unread history", schema.LEVEL_DELIVERY, user)
         command = HistoryCommand(unread_bytes=size)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision)
 

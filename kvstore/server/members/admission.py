@@ -142,7 +142,7 @@ class Admission:
         if not ticket or view.ticket != ticket:
             raise _refused(f"{url} is the address of another new member; correct --initial-advertise-peer-urls")
         level = self._replica.store.feature_level
-        if view.feature_level < level:
+        if max(view.feature_level, view.held_level) < level:
             raise _refused(
                 f"the cluster is at feature level {level}, which the new member's release does not support; "
                 "upgrade the new member"

@@ -8,34 +8,39 @@ A new cluster has the newest level from its first log entry. As long as no reque
 the other members. Unless one of them runs an older release, the leader puts the level at the start of its next entry.
 The decision follows from the log alone, so if that entry is lost with its leader, the next leader decides again.
 
-A cluster that an older release created keeps its level, and can be rolled back, until a request needs the newest level.
+A cluster that an older release created keeps its level, and can be rolled back, until a request needs a higher level
+(level_needs.py). It then moves to the newest one, unless a member has --hold-feature-level.
 At level 0, a feature is enabled if the store format shows that it has been used, or if all members report support for
 it.
 """
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, final
 
 import structlog
+from google.protobuf.message import DecodeError
 
 from kvstore.errors import CANNOT_USE, NO_LEADER, Code, KvError
 from kvstore.mvcc import schema
-from kvstore.pb.command_pb2 import FeatureLevel
+from kvstore.pb.command_pb2 import FeatureLevel, Request
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.background import Background
 from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls, query
+from kvstore.server.members.level_needs import needed_level, refuse_raising
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
-from kvstore.state.command import Op
+from kvstore.state.command import Op, encode_request
 
 log = structlog.get_logger(__name__)
 
 QUERY_SECONDS: Final = 1.0  # timeout for one member's response
 RETRY_SECONDS: Final = 5.0  # minimum time between background attempts
-CHECK_SECONDS: Final = 1.0  # how often a leader at an older level checks whether there are tasks
+CHECK_SECONDS: Final = 60.0  # how often a leader at an older level checks whether the level could be raised
+REMINDER_SECONDS: Final = 3600.0
 BOOTSTRAP_RETRY_SECONDS: Final = 0.05
 BOOTSTRAP_SECONDS: Final = 3.0  # how long a new cluster's first entry waits for a connected member to respond
 
@@ -47,17 +52,13 @@ class Feature:
     name: str  # for error messages
     is_reported: Callable[[MemberView], bool]  # whether a member's response says that it supports the feature
     store_format: int = schema.FORMAT_FEATURE_LEVEL  # a store of this format proves that all members have the feature
-    # If true, try to raise the cluster's feature level first, because the feature is safer at the newest level.
-    prefers_level: bool = False
     # If true, unreachable members are not checked. That is safe only if older releases ignore the feature.
     skips_unreachable: bool = False
 
 
-TASKS: Final = Feature("tasks", lambda view: view.has_tasks, schema.FORMAT_TASKS, prefers_level=True)
+TASKS: Final = Feature("tasks", lambda view: view.has_tasks, schema.FORMAT_TASKS)
 RETENTION: Final = Feature("a retention policy", lambda view: view.has_history, schema.FORMAT_RETENTION)
-CONSUMER_GROUPS: Final = Feature(
-    "consumer groups", lambda view: view.has_subscriptions, schema.FORMAT_SUBSCRIPTIONS, prefers_level=True
-)
+CONSUMER_GROUPS: Final = Feature("consumer groups", lambda view: view.has_subscriptions, schema.FORMAT_SUBSCRIPTIONS)
 PREFIX_RETENTION: Final = Feature(
     "retention by prefix", lambda view: view.has_prefix_ages, schema.FORMAT_PREFIX_RETENTION
 )
@@ -69,7 +70,7 @@ VOTER_TARGET: Final = Feature(
 
 
 def supports_level(view: MemberView) -> bool:
-    return view.feature_level >= schema.LEVEL_NEWEST
+    return max(view.feature_level, view.held_level) >= schema.LEVEL_NEWEST
 
 
 @final
@@ -83,9 +84,6 @@ class FeatureGate:
         self._background = Background()
         self._confirmed: set[Feature] = set()  # the features that all members have reported
         self._poll_at = 0.0  # when `poll` may query the members again
-        self._first_attempt: asyncio.Future[None] | None = None  # done after the first attempt to raise the level
-        self._attempt_at = 0.0  # when `prefer_level` may try again
-        self._not_raised = ""  # why the last attempt failed
         self._bootstrap_term = 0  # the term in which this member last queried the others about the first entry
         self._bootstrap_level: bytes | None = None  # the result of that query, as `first_request` returns it
 
@@ -100,14 +98,14 @@ class FeatureGate:
 
     async def require(self, feature: Feature) -> None:
         """Return if a request that uses `feature` may be proposed. Raises KvError otherwise."""
-        if feature.prefers_level:
-            await self.prefer_level()
         if not self._is_enabled(feature):
             await self._check_members(feature)
+            if not feature.skips_unreachable:
+                self._confirmed.add(feature)
 
     def when_enabled(self, feature: Feature, proceed: Callable[[], None], refuse: Callable[[KvError], None]) -> None:
-        """Like `require`, but with callbacks. At the newest level, `proceed` is called before this method returns."""
-        if self.has_level:
+        """Like `require`, but with callbacks. If the feature is enabled, `proceed` is called before this returns."""
+        if self._is_enabled(feature):
             proceed()
             return
 
@@ -146,8 +144,8 @@ class FeatureGate:
                 raise _refusal(Code.UNAVAILABLE, feature, f"{name} is unreachable and may run an older release")
             if view is not None and not feature.is_reported(view):
                 raise _refusal(Code.FAILED_PRECONDITION, feature, f"{name} runs an older release; upgrade it")
-        if not feature.skips_unreachable:
-            self._confirmed.add(feature)
+            if view is not None and view.held_level and feature.is_reported is supports_level:
+                raise _held(feature, name)
 
     async def catch_up(self) -> None:
         """Wait until this member has caught up after its start, so that it knows the feature level. Raises KvError."""
@@ -159,80 +157,89 @@ class FeatureGate:
 
     # Raising the level of an existing cluster
 
-    async def require_level(self, name: str, level: int = schema.LEVEL_NEWEST) -> None:
-        """If the cluster's feature level is below `level`, raise it to the newest level. Raises KvError on failure."""
-        if self._replica.store.feature_level >= level:
-            return
+    async def check_raising(self, name: str) -> None:
+        """Raise KvError unless the cluster has the newest level or can be raised to it. `name` is what needs it.
+
+        The result is never cached, because a member may be rolled back as long as the level has not been raised.
+        """
         feature = Feature(name, supports_level)
         await self.catch_up()
+        if self._replica.config.hold_feature_level and not self.has_level:
+            raise _held(feature, self._peers.name_of(self._replica.member_id))
         # Only members that have started can be queried. The loop below fails if any other member exists.
         queried = {member.id for member in self._peers.table() if member.name}
         await self._check_members(feature)
-        # Do not cache the result: if the proposal fails, a member may be downgraded before the retry.
-        self._confirmed.discard(feature)
-        if self.has_level:
-            return
-        for member in self._peers.table():
+        for member in () if self.has_level else self._peers.table():
             if member.id not in queried:
                 raise _refusal(Code.UNAVAILABLE, feature, f"{member.id:x} has not started yet")
-        await self._replica.propose_one(Op.FEATURE_LEVEL, _NEWEST)
-        log.info("raised the feature level", level=schema.LEVEL_NEWEST)
 
-    def hold_tagged(self, proposals: list[Proposal]) -> list[Proposal]:
-        """Return the proposals that may be proposed now.
+    async def require_level(self, name: str, level: int = schema.LEVEL_NEWEST, user: str = "") -> None:
+        """If the cluster's feature level is below `level`, raise it to the newest level. Raises KvError on failure.
 
-        Proposals with an idempotency key are held back, and proposed once the cluster is at LEVEL_WRITES.
+        The caller must have checked that `user` may do what needs the level.
         """
-        held = [one for one in proposals if one.idempotency_tag]
-        if not held or self._replica.store.feature_level >= schema.LEVEL_WRITES:
-            return proposals
-
-        async def propose() -> None:
-            try:
-                await self.require_level("idempotency keys", schema.LEVEL_WRITES)
-            except KvError as error:
-                for one in held:
-                    one.done(error)
-            else:
-                self._replica.propose(held)
-
-        self._background.start(propose())
-        return [one for one in proposals if not one.idempotency_tag]
-
-    async def prefer_level(self) -> None:
-        """Try to raise the level for a request that works at any level but is safer at the newest.
-
-        Only the first attempt is awaited, so a member that is old or down does not slow such requests down.
-        """
-        if self.has_level:
+        if self._replica.store.feature_level < level:
+            await self.catch_up()
+        if self._replica.store.feature_level >= level:
             return
-        if self._first_attempt is None:
-            self._first_attempt = asyncio.get_running_loop().create_future()
-        if self._replica.now() >= self._attempt_at:
-            self._attempt_at = self._replica.now() + RETRY_SECONDS
-            self._background.start(self._try_level(self._first_attempt))
-        await asyncio.shield(self._first_attempt)
+        await self.check_raising(name)
+        if not self.has_level:
+            await self._replica.propose_one(Op.FEATURE_LEVEL, _NEWEST)
+            log.info("raised the feature level", feature_level=schema.LEVEL_NEWEST, user=user, needed_for=name)
 
-    async def _try_level(self, attempt: "asyncio.Future[None]") -> None:
+    def hold_back(self, proposals: list[Proposal]) -> list[Proposal]:
+        """Return the proposals that the cluster's level allows. The others are proposed once it has been raised."""
+        store, allowed = self._replica.store, []
+        held: dict[tuple[int, str, str], list[Proposal]] = {}
+        for one in proposals:
+            level, name = 0, ""
+            if one.op in (Op.TASK, Op.KEYS, Op.QUOTA) or (
+                one.idempotency_tag and store.feature_level < schema.LEVEL_WRITES
+            ):
+                with suppress(DecodeError):  # apply reports a malformed request
+                    level, name = needed_level(store, _request_of(one), bool(one.idempotency_tag))
+            if level <= store.feature_level:
+                allowed.append(one)
+            else:
+                held.setdefault((level, name, one.user), []).append(one)
+        for (level, name, _), waiting in held.items():
+            self._background.start(self._raise_for(waiting, name, level))
+        return allowed
+
+    async def _raise_for(self, proposals: list[Proposal], name: str, level: int) -> None:
+        replica, waiting = self._replica, proposals
         try:
-            await self.require_level(f"feature level {schema.LEVEL_NEWEST}")
+            await self.catch_up()
+            if replica.store.feature_level < level:
+                await replica.linearizable()  # judge by the current permissions
+                refusals = [
+                    (one, refuse_raising(replica.store, replica.tasks.ledger, _request_of(one))) for one in waiting
+                ]
+                waiting = [one for one, refused in refusals if refused is None]
+                for one, refused in refusals:
+                    if refused is not None:
+                        one.done(refused)
+            if waiting:
+                await self.require_level(name, level, waiting[0].user)
         except KvError as error:
-            if error.message != self._not_raised:
-                log.info("cannot raise the feature level yet", reason=error.message)
-            self._not_raised = error.message
-        finally:
-            if not attempt.done():
-                attempt.set_result(None)
+            for one in waiting:
+                one.done(error)
+        else:
+            replica.propose(waiting)
 
     async def run(self) -> None:
-        """While this member leads a cluster that has tasks, try to raise the feature level.
-
-        Client requests normally raise the level, but timers and subscriptions can run without any such request.
-        """
+        """While this member leads a cluster whose upgrade is complete but for the level, remind the operator."""
         while not self.has_level:
-            if self._replica.leads and self._replica.store.task_bytes:
-                await self.prefer_level()
             await asyncio.sleep(CHECK_SECONDS)
+            if self._replica.leads and not self.has_level:
+                with suppress(KvError):
+                    await self.check_raising("")
+                    log.warning(
+                        "all members are upgraded, but the newest features and protections are off; "
+                        "run `kvctl feature-level --raise` once you no longer need to roll back",
+                        feature_level=self._replica.store.feature_level,
+                    )
+                    await asyncio.sleep(REMINDER_SECONDS)
 
     async def stop(self) -> None:
         await self._background.stop()
@@ -281,6 +288,15 @@ class FeatureGate:
 
 def _refusal(code: Code, feature: Feature, reason: str) -> KvError:
     return KvError(code, f"{CANNOT_USE}{feature.name} yet: member {reason}")
+
+
+def _held(feature: Feature, member: str) -> KvError:
+    reason = "holds the feature level so that the upgrade can be undone; restart it without --hold-feature-level"
+    return _refusal(Code.FAILED_PRECONDITION, feature, f"{member} {reason}")
+
+
+def _request_of(proposal: Proposal) -> Request:
+    return Request.FromString(encode_request(proposal.op, proposal.raw, 0, 0, 0, proposal.user, proposal.auth_revision))
 
 
 async def query_members(calls: LeaderCalls, peers: Peers, members: Iterable[int]) -> dict[int, MemberView | None]:

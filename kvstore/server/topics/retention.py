@@ -34,7 +34,6 @@ from kvstore.pb.tasks_pb2 import (
     TasksChecked,
     TasksFeed,
 )
-from kvstore.server.members.features import FeatureGate
 from kvstore.server.replica import Replica
 from kvstore.server.topics.backlog import Search, may_hide_unread, oldest_dead_letter, queued, search_all
 from kvstore.server.topics.prefix_holds import Hold, PrefixHolds
@@ -85,9 +84,8 @@ class _Progress:
 
 @final
 class SubscriptionRetention:
-    def __init__(self, replica: Replica, features: FeatureGate) -> None:
+    def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._features = features
         self._behind: set[str] = set()  # the queues of the subscriptions that wait for `catch_up`
         self._catching_up = asyncio.Lock()
         self.oldest = ""  # the subscription that held back the most history at the last pruning
@@ -123,7 +121,7 @@ class SubscriptionRetention:
         allowed = self.prefixes.lowered(due.held([hold[:3] for hold in holds if hold not in kept]).raised(floor), due)
         self.oldest = next((name for revision, low, high, name in holds if revision < due.highest(low, high)), "")
         horizon = allowed.raised(store.horizon)
-        if await self._can_record(found, horizon):
+        if self._can_record:
             await self._record(found, due.raised(horizon), horizon)
         return allowed
 
@@ -179,7 +177,7 @@ class SubscriptionRetention:
                 queues, self._behind = self._behind, set()
                 horizon = self._replica.store.horizon
                 found = await self._examine(queues, horizon, 1)
-                if await self._can_record(found, horizon):
+                if self._can_record:
                     await self._record(found, horizon, horizon)
                 else:
                     await self._move_groups(found, horizon)
@@ -187,13 +185,9 @@ class SubscriptionRetention:
         if source is not None and self.is_behind(source):
             raise CHANGED.fresh()
 
-    async def _can_record(self, found: Sequence[_Progress], horizon: Horizon) -> bool:
-        """Whether the feature level allows recording gaps in the log.
-
-        Raising the level rules out a downgrade, so this method tries to raise it only if there is a gap to record.
-        """
-        if any(one.pending < horizon.highest(*one.bounds) for one in found):
-            await self._features.prefer_level()
+    @property
+    def _can_record(self) -> bool:
+        """Whether the feature level allows recording gaps in the log."""
         return self._replica.store.feature_level >= schema.LEVEL_DELIVERY
 
     async def _move_groups(self, found: Sequence[_Progress], horizon: Horizon) -> None:

@@ -173,7 +173,7 @@ class HistoryService(HistoryServicer):
         wanted = pb.Erasure(
             key=request.key, range_end=request.range_end, revision=request.revision or store.current_revision
         )
-        await server.eraser.check_possible()
+        await server.eraser.check_possible(who.user)
         response = await preview(store, wanted)
         tag = idempotency_tag_of(ContextCaller(context), b"erase", request.SerializeToString())
         erasure = wanted if request.dry_run else await server.eraser.propose(wanted, who, tag)

@@ -17,10 +17,9 @@ from kvstore.common.task_rules import (
     handler_problem,
     is_record,
     new_id,
-    newest_option,
 )
 from kvstore.common.transactions import TASKS_MAX, AnyTxn, txn_of
-from kvstore.errors import CANNOT_USE, Code, KvError
+from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import (
@@ -89,11 +88,6 @@ def check_id(id_: str) -> None:
 
 def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
     """Run the checks that apply skips at older feature levels. Call it before proposing. Raises KvError."""
-    level, field = _newest_field(command)
-    if store.feature_level < level:
-        raise KvError(
-            Code.FAILED_PRECONDITION, f"{CANNOT_USE}{field} yet: it needs feature level {level}; upgrade all members"
-        )
     if store.feature_level < schema.LEVEL_TASK_INDEX:
         for task in with_handlers([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task]):
             if task.trace_context:  # clearing a field of an absent schedule would make the command set one
@@ -107,22 +101,6 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
         if refused is not None:
             raise refused.fresh()
         check_room(command, rows, ledger)
-
-
-def _newest_field(command: TaskCommand) -> tuple[int, str]:
-    """Return the feature level that the command needs and the field that needs it, or (0, "")."""
-    used = {
-        (schema.LEVEL_TRANSACTIONS, "dismiss"): command.cancel.dismiss,
-        (schema.LEVEL_TRANSACTIONS, "skip_duplicates"): command.submit.skip_duplicates,
-        (schema.LEVEL_TRANSACTIONS, "owner"): bool(command.set_schedule.owner or command.delete_schedule.owner),
-        (schema.LEVEL_TRANSACTIONS, "if_timer"): bool(command.set_schedule.if_timer),
-        (schema.LEVEL_WORKFLOWS, "workflows"): command.complete.HasField("checkpoint"),
-        (schema.LEVEL_RUN_STATUS, "the status of a run"): command.complete.checkpoint.is_status,
-        (schema.LEVEL_RUN_STATUS, "from_entry"): bool(command.retry.from_entry),
-        (schema.LEVEL_TASK_INDEX, "if_state"): bool(command.cancel.if_state),
-    }
-    option = newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
-    return max([option, *[field for field, is_used in used.items() if is_used]])
 
 
 def _check_not_dropped(rows: TaskRows, tasks: Sequence[Task]) -> None:

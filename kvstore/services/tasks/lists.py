@@ -10,7 +10,7 @@ from typing import Final, final
 
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import message_prefixes
+from kvstore.common.task_rules import GENERATED_ID, message_prefixes
 from kvstore.errors import AUTH_OLD_REVISION, CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
@@ -78,7 +78,7 @@ class Lists:
         auth = self._store.auth
         check(auth.refuse_stale(who) if auth.enabled else None)
         if self._store.feature_level < schema.LEVEL_TASK_INDEX:
-            raise _no_index(f"they need feature level {schema.LEVEL_TASK_INDEX}; upgrade all members")
+            raise _no_index(f"they need feature level {schema.LEVEL_TASK_INDEX}; see `kvctl feature-level`")
         for _ in range(INDEX_POLLS):
             if has_index(self._server):
                 return cache(lambda queue: refuse_queue(auth, who, queue) is None)
@@ -211,8 +211,10 @@ def _bounds(request: TaskListRequest, offset: int) -> tuple[bytes, bytes]:
 
 def _matches(request: TaskListRequest, status: TaskStatus) -> bool:
     task, text = status.task, request.text
-    if text and not (text in task.id or any(one.encode() in task.payload for one in (text, json.dumps(text)[1:-1]))):
-        return False
+    if text and not any(one.encode() in task.payload for one in (text, json.dumps(text)[1:-1])):
+        # A number such as 1042 occurs by chance in the random part of many ids.
+        if not (task.id.startswith(text) or text in GENERATED_ID.sub("", task.id)):
+            return False
     return (
         request.queue in ("", task.queue)
         and request.state in (0, status.state)

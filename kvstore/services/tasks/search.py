@@ -14,6 +14,7 @@ from kvstore.state.tasks.timer_rows import NEVER
 
 _STORED: Final = (WAITING, DELAYED, DONE, FAILED, CANCELLED, BLOCKED, DONE + index.PRUNABLE, CANCELLED + index.PRUNABLE)
 _QUEUE_AT: Final = len(schema.TASK + index.series(DONE, index.ALL, "")) - 1  # where a row's queue begins
+_AHEAD: Final = 32  # rows of a series that are read with one seek
 END: Final = b"\xff"  # sorts after every position
 
 
@@ -39,6 +40,12 @@ class Search:
 
     def _first(self, low: bytes, high: bytes) -> bytes | None:
         return self._view.scan(low, high).first()
+
+    def _next_rows(self, low: bytes, high: bytes, left: int) -> list[bytes]:
+        """Return some of the rows from `low` on, of which there are at most `left`, in reverse order."""
+        if left > 1:
+            return self._view.scan(low, high).keys(min(left - 1, _AHEAD))[::-1]
+        return [row] if left and (row := self._first(low, high)) is not None else []
 
     def stored_series(self, head: bytes) -> Iterator[tuple[bytes, str, bytes]]:
         """Yield each series whose rows begin with `head`: its prefix, its queue, and its newest position."""
@@ -71,18 +78,21 @@ class Search:
     async def newest_first(
         self, selected: bytes, low: bytes, high: bytes, may_read: Callable[[str], bool]
     ) -> AsyncIterator[bytes]:
-        """Yield the positions in [low, high) of a selection's tasks. It costs a seek for each series and each task."""
+        """Yield the positions in [low, high) of a selection's tasks. It costs at least a seek for each series."""
         heap = [(one, b"", 1) for one in await self._running_positions(selected, may_read) if low <= one < high]
         for series, queue, count in self._series(selected):
             if may_read(queue) and (row := self._first(series + low, series + high)) is not None:
                 heap.append((row[len(series) :], series, count))
             await self._budget.pause_if_spent()
         heapify(heap)
+        ahead: dict[bytes, list[bytes]] = {}  # by series: the rows that have been read ahead
         while heap:
             position, series, count = heap[0]
             yield position
-            if count > 1 and (row := self._first(series + position + b"\0", series + high)) is not None:
-                heapreplace(heap, (row[len(series) :], series, count - 1))
+            following = ahead.get(series) or self._next_rows(series + position + b"\0", series + high, count - 1)
+            if following:
+                ahead[series] = following
+                heapreplace(heap, (following.pop()[len(series) :], series, count - 1))
             else:
                 heappop(heap)
             await self._budget.pause_if_spent()

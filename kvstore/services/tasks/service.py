@@ -13,7 +13,6 @@ from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb import tasks_pb2 as pb
-from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import TaskState
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
@@ -144,10 +143,7 @@ class TaskService:
         if not txns:
             return True
         is_costly = any(check_txn(txn, None) for txn in txns)
-        level = schema.LEVEL_TRANSACTIONS if any(isinstance(txn, KeysTxnRequest) for txn in txns) else 0
-        return self._writes.admit(
-            call, txns, is_costly, level, partial(self._propose_admitted, name, [(call, request)])
-        )
+        return self._writes.admit(call, txns, is_costly, partial(self._propose_admitted, name, [(call, request)]))
 
     def _propose_admitted(self, name: str, admitted: list[tuple[Call, Any]]) -> None:
         proposals: list[Proposal] = []

@@ -259,8 +259,7 @@ class Dispatcher:
         A key is busy if it has more queued messages than the whole group finishes between two polls. Each deferred key
         costs an extra pass over the history. With this threshold, fast groups avoid that cost.
         """
-        store, features = self._server.store, self._server.features
-        await features.prefer_level()
+        store = self._server.store
         self._calm = CALM_POLLS
         if store.feature_level < schema.LEVEL_DELIVERY:
             return

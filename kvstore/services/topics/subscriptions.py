@@ -31,7 +31,7 @@ from kvstore.services.topics.lag import LagMeter
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
 from kvstore.state.tasks.consumer_groups import NO_SUBSCRIPTION, OPTIONS, updated
-from kvstore.state.tasks.permissions import refuse, refuse_work_guarded
+from kvstore.state.tasks.permissions import refuse, refuse_change, refuse_work_guarded
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import SECOND
@@ -91,21 +91,19 @@ class SubscriptionService:
         server, wanted = self._server, request.subscription
         request.DiscardUnknownFields()
         fill_in(wanted)
-        if wanted.is_ordered and request.keep:
-            await server.features.prefer_level()
-        else:
+        if not (wanted.is_ordered and request.keep):
             await server.features.require(CONSUMER_GROUPS)
         if request.from_time or request.from_revision or foreign_syntax(wanted.pattern) or not self._has_level:
             await server.linearizable()
             self._check_against_store(call, request)
         if not self._has_level:
-            # Ordered subscriptions cannot be registered until all members are upgraded. Report success anyway, since
+            # Ordered subscriptions cannot be registered below LEVEL_DELIVERY. Report success anyway, since
             # the subscriber works without a registration.
             if wanted.is_ordered and request.keep:
                 self._tasks.reply(call, pb.TaskSetSubscriptionResponse())
                 return
             if wanted.is_ordered or (not request.keep and self._is_unregistered(wanted.name)):
-                await server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
+                await self._require_ordered(call, wanted.name)
             else:
                 self._complete_for_older_members(request)
         command = TaskCommand(set_subscription=request)
@@ -113,6 +111,11 @@ class SubscriptionService:
         [result] = await self._propose(call, command)
         await self._wait_cleared(wanted.name)
         call.reply(server.header(result.revision) + result.body + (self._pause_of(wanted.name) if result.body else b""))
+
+    async def _require_ordered(self, call: Call, name: str) -> None:
+        who = self._tasks.identify(call)
+        check(refuse_change(self._server.store.auth, who, SUBSCRIPTION_QUEUE + name))
+        await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY, who.user)
 
     def _pause_of(self, name: str) -> bytes:
         """Return the encoded response field that tells a new subscriber that its queue is paused, or b""."""
@@ -193,7 +196,7 @@ class SubscriptionService:
         check_size("the name of a subscription", request.name, NAME_BYTES_MAX)
         await self._server.features.require(CONSUMER_GROUPS)
         if self._is_unregistered(request.name):
-            await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
+            await self._require_ordered(call, request.name)
         # From LEVEL_DELIVERY on, apply removes the unfinished messages, so cancel only the dead letters here.
         # Cancelling the others could affect a new subscription with the same name.
         state = pb.FAILED if self._has_level else pb.UNKNOWN
@@ -219,7 +222,6 @@ class SubscriptionService:
         request.attempts = min(request.attempts, 2**31)
         if not self._server.quota.can_drain:
             raise NO_SPACE.fresh()
-        await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY)
         await self._propose(call, TaskCommand(add_dead_letter=request))
         self._tasks.reply(call, pb.TaskAddDeadLetterResponse())
 

@@ -21,10 +21,6 @@ const GENERATED_ID = /^[0-9a-f]{32}$/;
 const FILTERS = ["queue", "state", "name", "parent", "since", "until", "text"];
 const UNITS = { s: 1e3, m: 6e4, min: 6e4, h: 36e5, d: 864e5 };
 
-/** True if the search text is only in the middle of a generated ID, as "1042" is in one of about 4,000. */
-const isChance = ({ id, payload }, text) =>
-  GENERATED_ID.test(id) && id.indexOf(text) > 0 && !fromBase64(payload).includes(text);
-
 export class TaskList {
   listing = null;
   queues = [];
@@ -59,7 +55,7 @@ export class TaskList {
     const { state, since, until, ...others } = this.filters;
     const times = { since_ms: since || 0, until_ms: until || 0 };
     const request = { ...others, ...times, state: state || 0, only_workflows: this.name === "runs" };
-    return new Listing(request, ({ task }) => this.group !== null || !(isMessage(task) || isChance(task, others.text)));
+    return new Listing(request, ({ task }) => this.group !== null || !isMessage(task));
   }
 
   reload = () => ((this.dueAt = 0), this.read());

@@ -11,9 +11,11 @@ from kvstore.auth.settings import AuthSettings
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.history.pruning import Compactor
+from kvstore.mvcc.schema import LEVEL_NEWEST
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import WatchHub, WatchLimits
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.rpc import make_server
 from kvstore.server.auth import Auth
 from kvstore.server.leases import Leases
@@ -88,6 +90,7 @@ class FakeServer:
             heartbeat_interval=election_timeout // 10,
             request_timeout=5.0,
             lease_checkpoint=False,
+            hold_feature_level=False,
             backup_dir=None,
             data_dir=path,
             enable_grpc_reflection=False,
@@ -172,6 +175,7 @@ class FakeServer:
         return pb.PutResponse(header=self.header_message(revision)).SerializeToString()
 
     def propose(self, proposals: list[Proposal]) -> None:
+        proposals = proposals if self.features.has_level else self.features.hold_back(proposals)
         self.proposed += proposals
         for proposal in proposals:
             if self.write_error is not None:
@@ -266,10 +270,10 @@ class FakeServer:
 class RunningMember:
     """Runs a FakeServer with all services: `async with RunningMember(path) as member` gives `.server` and `.url`."""
 
-    def __init__(self, path: Path, front: str | None = None, **options: Any) -> None:
+    def __init__(self, path: Path, front: str | None = None, level: int = LEVEL_NEWEST, **options: Any) -> None:
         self.server = FakeServer(path, **options)
         self.url = ""
-        self._front = front
+        self._front, self._level = front, level
 
     async def __aenter__(self) -> "RunningMember":
         self._rpc = make_server(front=self._front)
@@ -277,6 +281,9 @@ class RunningMember:
         self._services = register(self._rpc, self.server)  # type: ignore[arg-type]
         self._services.start()
         await self.server.leases.load()
+        if self.server.store.feature_level < self._level:
+            await self.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=self._level).SerializeToString())
+            self.server.entries, self.server.proposed = 0, []
         clock = TaskClock(self.server, self.server.tasks)  # type: ignore[arg-type]
         works = (self.server.leases.run_keep_alives(), self.server.leases.run_time(), clock.run())
         self._tasks = [asyncio.create_task(work) for work in works]

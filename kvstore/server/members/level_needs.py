@@ -1,0 +1,81 @@
+"""Which feature level a client's request needs, and whether its user may make the cluster raise the level for it.
+
+Raising the level rules out a rollback. So a request that apply would deny anyway is denied here, before that happens.
+"""
+
+from collections.abc import Iterator
+
+from kvstore.auth.table import Identity
+from kvstore.common import levels
+from kvstore.common.task_rules import newest_option
+from kvstore.common.transactions import AnyTxn, all_ops, has_signals, keeps_ttl, signals_in, txn_of
+from kvstore.errors import Code, KvError
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.command_pb2 import Request
+from kvstore.pb.keys_pb2 import KeysTxnRequest
+from kvstore.pb.tasks_pb2 import DONE
+from kvstore.state.auth import refuse_at_once
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.permissions import refuse_guarded
+from kvstore.state.tasks.reads import read_end
+from kvstore.state.tasks.rows import TaskRows
+
+
+def needed_level(store: MvccStore, request: Request, is_tagged: bool) -> tuple[int, str]:
+    """Return the level that the request needs and the name of the feature that needs it, or (0, "")."""
+    return max(_needs(store, request, is_tagged))
+
+
+def _needs(store: MvccStore, request: Request, is_tagged: bool) -> Iterator[tuple[int, str]]:
+    command, txn = request.task, _txn_of(request)
+    yield newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
+    end = read_end(TaskRows(store), command.cancel.id) if command.cancel.dismiss else None
+    for level, name, is_used in (
+        (levels.DELIVERY, "ordered subscriptions", command.HasField("add_dead_letter")),
+        (levels.WRITES, "idempotency keys", is_tagged),
+        (levels.WRITES, "TTLs and increments", request.HasField("keys")),
+        (levels.WRITES, "quotas", request.quota.HasField("set") or request.quota.HasField("remove")),
+        (levels.TRANSACTIONS, "topic limits", request.quota.set.HasField("topic")),
+        (levels.TRANSACTIONS, "keep_ttl", txn is not None and keeps_ttl(txn)),
+        (
+            levels.TRANSACTIONS,
+            "TTLs and increments with tasks",
+            request.HasField("task") and isinstance(txn, KeysTxnRequest),
+        ),
+        (levels.TRANSACTIONS, "dismiss", command.cancel.dismiss),
+        (levels.TRANSACTIONS, "skip_duplicates", command.submit.skip_duplicates),
+        (levels.TRANSACTIONS, "owner", command.set_schedule.owner or command.delete_schedule.owner),
+        (levels.TRANSACTIONS, "if_timer", command.set_schedule.if_timer),
+        (levels.WORKFLOWS, "signals", has_signals(txn)),
+        (levels.WORKFLOWS, "workflows", command.complete.HasField("checkpoint")),
+        (levels.RUN_STATUS, "the status of a run", command.complete.checkpoint.is_status),
+        (levels.RUN_STATUS, "from_entry", command.retry.from_entry),
+        (
+            levels.TASK_INDEX,
+            "the deletion of tasks",
+            command.cancel.if_state or (end is not None and end.state == DONE),
+        ),
+    ):
+        if is_used:
+            yield level, name
+
+
+def _txn_of(request: Request) -> AnyTxn | None:
+    op = request.WhichOneof("op")
+    return None if op is None else txn_of(getattr(request, op))
+
+
+def refuse_raising(store: MvccStore, ledger: Ledger, request: Request) -> KvError | None:
+    """Return the error with which the request would fail even at a higher level, if that is certain."""
+    table, txn, who = store.auth, _txn_of(request), Identity(request.user, request.auth_revision)
+    if table.enabled and (refused := table.refuse_user(who) or refuse_at_once(table, who, request, txn)):
+        return refused
+    if table.enabled and request.HasField("task"):
+        if refused := refuse_guarded(table, request.task, who, TaskRows(store), ledger):
+            return refused
+    if store.feature_level < levels.WORKFLOWS:  # no run exists yet, so a signal can only be for one of this request
+        runs = {task.id for task in [*request.task.submit.tasks, *request.task.complete.tasks] if task.is_workflow}
+        for signal in signals_in(all_ops(txn)):
+            if signal.id not in runs:
+                return KvError(Code.NOT_FOUND, f"kvstore: there is no such workflow run: {signal.id[:256]}")
+    return None
