@@ -152,9 +152,9 @@ def test_tasks_keep_working_during_a_rolling_upgrade_from_the_last_release(make_
                 asyncio.run(use_tasks(asked, f"{member.name} {asked.name}"))
             assert "raised the feature level" not in "".join([one.log() for one in cluster.members])
             upgrade(member)
-        wait_for(lambda: any("raised the feature level" in one.log() for one in cluster.members) or None, "the level")
-        asyncio.run(use_tasks(cluster.members[0], "new"))
         with SyncClient(cluster.endpoints, timeout=60, user="root", password="root") as client:
+            client.raise_feature_level()
+            asyncio.run(use_tasks(cluster.members[0], "new"))
             assert len(client.tasks.find("a", "done")[0]) == 10
             assert [one.id.rpartition("/")[2] for one in client.tasks.find("b")[0]] == ["new"]
             client.auth.disable()
@@ -197,8 +197,8 @@ def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscript
             read_next(b"%d" % number)
             assert "raised the feature level" not in "".join([one.log() for one in cluster.members])
             upgrade(member)
-        wait_for(lambda: any("raised the feature level" in one.log() for one in cluster.members) or None, "the level")
         read_next(b"3")
+        assert client.feature_level() < client.raise_feature_level()
         read_next(b"4")
         assert client.tasks.get("old").state == "waiting"
         assert [(one.name, one.next_ms) for one in client.tasks.schedules()] == schedules

@@ -68,10 +68,11 @@ def _txn_of(request: Request) -> AnyTxn | None:
 def refuse_raising(store: MvccStore, ledger: Ledger, request: Request) -> KvError | None:
     """Return the error with which the request would fail even at a higher level, if that is certain."""
     table, txn, who = store.auth, _txn_of(request), Identity(request.user, request.auth_revision)
-    if table.enabled and (refused := table.refuse_user(who) or refuse_at_once(table, who, request, txn)):
-        return refused
-    if table.enabled and request.HasField("task"):
-        if refused := refuse_guarded(table, request.task, who, TaskRows(store), ledger):
+    if table.enabled:
+        refused = table.refuse_user(who) or refuse_at_once(table, who, request, txn)
+        if request.HasField("task"):
+            refused = refused or refuse_guarded(table, request.task, who, TaskRows(store), ledger)
+        if refused is not None:
             return refused
     if store.feature_level < levels.WORKFLOWS:  # no run exists yet, so a signal can only be for one of this request
         runs = {task.id for task in [*request.task.submit.tasks, *request.task.complete.tasks] if task.is_workflow}

@@ -14,7 +14,7 @@ from kvstore.common.task_rules import GENERATED_ID, message_prefixes
 from kvstore.errors import AUTH_OLD_REVISION, CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
-from kvstore.pb.tasks_pb2 import DONE, FAILED, TaskListRequest, TaskListResponse, TaskNamesResponse, TaskStatus
+from kvstore.pb.tasks_pb2 import DONE, FAILED, Task, TaskListRequest, TaskListResponse, TaskNamesResponse, TaskStatus
 from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
 from kvstore.server.tasks.indexing import POLL_SECONDS, has_index
@@ -209,16 +209,19 @@ def _bounds(request: TaskListRequest, offset: int) -> tuple[bytes, bytes]:
     return low, high
 
 
+def _contains(task: Task, text: str) -> bool:
+    # A number such as 1042 occurs by chance in the random part of many ids.
+    is_in_id = task.id.startswith(text) or text in GENERATED_ID.sub("", task.id)
+    return is_in_id or any(one.encode() in task.payload for one in (text, json.dumps(text)[1:-1]))
+
+
 def _matches(request: TaskListRequest, status: TaskStatus) -> bool:
-    task, text = status.task, request.text
-    if text and not any(one.encode() in task.payload for one in (text, json.dumps(text)[1:-1])):
-        # A number such as 1042 occurs by chance in the random part of many ids.
-        if not (task.id.startswith(text) or text in GENERATED_ID.sub("", task.id)):
-            return False
+    task = status.task
     return (
         request.queue in ("", task.queue)
         and request.state in (0, status.state)
         and request.name in ("", task.name)
         and request.parent in ("", task.parent.id)
         and (task.is_workflow or not request.only_workflows)
+        and (not request.text or _contains(task, request.text))
     )

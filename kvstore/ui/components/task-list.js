@@ -2,7 +2,7 @@
 
 import { html, nothing } from "../lit-html.js";
 import { call } from "../lib/api.js";
-import { fromBase64, fromUtf8, utf8 } from "../lib/bytes.js";
+import { fromUtf8, utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
 import { moment, parseMoment, shown } from "../lib/format.js";
 import { groupOf } from "../lib/reserved.js";
@@ -17,7 +17,6 @@ const REQUESTS = 10; // for one page of the list; each scans up to 20,000 tasks
 const REST = 20; // a list that was slow to read is refreshed only after this many times as long
 const INVALID_ARGUMENT = 3;
 const NAMES_MAX = 64; // queues in one request
-const GENERATED_ID = /^[0-9a-f]{32}$/;
 const FILTERS = ["queue", "state", "name", "parent", "since", "until", "text"];
 const UNITS = { s: 1e3, m: 6e4, min: 6e4, h: 36e5, d: 864e5 };
 

@@ -52,9 +52,10 @@ async def test_task_lifecycle_works_over_json_and_updates_the_metrics(port: int,
     one = {"id": "a", "name": "thumbnail", "queue": "images", "payload": PAYLOAD}
     assert await ask("submit", tasks=[one, {"id": "b", "delay_ms": 60_000}]) == {"ids": ["a", "b"]}
     assert await ask("queue", name="images", concurrency=2) == {}
-    assert await ask("queues") == {
-        "queues": [{"name": "default", "delayed": "1"}, {"name": "images", "concurrency": 2, "waiting": "1"}]
-    }
+    assert (await ask("queues"))["queues"] == [
+        {"name": "default", "delayed": "1", "stored_bytes": "326"},
+        {"name": "images", "concurrency": 2, "waiting": "1", "stored_bytes": "350"},
+    ]
     found = metrics(member)
     assert found["kvstore_tasks", "images", "waiting"] == found["kvstore_tasks", "default", "delayed"] == 1
     assert found["kvstore_tasks_submitted_total", "images"] == 1

@@ -2,13 +2,16 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from kvstore.client import Client
+from kvstore.client.errors import UpgradeRequired
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
@@ -113,7 +116,7 @@ async def test_task_submitted_before_the_first_entry_waits_for_the_feature_level
     first, second, _ = live.members.values()
     await first.start()
     submitted = asyncio.create_task(submit(first))
-    await until(lambda: first.server.features._first_attempt is not None, "the request at the gate")
+    await until(lambda: first.server.features._background._running, "the request at the gate")
     await second.start()
     await submitted
 
@@ -165,7 +168,7 @@ async def test_cluster_bootstrapped_with_an_older_member_stays_at_feature_level_
     assert levels(live) == {0}
 
 
-async def test_first_task_raises_the_feature_level_of_an_upgraded_cluster(live: Live) -> None:
+async def test_only_a_task_that_needs_it_raises_the_feature_level_of_an_upgraded_cluster(live: Live) -> None:
     await create_as_older_release(live)
     await start(*live.members.values())
     leader, down = await live.leader(), await live.follower()
@@ -177,7 +180,35 @@ async def test_first_task_raises_the_feature_level_of_an_upgraded_cluster(live: 
     await start(down)
     async with Client(leader.url, timeout=30) as client:
         await client.tasks.submit([Task()])
+        assert await client.feature_level() == 0
+        await client.tasks.submit([Task(is_workflow=True)])
     await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")
+
+
+async def test_one_member_with_the_setting_holds_the_feature_level(live: Live) -> None:
+    await create_as_older_release(live)
+    first, second, holder = live.members.values()
+    holder.config = replace(holder.config, hold_feature_level=True)
+    await start(first, second, holder)
+    for member in (first, holder):
+        async with Client(member.url, timeout=30) as client:
+            await client.tasks.submit([Task()])
+            for call in (
+                client.raise_feature_level,
+                partial(client.increment, "n"),
+                partial(client.check_feature_level, 7),
+            ):
+                with pytest.raises(UpgradeRequired, match=f"member {holder.config.name} holds the feature level"):
+                    await call()
+    assert levels(live) == {0}
+    assert holder.server.peers.view().feature_level == 0, "an older member must not raise the level either"
+
+
+async def test_a_new_cluster_has_the_newest_feature_level_despite_the_hold(live: Live) -> None:
+    for member in live.members.values():
+        member.config = replace(member.config, hold_feature_level=True)
+    await start(*live.members.values())
+    assert levels(live) == {schema.LEVEL_NEWEST}
 
 
 async def test_tasks_work_at_feature_level_0_if_the_older_members_support_them(live: Live) -> None:
@@ -247,7 +278,7 @@ async def test_feature_level_is_not_raised_if_a_member_starts_during_the_version
     replica = SimpleNamespace(
         member_id=1,
         store=SimpleNamespace(feature_level=0),
-        config=SimpleNamespace(request_timeout=5),
+        config=SimpleNamespace(request_timeout=5, hold_feature_level=False),
         propose_one=propose_one,
     )
     published = asyncio.Event()

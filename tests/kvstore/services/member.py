@@ -270,10 +270,12 @@ class FakeServer:
 class RunningMember:
     """Runs a FakeServer with all services: `async with RunningMember(path) as member` gives `.server` and `.url`."""
 
-    def __init__(self, path: Path, front: str | None = None, level: int = LEVEL_NEWEST, **options: Any) -> None:
+    level = LEVEL_NEWEST  # the fixture `level_0` changes it
+
+    def __init__(self, path: Path, front: str | None = None, **options: Any) -> None:
         self.server = FakeServer(path, **options)
         self.url = ""
-        self._front, self._level = front, level
+        self._front = front
 
     async def __aenter__(self) -> "RunningMember":
         self._rpc = make_server(front=self._front)
@@ -281,8 +283,8 @@ class RunningMember:
         self._services = register(self._rpc, self.server)  # type: ignore[arg-type]
         self._services.start()
         await self.server.leases.load()
-        if self.server.store.feature_level < self._level:
-            await self.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=self._level).SerializeToString())
+        if self.server.store.feature_level < self.level:
+            await self.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=self.level).SerializeToString())
             self.server.entries, self.server.proposed = 0, []
         clock = TaskClock(self.server, self.server.tasks)  # type: ignore[arg-type]
         works = (self.server.leases.run_keep_alives(), self.server.leases.run_time(), clock.run())

@@ -111,6 +111,7 @@ async def test_task_list_pages_past_unreadable_tasks_without_revealing_their_ids
     users: Users, monkeypatch, remembered
 ) -> None:
     monkeypatch.setattr("kvstore.services.tasks.lists.LOOKED_MAX", 4)
+    monkeypatch.setattr("kvstore.services.tasks.lists.SORTED_MAX", 1)
     ann = await users.add("ann", ("read", "kvstore/tasks/ann"))
     others = [Task(id=f"secret {number}", queue="bob") for number in range(10)]
     await users.root.tasks.submit([Task(id="a", queue="ann"), *others, Task(id="z", queue="ann")])
@@ -119,7 +120,7 @@ async def test_task_list_pages_past_unreadable_tasks_without_revealing_their_ids
         page, after = await ann.tasks.find("ann", after=after + "unknown" * bool(after and not remembered))
         pages.append([one.id for one in page])
         assert "secret" not in after
-    assert pages == ([["a"], [], ["z"]] if remembered else [["a"], ["z"]])
+    assert pages == [["a"], ["z"]]
 
 
 async def test_other_users_cannot_use_or_revoke_the_lease_of_a_worker(users: Users) -> None:

@@ -161,6 +161,7 @@ async def test_follow_continues_when_a_compaction_overtakes_it(peer: Peer) -> No
     assert found == list(range(2, 21))
 
 
+@pytest.mark.usefixtures("level_0")
 async def test_history_is_not_pruned_until_all_members_support_retention(
     peer: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -193,6 +194,7 @@ async def test_history_is_not_pruned_until_all_members_support_retention(
     assert [change.event.kv.mod_revision for one in caught_up for change in one.changes] == [7]
 
 
+@pytest.mark.usefixtures("level_0")
 async def test_prefix_is_pruned_according_to_its_own_retention_age(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     view = MemberView(has_history=True)
 

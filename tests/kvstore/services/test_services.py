@@ -267,6 +267,7 @@ async def test_slow_watcher_does_not_delay_others_and_catches_up_later(peer: Pee
 # Maintenance, cluster, history, and what is not served
 
 
+@pytest.mark.usefixtures("level_0")
 async def test_status_reports_versions_raft_state_and_errors(peer: Peer) -> None:
     await peer.put(b"k")
     status = await peer.maintenance.Status(pb.StatusRequest())

@@ -217,6 +217,7 @@ async def test_ordered_subscriber_is_notified_of_a_gap_once(client: Client, memb
         assert await take(opened, aiter(opened), 2) == [4, 5]
 
 
+@pytest.mark.usefixtures("level_0")
 async def test_both_kinds_of_subscription_work_while_a_member_runs_an_older_release(
     client: Client, member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:

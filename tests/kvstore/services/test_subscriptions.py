@@ -144,6 +144,7 @@ async def test_pruned_messages_are_skipped_and_reported_as_a_gap(member: Running
         assert [one.missed_revision for one in await client.tasks.subscriptions()] == [7]
 
 
+@pytest.mark.usefixtures("level_0")
 async def test_consumer_groups_require_support_on_all_members(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,6 +175,7 @@ async def test_consumer_groups_require_support_on_all_members(
 
 
 @pytest.mark.parametrize("knows", [False, True])
+@pytest.mark.usefixtures("level_0")
 async def test_ack_fast_path_requires_support_on_all_members(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch, knows: bool
 ) -> None:
@@ -200,6 +202,7 @@ async def test_deleting_a_subscription_leaves_tasks_with_similar_ids_alone(membe
         assert (await client.tasks.get("mail/7")).state == "waiting"
 
 
+@pytest.mark.usefixtures("level_0")
 async def test_deleting_a_subscription_is_refused_while_a_member_is_too_old_to_apply_it(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:

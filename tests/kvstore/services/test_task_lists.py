@@ -11,7 +11,6 @@ from kvstore.mvcc import schema
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.members import features
 from kvstore.services.tasks import lists
 from kvstore.state.command import Op
 from kvstore.state.tasks import indexing
@@ -113,11 +112,12 @@ async def test_a_user_sees_the_newest_tasks_of_its_own_queues_only(member, clien
         await page(client, newest_first=True)
 
 
+@pytest.mark.usefixtures("level_0")
 async def test_tasks_from_before_the_upgrade_are_indexed_in_steps(member, client, monkeypatch):
     async def raise_to(level):
         await member.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=level).SerializeToString())
 
-    monkeypatch.setattr(features, "_NEWEST", FeatureLevel(level=schema.LEVEL_RUN_STATUS).SerializeToString())
+    await raise_to(schema.LEVEL_RUN_STATUS)
     monkeypatch.setattr(indexing, "STEP_ROWS", 7)
     monkeypatch.setattr(lists, "INDEX_POLLS", 1)
     monkeypatch.setattr(lists, "POLL_SECONDS", 0)

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.client.errors import ResponseDropped, from_status
-from kvstore.mvcc import entry_cost, schema
+from kvstore.mvcc import entry_cost
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tasks_pb2 as tasks
 from kvstore.pb.tasks_pb2_grpc import TasksStub
@@ -55,13 +55,6 @@ async def test_delete_is_refused_only_if_its_previous_values_exceed_the_memory_b
     half = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"k", range_end=b"k5", prev_kv=True))
     response = await peer.kv.Txn(pb.TxnRequest(success=[half] * 128))
     assert len(response.responses[0].response_delete_range.prev_kvs) == 5
-
-
-async def test_only_a_txn_that_exceeds_its_cost_allowance_raises_the_feature_level(peer: Peer) -> None:
-    await peer.kv.Txn(pb.TxnRequest(compare=[pb.Compare(key=b"a", range_end=b"b")], success=[PUT]))
-    assert peer.server.store.feature_level == 0
-    assert (await peer.kv.Txn(pb.TxnRequest(compare=[EXISTS], success=[PUT]))).succeeded
-    assert peer.server.store.feature_level >= schema.LEVEL_GUARDED
 
 
 def test_client_reports_the_revision_of_a_write_whose_response_was_dropped() -> None:

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 from structlog.testing import capture_logs
@@ -276,12 +275,10 @@ async def test_idle_subscriptions_are_not_rewritten_at_every_pruning(member: Run
     assert entries == [4, 1, 1], "three batches of checks, and then only the pruning"
 
 
-async def test_unread_messages_are_kept_and_gaps_are_exact_below_feature_level_2(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.usefixtures("level_0")
+async def test_unread_messages_are_kept_and_gaps_are_exact_below_feature_level_2(tmp_path: Path) -> None:
     """No entry records the check for unread messages, because older members would exit on applying it."""
     async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
-        monkeypatch.setattr(member.server.features, "prefer_level", AsyncMock())
         await client.set_history_retention(0)
         await publish(client, range(3))
         await client.set_subscription("mail", topic="orders")

@@ -151,21 +151,23 @@ async def test_subscriber_sends_a_signal_with_its_acknowledgement(client, kind):
     assert len(await client.tasks.journal("r")) == 1
 
 
-async def test_backlog_counts_the_journal_of_an_unfinished_run(member, client, backlog):
-    await client.set_prefix_quota("kvstore/tasks/q", max_bytes=5000)
+async def test_backlog_counts_the_journal_of_a_run_until_it_is_deleted(member, client, backlog):
+    await client.set_prefix_quota("kvstore/tasks/q", max_bytes=9000)
     empty = await backlog()
     await send(client, "x" * 10_000)
-    assert 10_000 < await backlog() - empty < 10_100
+    assert 10_000 < await backlog() - empty < 10_200
     await call(client, "Complete", checkpoint(member, STEP | {"data": bytes(10_000)}))
-    assert 20_000 < await backlog() - empty < 20_100
+    assert 20_000 < await backlog() - empty < 20_400
     await call(client, "Complete", checkpoint(member, None, drop=[1]))
-    assert 10_000 < await backlog() - empty < 10_100
+    assert 10_000 < await backlog() - empty < 10_200
     await client.tasks.complete("r", token(member))
+    assert 10_000 < await backlog() - empty < 10_200
+    await client.tasks.dismiss("r")
     assert await backlog() == 0
 
 
 async def test_full_backlog_takes_a_signal_only_if_that_wakes_a_run(member, client, backlog):
-    await client.set_prefix_quota("kvstore/tasks/q", max_bytes=1)
+    await client.set_prefix_quota("kvstore/tasks/q", max_bytes=300)
     await backlog()
     with pytest.raises(QuotaExceeded, match="backlog"):
         await send(client)

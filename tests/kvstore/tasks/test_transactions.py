@@ -8,8 +8,7 @@ from structlog.testing import capture_logs
 from kvstore.client import errors, txn
 from kvstore.client.durations import InvalidOption
 from kvstore.client.tasks import TaskCalls
-from kvstore.pb.quota_pb2 import QuotaCommand
-from kvstore.state.command import Op
+from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, InlineAttempt, TaskFailed, current
 from kvstore.tasks.change import Change
 from tests.kvstore.services.member import RunningMember
@@ -178,9 +177,8 @@ async def test_done_can_submit_to_a_full_queue_and_warns_about_a_reused_task(mem
     client, once, task = app.client, mail.using(unique_key="one"), mail.task()
     await client.txn(then=[txn.message("orders", "", key=key) for key in "ab"])
     await app.submit(once)
-    await client.set_prefix_quota("kvstore/tasks/idle", max_bytes=1)
-    measured = QuotaCommand(backlogs=[{"prefix": b"kvstore/tasks/idle", "backlog_bytes": 2}])
-    await member.server.propose_one(Op.QUOTA, measured.SerializeToString())
+    await client.tasks.submit([Task(queue="idle", payload=bytes(5000))])
+    await client.set_prefix_quota("kvstore/tasks/idle", max_bytes=5000)
     with pytest.raises(errors.QuotaExceeded):
         await app.submit(mail)
     assert (await app.submit(once)).duplicate

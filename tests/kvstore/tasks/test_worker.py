@@ -282,6 +282,7 @@ async def test_worker_whose_lease_is_revoked_stops_its_tasks_and_registers_again
         assert await (await app.submit(add, 1)).result(20) == 2
 
 
+@pytest.mark.usefixtures("level_0")
 async def test_first_submit_is_rejected_until_all_members_support_tasks(
     member: RunningMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,9 @@
+"""Fixtures for all tests of the package kvstore."""
+
+import pytest
+
+
+@pytest.fixture
+def level_0(monkeypatch):
+    """Start each RunningMember at feature level 0, like a cluster that was upgraded from 0.1."""
+    monkeypatch.setattr("tests.kvstore.services.member.RunningMember.level", 0)
