@@ -91,6 +91,6 @@ async def test_an_upgrade_under_a_hold_can_be_undone(make_cluster):
                 await until(has_finished, timeout=300)
                 consumer.cancel()
             assert set(await counts()) == {b"1"}
-            assert len([one async for one in client.tasks.find_all(only_workflows=True, limit=1000)]) == orders
+            assert len([one async for one in client.tasks.find_all(only_workflows=True)]) == orders
             print(f"each of the {orders} tasks, runs and messages has taken effect once")
         assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMATS[-1]
