@@ -278,6 +278,9 @@ bench-fairness: $(DEV_READY) ## bench: a quiet user's p99 and lease beside a flo
 	$(BIN)/python -m bench.fairness $(ARGS)
 bench-library: $(DEV_READY) ## bench: raft.Member beside PySyncObj: commands per second, failover, and lost commands
 	$(BIN)/python -m bench.library $(ARGS)
+bench-audit: $(DEV_READY) ## bench: the cost of the audit stream to put-50
+	$(BIN)/python -m bench.audit $(ARGS)
+
 bench-relays: $(DEV_READY) ## bench: the CPU time that --relays takes off the leader
 	$(BIN)/python -m bench.relays
 bench-soak: MINUTES = 60

@@ -21,7 +21,7 @@ from bench.turns import TURN, TURNS, Numbers, compare
 ROW = "put-50"
 
 
-async def measure(flag: str, turns: int, seconds: float) -> None:
+async def measure(flag: str, turns: int, seconds: float, title: str = "shipping") -> None:
     effort = replace(Effort(), **{**TURN, "seconds": seconds, "warm_up": 0.0})
     puts: Counter[str] = Counter()
 
@@ -31,7 +31,7 @@ async def measure(flag: str, turns: int, seconds: float) -> None:
         return {ROW: numbers["rate"]}
 
     async with cluster("kvstore") as plain, cluster("kvstore", flags=[flag]) as shipping:
-        scenes = {"without": Scene(*plain, effort), "shipping": Scene(*shipping, effort)}
+        scenes = {"without": Scene(*plain, effort), title: Scene(*shipping, effort)}
         for scene in scenes.values():
             await seed(scene, 5000)
         before = {name: cpu_seconds(scene.members.pids) for name, scene in scenes.items()}

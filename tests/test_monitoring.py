@@ -144,6 +144,8 @@ SCENARIOS = {
     "a prefix is nearly full": Scenario("PrefixQuotaNear", {"prefix_quota_used.*keys": 9}),
     "a client keeps exceeding its rate": Scenario("ClientRateLimited", {"rate_limited": lambda second: 10 * second}),
     "the log is not shipped": Scenario("LogShippingLags", {"shipping_lag.*m1": lambda second: second}),
+    "the audit stream is blocked": Scenario("AuditFailing", {"audit_failing.*m1": 1}),
+    "audit events are dropped": Scenario("AuditEventsDropped", {"audit_events_dropped.*m1": lambda second: second}),
     "a clock is wrong": Scenario("ClockSkew", {"clock_skew.*m1": -5}),
     "the cluster time is wrong": Scenario("TimeAhead", {"time_ahead": 86_400}),
     "file descriptors run out": Scenario("FilesRunOut", {"open_fds": 900, "max_fds": 1000}),

@@ -14,6 +14,7 @@ from kvstore.backup.complete.codec import BackupError, read_keys
 from kvstore.backup.complete.drivers import Transient
 from kvstore.backup.complete.timeline import FOLDER, has_log
 from kvstore.cli.progress import Progress
+from kvstore.common.redaction import redact_urls
 from kvstore.common.times import last_nanosecond, parse_point
 from kvstore.settings.config import ServerConfig, resolve
 from kvstore.settings.flags import SETTINGS
@@ -102,6 +103,7 @@ def restore(
     [bold]kvstore restore --from backup.db --name a --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380
     --initial-advertise-peer-urls http://10.0.0.1:2380 --bump-revision 1000000000 --mark-compacted[/bold]
     """
+    from kvstore.server.audit.record import record_offline
     from kvstore.server.data.restore import RestoreError
 
     if bool(bump_revision) != mark_compacted:
@@ -126,6 +128,7 @@ def restore(
             made, notes = _from_snapshot(config, path, skip_hash_check, bump_revision), list[str]()
         else:
             made, notes = _from_store(config, path, kind, target, timeline, key_file, bump_revision)
+        record_offline(config.data_dir, "Restore", {"from": redact_urls(path), "revision": made.loaded.revision})
     except OSError as error:
         _fail(f"{path}: {error.strerror or error}", _FAILED)
     except (BackupError, RestoreError) as error:

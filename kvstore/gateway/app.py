@@ -26,6 +26,7 @@ from starlette.routing import Route
 
 from kvstore.gateway import ui
 from kvstore.gateway.access import Access
+from kvstore.gateway.audit import audited
 from kvstore.gateway.health import Health, failure
 from kvstore.gateway.json.rpc import Gateway
 from kvstore.gateway.metrics import CONTENT_TYPE, Metrics
@@ -34,6 +35,7 @@ from kvstore.mvcc.reads.range import count_keys
 from kvstore.rpc.options import REQUEST_OVERHEAD_BYTES
 from kvstore.rpc.server.counts import Counts
 from kvstore.rpc.server.http1 import Http1Handover
+from kvstore.server.audit.record import STREAM
 from kvstore.services.topics.lag import LagMeter
 from kvstore.version import ETCD_VERSION
 
@@ -50,17 +52,16 @@ class Handovers:
         pages = Pages(server, local.counts)
         bytes_max = config.max_request_bytes + REQUEST_OVERHEAD_BYTES
         gateway = Gateway(local, bytes_max)
-        self.clients = Http1Handover(
-            Access(
-                make_app(pages, with_ui=config.enable_ui and config.enable_grpc_gateway),  # the web UI needs /v3/
-                gateway if config.enable_grpc_gateway else None,
-                hosts=config.host_whitelist,
-                origins=config.cors,
-            ),
-            uploads=local.counts.uploads,
-            close_streams=gateway.close_streams,
+        access = Access(
+            make_app(pages, with_ui=config.enable_ui and config.enable_grpc_gateway),  # the web UI needs /v3/
+            gateway if config.enable_grpc_gateway else None,
+            hosts=config.host_whitelist,
+            origins=config.cors,
         )
-        self.metrics = Http1Handover(make_app(pages, metrics_only=True))
+        self.clients = Http1Handover(
+            audited(access, STREAM.get()), uploads=local.counts.uploads, close_streams=gateway.close_streams
+        )
+        self.metrics = Http1Handover(audited(make_app(pages, metrics_only=True), STREAM.get()))
 
 
 class Pages:

@@ -76,12 +76,13 @@ async def print_changes(session: Session, changes: AsyncIterator[Change]) -> tup
         last, count = change, count + 1
         has_erased = has_erased or change.event.kv.erased
         if session.write_out is WriteOut.TABLE:
-            rows.append((*columns(change), ttl_text(change)))
+            rows.append((*columns(change), ttl_text(change), text_of(change.user.encode())))
         else:
             print_change(session, change)
     if session.write_out is WriteOut.TABLE:
-        width = len(TITLES) + any(row[-1] for row in rows)
-        write_table((*TITLES, "TTL")[:width], [row[:width] for row in rows])
+        titles = (*TITLES, "TTL", "USER")
+        shown = [at for at in range(len(titles)) if at < len(TITLES) or any(row[at] for row in rows)]
+        write_table([titles[at] for at in shown], [[row[at] for at in shown] for row in rows])
     if has_erased:
         say("Some of these values were erased; `kvctl history erasures` shows by whom and when")
     return last, count
@@ -94,7 +95,8 @@ def print_change(session: Session, change: Change) -> None:
         _change_fields(change)
     else:
         write("\t".join(columns(change)))
-        if text := ttl_text(change):  # on stderr, because scripts rely on the columns
+        user = f"by {text_of(change.user.encode())}" if change.user else ""
+        if text := "; ".join(filter(None, (user, ttl_text(change)))):  # on stderr, because scripts rely on the columns
             say(f"\t{text}")
     flush()
 

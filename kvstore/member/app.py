@@ -46,6 +46,7 @@ from kvstore.rpc import ServerOptions, choose_front, default_front, make_peer_ch
 from kvstore.rpc.address import host_port
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.rpc.server.sockets import can_listen
+from kvstore.server.audit.record import audit_stream
 from kvstore.server.auth import jwt_tokens
 from kvstore.server.data.directory import BootstrapError, Identity, OpenMember, open_member
 from kvstore.server.data.repair import mark
@@ -119,12 +120,13 @@ async def serve(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[
     `ready` is called when the member first serves clients. `die` is called after a fatal error, and must prevent any
     further response.
     """
-    if config.force_new_cluster:
-        from kvstore.server.recovery.force import force_new_cluster
+    async with audit_stream(config):
+        if config.force_new_cluster:
+            from kvstore.server.recovery.force import force_new_cluster
 
-        await force_new_cluster(config)
-    while await _run(config, stopping, ready, die):
-        ready = _ready_again
+            await force_new_cluster(config)
+        while await _run(config, stopping, ready, die):
+            ready = _ready_again
 
 
 def _ready_again() -> None:

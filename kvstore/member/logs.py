@@ -63,6 +63,7 @@ def set_up(level: str, style: str, *, with_caller: bool = True) -> None:
     root.setLevel(max(LEVELS[level], logging.INFO))
     for ours in ("kvstore", "raft"):
         logging.getLogger(ours).setLevel(LEVELS[level])
+    logging.getLogger("kvstore.audit").setLevel(logging.INFO)  # no level turns the audit log off
     for noisy in ("asyncio", "grpc", "grpc._cython.cygrpc", "raft.transport"):
         logging.getLogger(noisy).setLevel(max(LEVELS[level], logging.WARNING))
 

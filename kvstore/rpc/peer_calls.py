@@ -22,6 +22,7 @@ Metadata: TypeAlias = Mapping[str, str | bytes]
 Answer: TypeAlias = Callable[[str, bytes, Metadata], Awaitable[bytes]]  # (method, request, metadata); raises KvError
 
 KV_ERROR: Final = "kvstore-error"
+PEER: Final = ":peer"  # the key under which a handler finds the caller's address in the metadata
 
 
 def serve(server: Any, service: str, methods: tuple[str, ...], answer: Answer) -> None:
@@ -40,7 +41,8 @@ class _Method:
 
     async def serve(self, request: bytes, context: Any) -> bytes:
         try:
-            return await self._answer(self._name, request, dict(context.invocation_metadata() or ()))
+            metadata = {**dict(context.invocation_metadata() or ()), PEER: context.peer()}
+            return await self._answer(self._name, request, metadata)
         except KvError as raised:
             error = raised
         except DecodeError:

@@ -236,7 +236,8 @@ class Auth:
             if user is not None and user.options.no_password:
                 raise NO_PASSWORD_USER.fresh()
             if not await self.passwords.fits(password, b"" if user is None else user.password):
-                log.warning("login failed", user=name)
+                # A name that is not a user's may be a password that was typed into the wrong field.
+                log.warning("login failed", user="" if user is None else name)
                 raise AUTH_FAILED.fresh()
             try:
                 return await self._token_for(Identity(name, table.revision))

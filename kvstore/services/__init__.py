@@ -8,6 +8,7 @@ from kvstore.errors import NOT_APPLIED, NOT_SUPPORTED_FOR_LEARNER, Code, KvError
 from kvstore.pb import history_pb2_grpc, peer_pb2_grpc, rpc_pb2_grpc, v3election_pb2_grpc, v3lock_pb2_grpc
 from kvstore.pb.quota_pb2_grpc import add_QuotasServicer_to_server
 from kvstore.rpc.server.interface import RpcServer
+from kvstore.server.audit.auditor import Auditor
 from kvstore.server.background import Background
 from kvstore.server.server import KvServer
 from kvstore.services import health
@@ -51,10 +52,11 @@ class Services:
         self.waiters = Waiters()
         self._dispatchers = Dispatchers(server, background)
         self._jobs = MemberJobs(server)
+        self.auditor = Auditor(server.auth)
 
     def start(self) -> None:
         self._background.start(self.watch.catch_up())
-        for service in (self.watch, self.tasks, self._dispatchers, self._jobs):
+        for service in (self.watch, self.tasks, self._dispatchers, self._jobs, self.auditor):
             self._background.start(service.run())
 
     async def stop(self) -> None:
@@ -71,6 +73,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     rpc.guard = server.auth
     server.user_quotas.guard(rpc)
     services = Services(server)
+    rpc.audit = services.auditor.method
     subscriptions = SubscriptionService(server, services.tasks)
     for service in (services.kv, services.keys, services.watch, services.lease, services.tasks, subscriptions):
         service.register(rpc)

@@ -21,6 +21,7 @@ from kvstore.common.locations import parse_location
 from kvstore.common.memory_budget import LIMIT_MIN
 from kvstore.common.redaction import redact_urls
 from kvstore.common.urls import is_secure, peer_url_problem, unix_path, url_problem
+from kvstore.settings.audit import AuditSettings, audit_settings
 from kvstore.settings.compatible import GATES
 from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX, SETTINGS
 from kvstore.settings.tls import TlsFiles, tls_files
@@ -143,6 +144,7 @@ class ServerConfig:
     auth: AuthSettings = field(default_factory=AuthSettings)
     measure_calls: bool = False  # --metrics=extensive
     tracing: TracingSettings | None = None
+    audit: AuditSettings | None = None  # None: the audit stream is off
     log_level: str = "info"
     log_format: str = "auto"
     admin_socket: Path | None = None
@@ -465,6 +467,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         watch_progress_notify_interval=max(values.seconds("watch-progress-notify-interval") or PROGRESS_SECONDS, 0.1),
         measure_calls=values.text("metrics") == "extensive",
         tracing=_tracing(values, name),
+        audit=audit_settings(values),
         log_level=values.text("log-level"),
         log_format=values.text("log-format"),
         admin_socket=values.path("admin-socket"),

@@ -489,6 +489,25 @@ _LOGGING: Final = [
         "auto",
         "Format of the log; auto is console on a terminal and json elsewhere.",
     ),
+    Setting(
+        "audit-log",
+        "path",
+        "",
+        "File or named pipe for the audit stream, as JSON lines; - means standard output. Administrative changes are "
+        "in the member's log even without it.",
+    ),
+    Setting(
+        "audit-policy-file",
+        "path",
+        "",
+        "YAML file with the rules that select the requests for --audit-log. Default: logins, denials and writes.",
+    ),
+    Setting(
+        "audit-log-on-failure",
+        "choice:drop|refuse",
+        "drop",
+        "While --audit-log cannot be written: drop events and count them, or refuse the requests that it would record.",
+    ),
 ]
 
 _DEBUGGING: Final = [

@@ -188,6 +188,23 @@ groups:
           action: "Find the cause in the members' logs under `could not ship the log`. Check the backup store, its credentials and its free space."
           runbook: docs/operations/disaster-recovery.md#ship-the-log
 
+      - alert: KvstoreAuditEventsDropped
+        expr: increase(kvstore_audit_events_dropped_total{job=~"kvstore.*"}[10m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has dropped audit events, so some requests are not on record"
+          action: "Free the disk of `--audit-log`, or restart the program that reads it. The member's log gives the cause."
+          runbook: docs/operations/audit-log.md#if-the-stream-cannot-be-written
+
+      - alert: KvstoreAuditFailing
+        expr: kvstore_audit_failing{job=~"kvstore.*"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot write its audit stream, so it refuses requests or will soon drop events"
+          action: "Free the disk of `--audit-log`, or restart the program that reads it. The member's log gives the cause."
+          runbook: docs/operations/audit-log.md#if-the-stream-cannot-be-written
+
       - alert: KvstoreClockSkew
         expr: abs(kvstore_clock_skew_seconds{job=~"kvstore.*"}) > 1
         for: 10m

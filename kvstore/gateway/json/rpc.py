@@ -38,6 +38,7 @@ Send = Any
 # A body may be this many times the message limit. Base64 adds a third, and escapes and spaces add more.
 BODY_FACTOR: Final = 2
 METADATA_PREFIX: Final = "grpc-metadata-"
+FORWARDED_FOR: Final = "x-forwarded-for"  # for the audit log
 TRACE_HEADERS: Final = ("traceparent", "tracestate")  # W3C Trace Context; gRPC metadata has the same names
 
 HTTP_STATUS: Final = {
@@ -365,7 +366,7 @@ def origin_of(scope: Scope, token: str = "") -> Origin:
     if token:
         metadata["authorization"] = metadata["token"] = token
     metadata[GATEWAY_ACCEPT] = headers.get("accept", "")
-    metadata |= {name: headers[name] for name in (*TRACE_HEADERS, IDEMPOTENCY_KEY) if name in headers}
+    metadata |= {name: headers[name] for name in (*TRACE_HEADERS, IDEMPOTENCY_KEY, FORWARDED_FOR) if name in headers}
     if metadata.get(IDEMPOTENCY_KEY) == "":  # ignoring an empty key would let retries apply twice
         raise BAD_KEY.fresh()
     client = scope.get("client")

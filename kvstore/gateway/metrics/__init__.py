@@ -20,6 +20,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from kvstore.common import histogram as measure
+from kvstore.gateway.metrics.audit import audit_metrics
 from kvstore.gateway.metrics.families import (
     counter,
     counters,
@@ -37,6 +38,7 @@ from kvstore.gateway.metrics.tasks import subscription_metrics, task_metrics
 from kvstore.mvcc.history.records import first_known
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.rpc.server.counts import Counts
+from kvstore.server.audit.record import STREAM
 from kvstore.server.maintenance.alarms import name_of
 from kvstore.settings.config import ServerConfig
 from kvstore.version import ETCD_VERSION
@@ -64,6 +66,7 @@ class Metrics(Collector):
         self._server = server
         self._health_checks = health
         self._counts = counts or Counts()
+        self._audit = STREAM.get()
         self._scrapes = 0
         self._keys = 0
         self._subscriptions: Sequence[Subscription] = ()
@@ -88,6 +91,7 @@ class Metrics(Collector):
         yield from subscription_metrics(self._subscriptions)
         yield from prefix_quota_metrics(self._server.store.quotas)
         yield from user_quota_metrics(self._server.user_quotas)
+        yield from audit_metrics(self._audit)
         yield from self._idempotency()
         yield from self._clocks()
         yield from self._watches()

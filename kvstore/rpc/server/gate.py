@@ -39,6 +39,25 @@ class Guard(Protocol):
     def open(self, stream: Stream, factory: StreamHandlerFactory) -> StreamHandler: ...
 
 
+class AuditEvent(Protocol):
+    def started(self) -> None:
+        """Called when the request for a stream of responses has been admitted."""
+
+    def end(self, error: KvError | None, response: bytes = b"") -> None: ...
+
+
+class Audit(Protocol):
+    """Records the requests of one method and their outcomes. It may refuse a request that it cannot record."""
+
+    def calls(self, calls: list[Call]) -> list[Call]:
+        """Return the calls that may proceed, wrapped so that their responses are seen."""
+
+    def begin(self, caller: Sender, request: bytes) -> AuditEvent:
+        """Begin the event of a call to a generated servicer. Raises KvError."""
+
+    def open(self, stream: Stream, factory: StreamHandlerFactory) -> StreamHandler: ...
+
+
 class Rules:
     """The hooks that decide whether a server admits a call. Services set them, and each method's Gate calls them."""
 
@@ -62,6 +81,9 @@ class Rules:
     # Raising KvError on entry rejects the stream.
     open_stream: Callable[[str, Sender], AbstractContextManager[None]] = staticmethod(lambda *_: nullcontext())
 
+    # Returns the method's audit, or None if it has none. Set this before adding any method.
+    audit: Callable[[str], Audit | None] = staticmethod(lambda method: None)
+
     # Wraps calls for tracing. Set this before the server starts.
     watched: Callable[[str, list[Call]], list[Call]] | None = None
 
@@ -69,12 +91,13 @@ class Rules:
 class Gate:
     """The admission checks of one method."""
 
-    __slots__ = ("_is_declared", "method", "rules")
+    __slots__ = ("_is_declared", "audit", "method", "rules")
 
     def __init__(self, rules: Rules, method: str) -> None:
         self.rules = rules
         self.method = method
         self._is_declared = rules.declares(method)
+        self.audit = rules.audit(method)
 
     def refusal(self) -> KvError | None:
         """Return why the method is refused, or None. A method without declared permissions is always refused."""
@@ -92,9 +115,12 @@ class Gate:
                     return _Refused()
                 return _Counted(factory(stream), stack.pop_all())
 
+        def audited(stream: Stream) -> StreamHandler:
+            return counted(stream) if self.audit is None else self.audit.open(stream, counted)
+
         def open_(stream: Stream) -> StreamHandler:
             guard = self.rules.guard
-            return guard.open(stream, counted) if guard is not None and guard.is_on else counted(stream)
+            return guard.open(stream, audited) if guard is not None and guard.is_on else audited(stream)
 
         return open_
 
@@ -134,8 +160,10 @@ class _Refused:
 
 
 def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodCounts, is_inner: bool = False) -> None:
-    """Run a batch of calls through the admission checks and the handler. `is_inner` skips the rate limit."""
+    """Run calls through the admission checks and the handler. `is_inner` skips rate limit and audit."""
     counts.started += len(calls)
+    if gate.audit is not None and not is_inner:
+        calls = gate.audit.calls(calls)
     limiter = gate.rules.limiter
     if limiter is not None and not is_inner:
         calls = limiter.admit(gate.method, calls, lambda later: _deliver_admitted(later, handler, gate, counts))

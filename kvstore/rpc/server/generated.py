@@ -15,10 +15,10 @@ import grpc.aio
 import structlog
 from google.protobuf.message import DecodeError
 
-from kvstore.errors import MALFORMED, NO_LEADER, Code, KvError, unimplemented
+from kvstore.errors import MALFORMED, NO_LEADER, REQUEST_CANCELED, Code, KvError, unimplemented
 from kvstore.rpc.server.base import UNEXPECTED
 from kvstore.rpc.server.counts import Counts
-from kvstore.rpc.server.gate import Gate, wants_leader
+from kvstore.rpc.server.gate import AuditEvent, Gate, wants_leader
 from kvstore.rpc.server.local import LocalMethods
 
 log = structlog.get_logger(__name__)
@@ -74,23 +74,31 @@ class GeneratedMethod:
 
     async def _answer(self, request: bytes, context: Any) -> bytes:
         self._counts.started += 1
+        event = None
         try:
+            if self._gate.audit is not None:
+                event = self._gate.audit.begin(ContextCaller(context), request)
             await self._check(request, context)
             answer: bytes = self._serialize(await self._behaviour(self._parse(request), context))
         except Exception as error:
-            await self._failed(context, error)
+            await self._failed(context, error, event)
         except BaseException:
-            self._counts.ended(Code.CANCELLED)
+            self._ended(event, REQUEST_CANCELED)
             raise
-        self._counts.ended()
+        self._ended(event, None, answer)
         return answer
 
     async def _stream(self, request: bytes | AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
         """Serve a method that streams its responses. `request` is one message or a stream of messages."""
         self._counts.started += 1
         self._counts.received += isinstance(request, bytes)
+        event, first = None, request if isinstance(request, bytes) else b""
         try:
-            await self._check(request if isinstance(request, bytes) else b"", context)
+            if self._gate.audit is not None:
+                event = self._gate.audit.begin(ContextCaller(context), first)
+            await self._check(first, context)
+            if event is not None:
+                event.started()
             with self._gate.rules.open_stream(self._path, ContextCaller(context)):
                 parsed = self._parse(request) if isinstance(request, bytes) else self._parsed(request)
                 async with aclosing(self._behaviour(parsed, context)) as answers:
@@ -98,11 +106,16 @@ class GeneratedMethod:
                         self._counts.sent += 1
                         yield self._serialize(answer)
         except Exception as error:
-            await self._failed(context, error)
+            await self._failed(context, error, event)
         except BaseException:
-            self._counts.ended(Code.CANCELLED)
+            self._ended(event, REQUEST_CANCELED)
             raise
-        self._counts.ended()
+        self._ended(event, None)
+
+    def _ended(self, event: AuditEvent | None, error: KvError | None, response: bytes = b"") -> None:
+        self._counts.ended(Code.OK if error is None else error.code)
+        if event is not None:
+            event.end(error, response)
 
     async def _check(self, request: bytes, context: Any) -> None:
         limiter = self._gate.rules.limiter
@@ -127,16 +140,16 @@ class GeneratedMethod:
         self._counts.ended(Code.UNIMPLEMENTED)
         await abort(context, unimplemented(self._path))
 
-    async def _failed(self, context: Any, error: Exception) -> NoReturn:
+    async def _failed(self, context: Any, error: Exception, event: AuditEvent | None) -> NoReturn:
         if isinstance(error, grpc.aio.AbortError):
-            self._counts.ended(_code_of(context))
+            self._ended(event, KvError(_code_of(context), ""))
             raise error
         if isinstance(error, DecodeError):
             error = MALFORMED
         if not isinstance(error, KvError):
             log.error("servicer failed", method=self._path, exc_info=error)
             error = UNEXPECTED
-        self._counts.ended(error.code)
+        self._ended(event, error)
         await abort(context, error)
 
 

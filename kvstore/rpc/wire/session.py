@@ -86,6 +86,7 @@ class Session(asyncio.Protocol):
         self._timeout_seconds = timeout_seconds
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
+        self._peer = ""
         self.is_paused = False
         self._heard = 0.0  # the loop time at which data last arrived
         self._keepalive: asyncio.TimerHandle | None = None
@@ -178,11 +179,14 @@ class Session(asyncio.Protocol):
     @property
     def peer(self) -> str:
         """The peer's address in gRPC's notation, such as "ipv4:127.0.0.1:5000"."""
+        if self._peer:
+            return self._peer
         name = self._transport.get_extra_info("peername") if self._transport is not None else None
         if not isinstance(name, tuple):
             return "unknown"
         host, port = name[0], name[1]
-        return f"ipv6:%5B{host}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
+        self._peer = f"ipv6:%5B{host}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
+        return self._peer
 
     # Internals
 

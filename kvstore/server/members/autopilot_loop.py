@@ -9,6 +9,7 @@ from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.pb.rpc_pb2 import Member as MemberMessage
+from kvstore.server.audit.record import recording
 from kvstore.server.members.autopilot import Autopilot, Plan, Seen
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.features import query_members
@@ -129,12 +130,15 @@ class AutopilotLoop:
     async def _carry_out(self, plan: Plan, voters: dict[int, bool]) -> None:
         """Execute a plan. `voters` says which voters were reachable when the plan was made."""
         log.info("autopilot is changing the voters", peer=self._peers.name_of(plan.member), next=plan.text)
+        request = {"ID": f"{plan.member:x}", **({"replaces": f"{plan.replaces:x}"} if plan.replaces else {})}
         try:
-            if plan.demote:
-                await self._membership.demote(plan.member, voters)
-            elif plan.replaces:
-                await self._membership.replace(plan.replaces, plan.member)
-            else:
-                await self._membership.make(MemberChange(op=MemberChange.PROMOTE, member=MemberMessage(ID=plan.member)))
+            with recording("AutopilotDemote" if plan.demote else "AutopilotPromote", request=request):
+                if plan.demote:
+                    await self._membership.demote(plan.member, voters)
+                elif plan.replaces:
+                    await self._membership.replace(plan.replaces, plan.member)
+                else:
+                    promotion = MemberChange(op=MemberChange.PROMOTE, member=MemberMessage(ID=plan.member))
+                    await self._membership.make(promotion)
         except KvError as error:
             log.warning("could not change the voters yet", peer=self._peers.name_of(plan.member), reason=error.message)

@@ -30,7 +30,10 @@ from kvstore.errors import (
     KvError,
     unimplemented,
 )
+from kvstore.pb.peer_pb2 import JoinRequest
 from kvstore.rpc import peer_calls
+from kvstore.server.audit.describe import Description
+from kvstore.server.audit.record import address_of, recording
 from kvstore.server.replica import Replica
 from raft.transport.grpc import CHANNEL_OPTIONS, METADATA_KEYS, GrpcTransport, PeerIdentity
 
@@ -207,7 +210,11 @@ class GrpcLeaderCalls(LeaderCalls):
         reason = self._refusal(method, metadata)
         if reason is not None:
             raise KvError(Code.FAILED_PRECONDITION, f"etcdserver: {reason}")
-        return await self.answer(method, request)
+        if method != JOIN:
+            return await self.answer(method, request)
+        address = address_of(str(metadata.get(peer_calls.PEER, "")))
+        with recording(f"{SERVICE}/{JOIN}", address=address, request=Description(JoinRequest, request, "admin").fields):
+            return await self.answer(method, request)
 
     def _refusal(self, method: str, metadata: peer_calls.Metadata) -> str | None:
         if method in FOR_JOINING_MEMBERS:

@@ -43,6 +43,7 @@ from kvstore.errors import (
 from kvstore.pb import rpc_pb2
 from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import ChangeMembersResponse
+from kvstore.server.audit.record import recording
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import CHANGE_MEMBERS, LeaderCalls
 from kvstore.server.members.peers import Peers, endpoints_of
@@ -182,7 +183,9 @@ class Membership:
             new = invited_id(token) if token else self._new_id(peer_urls)
             added = Member(id=new, peer_urls=tuple(peer_urls), is_learner=True)
             if sum([member.is_learner for member in self._peers.table()]) >= JOINED_LEARNERS_MAX:
-                await self._remove(self._longest_unreachable_learner())
+                unreachable = self._longest_unreachable_learner()
+                with recording("AutopilotRemove", request={"ID": f"{unreachable:x}"}):
+                    await self._remove(unreachable)
             await self._configure(MemberChange(op=MemberChange.ADD, member=added.message()), learners=(new,))
             return added.id
 

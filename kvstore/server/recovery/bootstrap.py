@@ -29,8 +29,10 @@ from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.catalog import Summary, read_catalog
 from kvstore.backup.complete.codec import BackupError, read_keys
 from kvstore.backup.complete.timeline import FOLDER, Timeline, cluster_of, timeline_names
+from kvstore.common.redaction import redact_urls
 from kvstore.common.times import shown_ns
 from kvstore.pb.peer_pb2 import MemberView
+from kvstore.server.audit.record import operator, recording
 from kvstore.server.data.directory import RESTORED_DIRECTORY, BootstrapError, first_members
 from kvstore.server.data.restore import Restored, RestoreError
 from kvstore.server.members.auto_join import POLL_SECONDS, ServerFactory, look, serve_identity
@@ -72,7 +74,8 @@ async def check_backups(config: ServerConfig, channel_factory: ChannelFactory, s
     elif action == "restore":
         async with serve_identity(config, server_factory, secrets.token_hex(16)):
             if (running := await _wait_for_peers(config, channel_factory)) != empty:
-                await _restore(config, root, running, channel_factory)
+                with recording("Restore", **operator(), request={"from": redact_urls(root.location)}):
+                    await _restore(config, root, running, channel_factory)
         return
     if found:
         log.error(

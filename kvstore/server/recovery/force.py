@@ -19,6 +19,7 @@ import structlog
 from kvstore.common.fsync import sync_directory
 from kvstore.mvcc.store import MvccStore, StoreError
 from kvstore.mvcc.transaction import WriteGroup
+from kvstore.server.audit.record import operator, recording
 from kvstore.server.data.directory import (
     FORCED_FILE,
     LOG_DIRECTORY,
@@ -62,7 +63,8 @@ async def force_new_cluster(config: ServerConfig) -> None:
             raise RestoreError("this member was found to be corrupt")
         if (path / LOST_ENTRIES_FILE).exists():
             raise RestoreError("this member has lost acknowledged writes, so prefer another survivor")
-        await _force(config, identity)
+        with recording("ForceNewCluster", **operator()):
+            await _force(config, identity)
     except (RestoreError, RaftError, StoreError, FolderError, OSError) as error:
         raise BootstrapError(
             f"--force-new-cluster cannot use {path}, but `kvstore restore --from {path}` may save its data: {error}"

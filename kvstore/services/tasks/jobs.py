@@ -11,7 +11,7 @@ import asyncio
 import json
 import secrets
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Final, final
 
 import structlog
@@ -23,6 +23,7 @@ from kvstore.errors import KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse, LeaseGrantRequest
+from kvstore.server.audit.record import recording
 from kvstore.server.requests.proposal import Answer
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.backup_job import BackupJob
@@ -115,7 +116,8 @@ class MemberJobs:
             return
         try:
             args, kwargs = json.loads(task.payload or b"[[], {}]")
-            result = await function(*args, **kwargs)
+            with recording("BackupJob", request={"id": task.id}) if task.name == "backup" else nullcontext():
+                result = await function(*args, **kwargs)
         except Exception as error:  # every failure becomes the task's error
             text = _error_text(error)
             log.warning("built-in job failed", task=task.id, job=task.name, reason=text)

@@ -1,0 +1,17 @@
+"""Metrics of the audit stream. They are 0 while it is off."""
+
+from collections.abc import Iterable
+
+from prometheus_client.metrics_core import Metric
+
+from kvstore.gateway.metrics.families import counter, gauge
+from kvstore.server.audit.stream import AuditStream
+
+
+def audit_metrics(stream: AuditStream | None) -> Iterable[Metric]:
+    written, dropped, refused = (0, 0, 0) if stream is None else (stream.written, stream.dropped, stream.refused)
+    yield counter("kvstore_audit_events_written_total", "Events written to --audit-log.", written)
+    yield counter("kvstore_audit_events_dropped_total", "Events that could not be written to --audit-log.", dropped)
+    yield counter("kvstore_audit_requests_refused_total", "Requests refused while --audit-log failed.", refused)
+    is_failing = stream is not None and stream.is_failing
+    yield gauge("kvstore_audit_failing", "Whether --audit-log cannot be written, or is read too slowly.", is_failing)

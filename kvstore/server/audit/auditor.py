@@ -1,0 +1,421 @@
+"""Makes an audit event of each request. Every transport passes a method's Gate (rpc/server/gate.py), which calls this.
+
+An event takes its caller when the request arrives, since the connection or the user may be gone by the response. The
+request is parsed only later, for many events at once. While the stream is off, only administrative methods are audited.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final, final
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from kvstore import errors
+from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_LENGTH_MAX
+from kvstore.common.reserved import BACKUP_QUEUE
+from kvstore.errors import REQUEST_CANCELED, Code, KvError
+from kvstore.pb.rpc_pb2 import AuthenticateRequest, PutRequest, ResponseHeader, WatchResponse
+from kvstore.pb.tasks_pb2 import TaskCompleteManyResponse
+from kvstore.rpc.server.base import Call, Stream, StreamHandler, StreamHandlerFactory
+from kvstore.rpc.server.rate_limits import Sender
+from kvstore.server.audit.describe import TEXT_MAX, Description, kind_of, outcome_of, request_type
+from kvstore.server.audit.record import STREAM, address_of, record
+from kvstore.server.audit.stream import encode, timestamp
+from kvstore.server.auth import Auth
+
+log = structlog.get_logger(__name__)
+
+FLUSH_SECONDS: Final = 0.05
+FLUSH_EVENTS: Final = 256  # describing this many events at once delays other requests by about a millisecond
+ABANDONED_SECONDS: Final = 10.0  # how long the outcome of a call is awaited, at least, after its client has gone
+HEAD_BYTES: Final = 64  # enough for a response's header and a transaction's `succeeded`
+SEEN_MAX: Final = 10_000  # the distinct requests that a stream remembers
+# A request of these methods is administrative if it names the queue of backup jobs.
+STARTS_BACKUPS: Final = ("/kvstore.v1.Tasks/Submit", "/kvstore.v1.Tasks/SetSchedule")
+_BACKUP_QUEUE: Final = BACKUP_QUEUE.encode()
+FORWARDED_FOR: Final = "x-forwarded-for"
+CANNOT_AUDIT: Final = KvError(
+    Code.UNAVAILABLE, errors.NOT_APPLIED + "this member cannot write its audit log (--audit-log-on-failure=refuse)"
+)
+
+
+@final
+class Auditor:
+    def __init__(self, auth: Auth) -> None:
+        self.auth = auth
+        self.stream = STREAM.get()
+        self.rules = () if self.stream is None else self.stream.settings.rules
+        self.open: set[Event] = set()
+        self.ended: list[Event] = []
+
+    def method(self, path: str) -> "MethodAuditor | None":
+        """Return the auditor of a method, or None if none of its requests is ever logged."""
+        is_needed = self.stream is not None or kind_of(path) == "admin" or path in STARTS_BACKUPS
+        return MethodAuditor(self, path) if is_needed else None
+
+    def flush(self) -> None:
+        ended, self.ended = self.ended, []
+        lines, failures = [], 0
+        for event in ended:
+            try:
+                if line := event.line():
+                    lines.append(line)
+            except Exception:  # a bug here must not keep the responses of other requests from being sent
+                log.exception("could not describe a request for the audit log")
+                failures += 1
+        if self.stream is not None:
+            self.stream.dropped += failures
+            self.stream.add(lines)
+
+    async def run(self) -> None:
+        """Pass the events to the stream until cancelled. A service need not respond to a client that has gone."""
+        abandoned: set[Event] = set()
+        try:
+            while self.stream is not None:
+                for _ in range(int(ABANDONED_SECONDS / FLUSH_SECONDS)):
+                    await asyncio.sleep(FLUSH_SECONDS)
+                    self.flush()
+                for event in abandoned:
+                    event.end(REQUEST_CANCELED)
+                abandoned = {event for event in self.open if isinstance(event, _AuditedCall) and event.cancelled}
+        finally:
+            for event in list(self.open):
+                event.end(errors.STOPPED)
+            self.flush()
+
+
+@final
+class MethodAuditor:
+    """Implements `Audit` of rpc/server/gate.py."""
+
+    def __init__(self, auditor: Auditor, path: str) -> None:
+        self.auditor = auditor
+        self.action = path.removeprefix("/")
+        self.kind = kind_of(path)
+        self.request_type = request_type(path)
+        kinds = (self.kind, "read") if self.kind == "write" else (self.kind,)  # a write may also read
+        # If this is false, only a denial can be logged.
+        self.may_log = any(rule.log and kind in rule.kinds for rule in auditor.rules for kind in kinds)
+        self.may_log |= self.kind == "admin" or path in STARTS_BACKUPS
+        self.head_bytes = None if path.endswith("/CompleteMany") else HEAD_BYTES  # how much of a response is kept
+        first = next((rule for rule in auditor.rules if "write" in rule.kinds), None)
+        logs_all = first is not None and first.log and not first.users and not first.prefixes
+        self.logs_every_put = logs_all and path == "/etcdserverpb.KV/Put"
+
+    def refuses(self, event: "Event") -> bool:
+        """Whether to refuse a request because it cannot be logged. Administrative ones are in the member's log."""
+        stream = self.auditor.stream
+        if stream is None or not (stream.settings.refuses and stream.is_failing) or self.kind in ("admin", "status"):
+            return False
+        if not self.may_log or not event.is_wanted(Description(self.request_type, event.request, self.kind)):
+            return False
+        stream.refused += 1
+        event.end(CANNOT_AUDIT, is_logged=False)
+        return True
+
+    def calls(self, calls: list[Call]) -> list[Call]:
+        stream = self.auditor.stream
+        if stream is None and self.kind != "admin" and not any(_BACKUP_QUEUE in call.request for call in calls):
+            return calls
+        ts = timestamp()
+        audited: list[Any] = [_AuditedCall(self, call, call.request, ts) for call in calls]
+        if stream is not None and stream.settings.refuses and stream.is_failing:
+            for call in filter(self.refuses, audited):
+                call.fail(CANNOT_AUDIT)
+            return [call for call in audited if not call.has_ended]
+        return audited
+
+    def begin(self, caller: Sender, request: bytes) -> "Event":
+        event = Event(self, caller, request, timestamp())
+        if self.refuses(event):
+            raise CANNOT_AUDIT.fresh()
+        return event
+
+    def open(self, stream: Stream, factory: StreamHandlerFactory) -> StreamHandler:
+        audited = _AuditedStream(self, stream)
+        audited.handler = factory(audited)
+        return audited
+
+
+class Event:
+    """One request, from its arrival until its line is made."""
+
+    __slots__ = ("_caller", "_error", "_head", "_key", "_method", "_ts", "_who", "has_ended", "request")
+
+    def __init__(self, method: MethodAuditor, caller: Any, request: bytes, ts: str) -> None:
+        self._method = method
+        self._caller = caller
+        self._ts = ts
+        self.request = request
+        self.has_ended = False
+        if method.may_log:
+            self._identify()
+            method.auditor.open.add(self)
+
+    def _identify(self) -> None:
+        caller, auth = self._caller, self._method.auditor.auth
+        self._who = (self._user() if auth.is_on else "", caller.peer, caller.text(FORWARDED_FOR))
+        self._key = caller.text(IDEMPOTENCY_KEY)
+
+    def _user(self) -> str:
+        auth = self._method.auditor.auth
+        try:
+            if self._method.kind != "login":
+                return auth.identify(self._caller).user
+            name = AuthenticateRequest.FromString(self.request).name
+        except (KvError, DecodeError):
+            return ""
+        return name if name in auth.table.users else ""  # any other name may be a password in the wrong field
+
+    def end(self, error: KvError | None, response: bytes = b"", *, is_logged: bool = True) -> None:
+        """Only the first call has an effect."""
+        if self.has_ended:
+            return
+        self.has_ended = True
+        method = self._method
+        auditor = method.auditor
+        if method.may_log:
+            auditor.open.discard(self)
+            # The token may have been issued by a log entry that this member had not applied when the request came.
+            if not self._who[0] and auditor.auth.is_on and error not in (REQUEST_CANCELED, errors.STOPPED):
+                self._who = (self._user(), *self._who[1:])
+        elif error is None or outcome_of(error, method.kind)["outcome"] != "denied":
+            return
+        else:
+            self._identify()
+        if is_logged:
+            self._error = error and error.fresh()  # a traceback would keep the handler's data alive
+            self._head = response[: method.head_bytes]
+            auditor.ended.append(self)
+            if method.kind == "admin" or auditor.stream is None or len(auditor.ended) >= FLUSH_EVENTS:
+                auditor.flush()
+
+    def started(self) -> None:
+        """Log the start of a streamed response, which may go on for days."""
+        stream = self._method.auditor.stream
+        if self._method.may_log and (line := self._line({"outcome": "started"})) and stream is not None:
+            stream.add([line])
+        self._ts = ""
+
+    def is_wanted(self, request: Description, *, is_denied: bool = False) -> bool:
+        stream = self._method.auditor.stream
+        if stream is None:
+            return False
+        wants, user = stream.settings.wants, self._who[0]
+        ranges = request.ranges or [(request.kind, b"", b"")]
+        if request.is_truncated:  # the part that was not described may name any key
+            ranges = [(request.kind, b"", None), ("read", b"", None)]
+        return any(
+            wants(kind, user, low, high) or (is_denied and wants("denied", user, low, high))
+            for kind, low, high in ranges
+        )
+
+    def line(self) -> str:
+        """Return the event's line for the stream, or "" if it has none."""
+        method, head = self._method, self._head
+        if self._error is not None:
+            return self._line(outcome_of(self._error, method.kind))
+        revision, end = 0, 2 + head[1] if head[:1] == b"\n" else 0
+        try:
+            revision = ResponseHeader.FromString(head[2:end]).revision
+        except DecodeError:
+            end = 0
+        if method.logs_every_put and (line := self._line_of_put(revision)):
+            return line
+        if method.action.endswith("/PutMany"):  # each of its puts is an event of its own
+            return ""
+        result: dict[str, Any] = {"outcome": "ok", **({"revision": revision} if revision else {})}
+        if method.action.endswith("/Txn"):
+            result["succeeded"] = head[end : end + 2] == b"\x10\x01"
+        elif method.head_bytes is None:
+            result |= _outcome_of_attempts(head)
+        return self._line(result)
+
+    def _line_of_put(self, revision: int) -> str:
+        """Return what `_line` would for a plain put, in a fifth of the time. Return "" for any other put."""
+        put = PutRequest.FromString(self.request)
+        key, stream = put.key, self._method.auditor.stream
+        if put.lease or put.prev_kv or put.ignore_value or put.ignore_lease or len(key) > TEXT_MAX or not key.isascii():
+            return ""
+        assert stream is not None
+        retry = f',"idempotency_key":{encode(self._key[:KEY_LENGTH_MAX])}' if self._key else ""
+        return (
+            f'{{"ts":"{self._ts}",{_common_part(stream.member, self._method.action, self._who)}{retry},'
+            f'"request":{{"key":{encode(key.decode())}}},"outcome":"ok","revision":{revision}}}'
+        )
+
+    def _line(self, result: dict[str, Any]) -> str:
+        method = self._method
+        request = Description(method.request_type, self.request, method.kind)
+        if request.kind == "read" and result["outcome"] == "unknown":
+            result = outcome_of(self._error, "read")
+        if request.kind != "admin" and not self.is_wanted(request, is_denied=result["outcome"] == "denied"):
+            return ""
+        fields = {
+            **_caller_fields(self._who),
+            **({"idempotency_key": self._key[:KEY_LENGTH_MAX]} if self._key else {}),
+            "request": request.fields,
+            **({"truncated": True} if request.is_truncated else {}),
+            **result,
+        }
+        if request.kind == "admin":
+            record(method.action, **fields)
+            return ""
+        assert method.auditor.stream is not None
+        event = {"kind": request.kind, "action": method.action, **fields}
+        return method.auditor.stream.line(self._ts or timestamp(), event)
+
+
+def _outcome_of_attempts(response: bytes) -> dict[str, Any]:
+    """Return the outcome of CompleteMany, whose response is a success even if an attempt was denied."""
+    attempts = TaskCompleteManyResponse.FromString(response).attempts
+    results = [outcome_of(KvError(Code(one.code), one.error) if one.code else None, "write") for one in attempts]
+    worst = [one for outcome in ("denied", "unknown", "failed") for one in results if one["outcome"] == outcome]
+    return {**worst[0], "outcomes": [one["outcome"] for one in results]} if worst else {}
+
+
+def _caller_fields(who: tuple[str, str, str]) -> dict[str, str]:
+    user, peer, forwarded = who
+    proxied = {"forwarded_for": forwarded[-TEXT_MAX:]} if forwarded else {}  # a proxy appends what it has seen
+    return {"user": user[:TEXT_MAX], "address": address_of(peer), **proxied}
+
+
+@lru_cache(maxsize=1024)
+def _common_part(member: str, action: str, who: tuple[str, str, str]) -> str:
+    return encode({"member": member, "kind": "write", "action": action, **_caller_fields(who)})[1:-1]
+
+
+class _Proxy:
+    """Implements `Rpc` by passing everything on to `_caller`."""
+
+    __slots__ = ()
+    _caller: Any
+
+    @property
+    def metadata(self) -> Mapping[str, str | bytes]:
+        return self._caller.metadata  # type: ignore[no-any-return]
+
+    @property
+    def peer(self) -> str:
+        return self._caller.peer  # type: ignore[no-any-return]
+
+    @property
+    def common_name(self) -> str:
+        return self._caller.common_name  # type: ignore[no-any-return]
+
+    def text(self, name: str) -> str:
+        return self._caller.text(name)  # type: ignore[no-any-return]
+
+    def slow_down(self) -> None:
+        self._caller.slow_down()
+
+
+@final
+class _AuditedCall(Event, _Proxy):
+    """Implements `Call`. It gets the outcome of a write even if the client has gone."""
+
+    __slots__ = ()
+
+    @property
+    def time_remaining(self) -> float | None:
+        return self._caller.time_remaining  # type: ignore[no-any-return]
+
+    @property
+    def cancelled(self) -> bool:
+        return self._caller.cancelled  # type: ignore[no-any-return]
+
+    def reply(self, response: bytes) -> None:
+        self.end(None, response)
+        self._caller.reply(response)
+
+    def reply_in_parts(self, parts: list[bytes]) -> None:
+        self.end(None, b"".join([part[:HEAD_BYTES] for part in parts[:4]]))
+        self._caller.reply_in_parts(parts)
+
+    def fail(self, error: KvError) -> None:
+        self.end(error)
+        self._caller.fail(error)
+
+
+@final
+class _AuditedStream(_Proxy):
+    """Stands between a stream and its handler, and implements both `Stream` and `StreamHandler`.
+
+    Each new watch is an event. On other streams, such as those of keep-alives, only the first of equal requests is.
+    """
+
+    handler: StreamHandler
+
+    def __init__(self, method: MethodAuditor, stream: Stream) -> None:
+        self._method = method
+        self._caller = stream
+        self._is_watch = method.action == "etcdserverpb.Watch/Watch"
+        self._seen: set[int] = set()
+        self._waiting: list[Event] = []  # the requests that have had no response
+        self._last = b""  # the last request that was an event
+
+    @property
+    def queued_bytes(self) -> int:
+        return self._caller.queued_bytes  # type: ignore[no-any-return]
+
+    def received(self, messages: list[bytes]) -> None:
+        try:
+            for message in messages:
+                if self._is_new(message):
+                    self._last = message
+                    self._waiting.append(self._method.begin(self._caller, message))
+                if self._is_watch:  # the handler responds at once, so each response belongs to the one waiting request
+                    self.handler.received([message])
+        except KvError as error:
+            self._caller.close(error)
+            return
+        if len(self._waiting) > SEEN_MAX:
+            self.close(errors.TOO_MANY_REQUESTS)
+        elif not self._is_watch:
+            self.handler.received(messages)
+
+    def _is_new(self, message: bytes) -> bool:
+        fields = Description(self._method.request_type, message, self._method.kind).fields
+        if self._is_watch or fields.get("is_beat"):
+            return "create_request" in fields
+        if len(self._seen) >= SEEN_MAX:
+            self._seen.clear()
+        count = len(self._seen)
+        self._seen.add(hash(repr([fields.get("ID"), fields.get("queues")])))  # a lease, or a worker's queues
+        return len(self._seen) > count
+
+    def send(self, messages: list[bytes]) -> None:
+        if self._waiting:
+            reason = WatchResponse.FromString(messages[0]).cancel_reason if self._is_watch else ""
+            name, _, text = reason.removeprefix("rpc error: code = ").rpartition(" desc = ")
+            code = next((code for code in Code if code.go_name == name), Code.INVALID_ARGUMENT)
+            self._end(KvError(code, text) if reason else None)
+        self._caller.send(messages)
+
+    def close(self, error: KvError | None = None) -> None:
+        if not self._waiting and outcome_of(error, "read")["outcome"] == "denied":  # a permission was revoked
+            with suppress(KvError):
+                self._waiting.append(self._method.begin(self._caller, self._last))
+        self._end(error)
+        self._caller.close(error)
+
+    def _end(self, error: KvError | None) -> None:
+        waiting, self._waiting = self._waiting, []
+        for event in waiting:
+            event.end(error)
+
+    def hurry(self) -> None:
+        self._caller.hurry()
+
+    def drained(self) -> None:
+        self.handler.drained()
+
+    def half_closed(self) -> None:
+        self.handler.half_closed()
+
+    def closed(self) -> None:
+        self._end(REQUEST_CANCELED)
+        self.handler.closed()

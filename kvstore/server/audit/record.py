@@ -1,0 +1,90 @@
+"""Administrative audit events. They always go to the member's log, and also to the audit stream if it is on."""
+
+import asyncio
+import json
+import os
+import pwd
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import unquote
+
+import structlog
+
+from kvstore.errors import REQUEST_CANCELED, Code, KvError
+from kvstore.server.audit.describe import outcome_of
+from kvstore.server.audit.stream import AuditStream, timestamp
+from kvstore.settings.config import ServerConfig
+
+log = structlog.get_logger("kvstore.audit")
+
+OFFLINE_FILE: Final = "audit-event.json"  # in the data directory: what an offline command has done to it
+
+# A context variable rather than a global, because one process may run several members.
+STREAM: Final[ContextVar[AuditStream | None]] = ContextVar("audit stream", default=None)
+
+
+def record(action: str, *, outcome: str = "ok", **fields: Any) -> None:
+    """Log an administrative event. The usual fields are `user`, `address` and `request`, a dict of the details.
+
+    Leave out `user` if the member acts by itself. No field may hold a value, a password or a token.
+    """
+    event = {"action": action, **fields, "outcome": outcome}
+    log.info("audit", **event)
+    if (stream := STREAM.get()) is not None:
+        stream.add([stream.line(timestamp(), {"kind": "admin", **event})])
+
+
+@contextmanager
+def recording(action: str, **fields: Any) -> Iterator[None]:
+    """Call `record` with the outcome of the `with` block."""
+    try:
+        yield
+    except BaseException as error:
+        failure = KvError(Code.ABORTED, type(error).__name__) if isinstance(error, Exception) else REQUEST_CANCELED
+        record(action, **fields, **outcome_of(error if isinstance(error, KvError) else failure, "admin"))
+        raise
+    record(action, **fields)
+
+
+def address_of(peer: str) -> str:
+    """Convert gRPC's notation of an address to HOST:PORT."""
+    host, colon, port = unquote(peer).removeprefix("ipv4:").removeprefix("ipv6:").rpartition(":")
+    return f"[{host.strip('[]')}]:{port}" if peer.startswith("ipv6:") else host + colon + port
+
+
+def operator() -> dict[str, str]:
+    """Return the fields that say who runs this process, for a change that is made without a request."""
+    name = str(os.getuid())
+    with suppress(KeyError):  # a container's user often has no name
+        name = pwd.getpwuid(os.getuid()).pw_name
+    sudo = {"sudo_user": os.environ["SUDO_USER"]} if "SUDO_USER" in os.environ else {}
+    return {"os_user": name, **sudo, "host": socket.gethostname()}
+
+
+def record_offline(data_dir: Path, action: str, request: dict[str, Any]) -> None:
+    """Leave an event in a data directory. A command has no log of its own, so the member logs it when it starts."""
+    event = {"action": action, **operator(), "done_at": timestamp(), "request": request}
+    (data_dir / OFFLINE_FILE).write_text(json.dumps(event))
+
+
+@asynccontextmanager
+async def audit_stream(config: ServerConfig) -> AsyncIterator[None]:
+    """Keep the audit stream open, if it is on, for the tasks that are started inside. Raises OSError."""
+    stream = None if config.audit is None else AuditStream(config.audit, config.name)
+    STREAM.set(stream)
+    if stream is not None:  # a start that follows no stop shows that a crash may have lost the last events
+        record("AuditStart", **operator())
+    offline = config.data_dir / OFFLINE_FILE
+    with suppress(OSError, ValueError):  # opening the data directory reports why it cannot be used
+        record(**json.loads(offline.read_text()))
+        offline.unlink()
+    try:
+        yield
+    finally:
+        if stream is not None:
+            record("AuditStop")
+            await asyncio.to_thread(stream.close)

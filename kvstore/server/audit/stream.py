@@ -1,0 +1,142 @@
+"""Writes the lines of --audit-log from a thread, so that a full disk or a blocked pipe never blocks the event loop.
+
+Lines that cannot be written wait in a bounded buffer. Beyond it they are dropped, and a line then gives their number.
+"""
+
+import errno
+import json
+import os
+import stat
+import threading
+from collections import deque
+from datetime import UTC, datetime
+from typing import Any, Final, final
+
+import structlog
+
+from kvstore.settings.audit import AuditSettings
+
+log = structlog.get_logger(__name__)
+
+BUFFER_BYTES: Final = 32 << 20
+WRITE_SECONDS: Final = 0.05  # the interval between writes, and between attempts after an error
+CLOSE_SECONDS: Final = 2.0
+
+encode: Final = json.JSONEncoder(separators=(",", ":")).encode  # escapes everything but printable ASCII
+
+
+def timestamp() -> str:
+    return datetime.now(UTC).isoformat(timespec="microseconds")[:-6] + "Z"
+
+
+@final
+class AuditStream:
+    def __init__(self, settings: AuditSettings, member: str) -> None:
+        """Raises OSError if the file cannot be opened."""
+        self.settings = settings
+        self.member = member
+        self.written = 0  # lines
+        self.dropped = 0  # lines
+        self.refused = 0  # requests
+        self._error = ""  # why the last write failed
+        self._chunks: deque[bytes] = deque()
+        # Each of the two byte counts is changed by only one thread, so they need no lock.
+        self._added_bytes = self._written_bytes = 0
+        self._offset = 0  # how much of the first chunk has been written
+        self._reported = 0  # the dropped lines that the stream has mentioned
+        self._file = -1
+        try:
+            self._open()
+        except OSError as error:
+            if error.errno != errno.ENXIO:  # a named pipe may get its reader later
+                raise OSError(error.errno, f"--audit-log: cannot open {settings.path}: {error.strerror}") from None
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="audit", daemon=True)
+        self._thread.start()
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the last write failed, or half of the buffer is full. The rest is for the requests in flight."""
+        return bool(self._error) or self._added_bytes - self._written_bytes > BUFFER_BYTES // 2
+
+    def line(self, ts: str, event: dict[str, Any]) -> str:
+        return encode({"ts": ts, "member": self.member, **event})
+
+    def add(self, lines: list[str]) -> None:
+        """Queue lines for writing. Call it regularly, even without lines, so that it can report those it dropped."""
+        missing = self.dropped - self._reported
+        if missing and not self.is_failing:
+            self._reported = self.dropped
+            log.error("the audit stream has dropped events", count=missing)
+            self._queue([self.line(timestamp(), {"kind": "admin", "action": "AuditDropped", "count": missing})])
+        if self._added_bytes - self._written_bytes < BUFFER_BYTES:
+            self._queue(lines)
+        elif lines:
+            if not missing:
+                log.error("the audit stream is dropping events", reason=self._error or "its reader is too slow")
+            self.dropped += len(lines)
+
+    def _queue(self, lines: list[str]) -> None:
+        if lines:
+            chunk = "\n".join([*lines, ""]).encode()
+            self._added_bytes += len(chunk)
+            self._chunks.append(chunk)
+
+    def close(self) -> None:
+        """Write the remaining lines. Blocks for at most CLOSE_SECONDS."""
+        self._closing.set()
+        self._thread.join(CLOSE_SECONDS)
+        if lost := self.dropped - self._reported + sum(chunk.count(b"\n") for chunk in self._chunks.copy()):
+            log.error("the audit stream has dropped events", count=lost)
+
+    # The thread
+
+    def _run(self) -> None:
+        is_last = False
+        while not is_last:
+            is_last = self._closing.wait(WRITE_SECONDS)
+            try:
+                while self._chunks:
+                    self._write(self._chunks[0])
+            except OSError as error:
+                if not self._error:
+                    log.error("cannot write the audit stream", reason=error.strerror)
+                self._error = error.strerror or "unknown error"
+        if self._file >= 0:
+            os.close(self._file)
+
+    def _write(self, chunk: bytes) -> None:
+        if self._is_replaced():
+            self._open()
+            self._offset = chunk.rfind(b"\n", 0, self._offset) + 1  # repeat a line that the old file has only in part
+        while self._offset < len(chunk):
+            self._offset += os.write(self._file, memoryview(chunk)[self._offset :])
+        self._chunks.popleft()
+        self._offset, self._error = 0, ""
+        self._written_bytes += len(chunk)
+        self.written += chunk.count(b"\n")
+
+    def _is_replaced(self) -> bool:
+        """Whether log rotation has moved the file away."""
+        if self._file < 0 or str(self.settings.path) == "-":
+            return self._file < 0
+        try:
+            return not os.path.samestat(self.settings.path.stat(), os.fstat(self._file))
+        except FileNotFoundError:
+            return True
+
+    def _open(self) -> None:
+        path = self.settings.path
+        if str(path) == "-":
+            self._file = os.dup(1)
+            return
+        # Without O_NONBLOCK, opening a named pipe would wait for its reader.
+        old, self._file = self._file, os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
+        if old >= 0:
+            os.close(old)
+        os.set_blocking(self._file, True)
+        found = os.fstat(self._file)
+        if stat.S_ISREG(found.st_mode) and found.st_size and os.access(path, os.R_OK):
+            with path.open("rb") as file:
+                if os.pread(file.fileno(), 1, found.st_size - 1) != b"\n":  # a crash has cut the last line
+                    os.write(self._file, b"\n")

@@ -1,0 +1,303 @@
+"""The audit log: every RPC and route is recorded when allowed and when denied, and no secret ever is."""
+
+import asyncio
+import json
+import os
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+import structlog
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.json_format import MessageToJson
+from structlog.testing import capture_logs
+from typer.testing import CliRunner
+
+from kvstore import errors
+from kvstore.auth import methods
+from kvstore.cli.commands import app
+from kvstore.client import SyncClient
+from kvstore.common.reserved import BACKUP_QUEUE
+from kvstore.embedded import Member
+from kvstore.gateway.json.routes import ROUTES
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.peer_pb2 import JoinRequest
+from kvstore.pb.rpc_pb2_grpc import KVStub
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.rpc import FRONTS, make_channel
+from kvstore.server.audit import record
+from kvstore.server.audit import stream as stream_module
+from kvstore.server.audit.describe import MESSAGES_MAX, Description, kind_of, request_type
+from kvstore.server.audit.stream import AuditStream
+from kvstore.settings.audit import AuditRule, AuditSettings
+from kvstore.settings.config import resolve
+from kvstore.settings.values import SettingsError
+from tests.kvstore.services import rbac
+from tests.kvstore.services.member import RunningMember
+from tests.kvstore.services.test_rbac import PASSWORD, Simple, came_to
+from tests.support.ports import free_ports
+from tests.support.waiting import until, wait_for
+from tests.support.websocket import WebSocket
+
+SECRET = "s3cr3t"
+EVERYTHING = (AuditRule(),)
+# The fields of requests that are names. The test fills every other text with SECRET, including those added later.
+NAMES = "key keys range_end prefix name names id queue queues group topic owner user role version peerURLs"
+
+
+def events(path: Path) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in path.read_text().splitlines(keepends=True) if line.endswith("\n")]
+
+
+@asynccontextmanager
+async def audited(folder: Path, settings: AuditSettings, front: str | None = None) -> AsyncIterator[Simple]:
+    """Run a member with an audit stream, which is complete when the block ends."""
+    stream = AuditStream(settings, "m1")
+    record.STREAM.set(stream)
+    try:
+        async with RunningMember(folder / "state", front=front) as member:
+            channel = make_channel(member.url)
+            yield Simple(channel, member.server)
+            await channel.close()
+    finally:
+        record.STREAM.set(None)
+        stream.close()
+
+
+def filled(message: Any, depth: int = 2) -> Any:
+    """Put SECRET into every text of a message that is not a name."""
+    for field in message.DESCRIPTOR.fields:
+        target = getattr(message, field.name)
+        if field.message_type is not None and depth:
+            filled(target.add() if field.is_repeated else target, depth - 1)
+        elif field.type in (FieldDescriptor.TYPE_STRING, FieldDescriptor.TYPE_BYTES):
+            text = "name" if field.name in NAMES.split() else SECRET
+            value = text if field.type == FieldDescriptor.TYPE_STRING else text.encode()
+            target.append(value) if field.is_repeated else setattr(message, field.name, value)
+    return message
+
+
+def test_no_text_of_any_request_is_described_unless_it_is_a_name() -> None:
+    for method in methods.METHODS:
+        if message_type := request_type(method):
+            request = filled(message_type(), depth=4).SerializeToString()
+            assert SECRET not in str(Description(message_type, request, kind_of(method)).fields), method
+
+
+@pytest.mark.parametrize("front", FRONTS)
+async def test_every_rpc_is_recorded_when_allowed_and_when_denied(tmp_path: Path, front: str) -> None:
+    """test_rbac.py ensures that every RPC has a case."""
+    cases = list({case.method: case for case in reversed(rbac.CASES)}.values())
+    expected, tokens = set(), set()
+    async with audited(tmp_path, AuditSettings(tmp_path / "audit", EVERYTHING), front) as proofs:
+        await rbac.set_up(proofs.as_root, PASSWORD)
+        side = rbac.Side(proofs.as_root)
+        for case in cases:
+            await rbac.before_cell(side)
+            tokens.add(token := await proofs.log_in("root"))
+            for user in ("bad", "root"):
+                metadata = (("token", token if user == "root" else f"{SECRET}.1"), ("x-forwarded-for", user))
+                is_denied = await came_to(case, metadata, side, proofs.channel) is not None
+                assert not is_denied or user == "bad"
+                expected.add((case.method[1:], user, is_denied))
+    found = events(tmp_path / "audit")
+    seen = {(one["action"], one.get("forwarded_for"), one["outcome"] == "denied") for one in found}
+    seen |= {("kvstore.v1.Keys/PutMany", "root", False)}  # its puts are the events
+    missing = {one for one in expected - seen if not one[0].endswith(("/Authenticate", "Health/Watch"))}
+    assert not missing
+    assert {("ann", "denied"), ("root", "ok")} <= {(e["user"], e["outcome"]) for e in found if e["kind"] == "login"}
+    assert {one["user"] for one in found if one.get("forwarded_for") == "root" and one["kind"] != "login"} == {"root"}
+    assert all(one["address"].startswith("127.0.0.1:") for one in found)
+    text = (tmp_path / "audit").read_text()
+    assert not [secret for secret in (SECRET, PASSWORD, *[one.split(".")[0] for one in tokens]) if secret in text]
+
+
+def post(address: str, path: str, body: str | None, **headers: str) -> tuple[int, str]:
+    """Return the status and the first line, since a stream may not end."""
+    with closing(HTTPConnection(address, timeout=60)) as connection:
+        connection.request("GET" if body is None else "POST", path, body, headers)
+        response = connection.getresponse()
+        return response.status, (response.read() if body is None else response.readline()).decode()
+
+
+def test_every_route_is_recorded_when_allowed_and_when_denied(tmp_path: Path) -> None:
+    (tmp_path / "policy").write_text("rules: [{}]")
+    peer = f"http://127.0.0.1:{free_ports(1)[0]}"
+    settings = {"audit_log": str(tmp_path / "audit"), "audit_policy_file": str(tmp_path / "policy")}
+    with Member(bcrypt_cost="4", listen_peer_urls=peer, **settings) as member, SyncClient(member.address) as client:
+        client.auth.user_add("root", SECRET)
+        client.auth.role_add("root")
+        client.auth.user_grant_role("root", "root")
+        client.auth.enable()
+        post(member.address, "/v3/auth/authenticate", json.dumps({"name": SECRET, "password": "root"}))
+        login = post(member.address, "/v3/auth/authenticate", json.dumps({"name": "root", "password": SECRET}))
+        token = json.loads(login[1])["token"]
+        for path, route in sorted(ROUTES.items(), key=lambda one: one[1].method.endswith("AuthDisable")):
+            request = route.request()
+            if route.client_streaming or not route.method.startswith(("/etcdserverpb.Cluster", "/v3")):
+                filled(request, depth=1)
+            body = '{"create_request": {"key": "aw=="}}' if path == "/v3/watch" else MessageToJson(request)
+            for user in ("bad", "root"):
+                headers = {"Authorization": token if user == "root" else SECRET, "X-Forwarded-For": f"{user} {path}"}
+                post(
+                    member.address, path, body, **headers, **{"Grpc-Timeout": "1S" if "/v3el" in route.method else "9S"}
+                )
+        with WebSocket("127.0.0.1", int(member.address.partition(":")[2]), "/v3/watch") as socket:
+            socket.send('{"create_request": {"key": "d3M="}}')
+            socket.receive()
+        pages = ("/ui/", "/health", "/version", "/metrics")
+        assert "kvstore_audit_events_dropped_total 0" in [post(member.address, page, None) for page in pages][-1][1]
+        post(member.address, "/v3/kv/put", "{}", Origin="http://elsewhere")
+        asyncio.run(join(peer))
+    found = events(tmp_path / "audit")
+    seen = {(one.get("forwarded_for"), one["action"]): one for one in found}
+    for path, route in ROUTES.items():
+        assert seen[f"root {path}", route.method[1:]]["outcome"] != "denied" or "authenticate" in path, path
+        refused = seen[f"bad {path}", route.method[1:]]
+        assert refused["address"].startswith("127.0.0.1:")
+        if methods.METHODS[route.method] not in methods.WITHOUT_TOKEN:  # a malformed request is refused first
+            assert refused["outcome"] == "denied" or refused["code"] == "INVALID_ARGUMENT", path
+    assert {"create_request": {"key": "ws"}} in [one.get("request") for one in found]
+    http = [(one["request"]["path"], one["outcome"]) for one in found if one["action"] == "HTTP"]
+    assert http == [*[(page, "ok") for page in pages], ("/v3/kv/put", "denied")]
+    joined = seen[None, "kvstore.v1.Leader/Join"]
+    assert (joined["outcome"], joined["request"]["name"], joined["address"][:10]) == ("failed", "new", "127.0.0.1:")
+    assert (found[0]["action"], found[-1]["action"]) == ("AuditStart", "AuditStop")
+    assert SECRET not in (tmp_path / "audit").read_text()
+    assert token not in (tmp_path / "audit").read_text()
+
+
+async def join(peer: str) -> None:
+    channel = make_channel(peer)
+    with suppress(grpc.aio.AioRpcError):
+        request = JoinRequest(name="new", token=SECRET, ticket=SECRET).SerializeToString()
+        await channel.unary_unary("/kvstore.v1.Leader/Join", None, None)(request)
+    await channel.close()
+
+
+async def test_keys_stay_text_and_outcomes_are_true(tmp_path: Path) -> None:
+    odd = 'a\n"\x1b\\'
+    async with audited(tmp_path, AuditSettings(tmp_path / "audit")) as proofs:
+        kv, retry = KVStub(proofs.channel), (("idempotency-key", "once"),)
+        for key in (odd.encode(), (odd + "é").encode(), b"\xff\n"):
+            await kv.Put(pb.PutRequest(key=key, value=b"v"), metadata=retry if key.isascii() else ())
+        await kv.Range(pb.RangeRequest(key=b"k"))
+        put = pb.RequestOp(request_put=pb.PutRequest(key=b"k"))
+        for version in (0, 7):
+            await kv.Txn(pb.TxnRequest(compare=[pb.Compare(key=b"k", version=version)], success=[put]))
+        await kv.Txn(pb.TxnRequest(compare=[pb.Compare(key=b"only read")]))
+        proofs._server.write_error = errors.TIMEOUT
+        with pytest.raises(grpc.aio.AioRpcError):
+            await kv.Put(pb.PutRequest(key=b"timed out"))
+        proofs._server.propose = (proposed := list[Any]()).extend
+        call = asyncio.ensure_future(kv.Put(pb.PutRequest(key=b"no response")))
+        await until(lambda: proposed)
+        call.cancel()
+    plain, other, binary, *txns, timed_out, unanswered = events(tmp_path / "audit")
+    assert (plain["request"], other["request"]) == ({"key": odd}, {"key": odd + "é"})
+    assert (plain.pop("idempotency_key"), plain["revision"] + 1) == ("once", other["revision"])
+    assert list(plain) == list(other)  # a plain put takes a shortcut
+    assert binary["request"] == {"key_base64": "/wo="}
+    assert [one["succeeded"] for one in txns] == [True, False]
+    assert (timed_out["outcome"], unanswered["outcome"]) == ("unknown", "unknown")
+
+
+async def test_policy_cannot_be_escaped_by_a_wide_range_or_a_long_request(tmp_path: Path) -> None:
+    rules = (AuditRule(prefixes=(b"s/noise/",), log=False), AuditRule(("read",), prefixes=(b"s/",)))
+    async with audited(tmp_path, AuditSettings(tmp_path / "audit", rules)) as proofs:
+        kv = KVStub(proofs.channel)
+        for key, end in ((b"s/1", b""), (b"t", b""), (b"s/noise/", b"s/noise0"), (b"s/noise/", b"t"), (b"a", b"\0")):
+            await kv.Range(pb.RangeRequest(key=key, range_end=end))
+        await kv.Put(pb.PutRequest(key=b"s/2"))
+        await kv.Put(pb.PutRequest(key=b"s/3", prev_kv=True))
+        with pytest.raises(grpc.aio.AioRpcError):
+            await kv.Txn(pb.TxnRequest(compare=[pb.Compare(key=b"t")] * (MESSAGES_MAX + 1)))
+    *found, long = events(tmp_path / "audit")
+    assert [one["request"]["key"] for one in found] == ["s/1", "s/noise/", "a", "s/3"]
+    assert long["truncated"]
+
+
+@pytest.fixture
+def small_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stream_module, "BUFFER_BYTES", 1000)
+
+
+def test_blocked_pipe_drops_events_and_reports_their_number(tmp_path: Path, small_buffer: None) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    stream = AuditStream(AuditSettings(tmp_path / "pipe"), "m1")
+    with open(os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        stream.add(["{}"] * 100_000)  # more than the pipe holds
+        stream.add(["{}"] * 7)
+        assert (stream.is_failing, stream.dropped) == (True, 7)
+        wait_for(lambda: (reader.read(), stream.written == 100_000)[1], interval=0.001)
+        reader.read()
+        stream.add([])
+        stream.close()
+        assert json.loads(reader.read())["count"] == 7
+
+
+async def test_requests_are_refused_until_the_stream_can_be_written(tmp_path: Path) -> None:
+    (path := tmp_path / "audit").symlink_to("/dev/full")
+    async with audited(tmp_path, AuditSettings(path, refuses=True)) as proofs:
+        kv, stream = KVStub(proofs.channel), record.STREAM.get()
+        assert stream is not None
+        await kv.Put(pb.PutRequest(key=b"before"))
+        await until(lambda: stream.is_failing)
+        with pytest.raises(grpc.aio.AioRpcError, match="cannot write its audit log"):
+            await kv.Put(pb.PutRequest(key=b"refused"))
+        assert not (await kv.Range(pb.RangeRequest(key=b"refused"))).kvs  # the policy has no reads
+        path.unlink()  # as log rotation does
+        await until(lambda: not stream.is_failing)
+        await kv.Put(pb.PutRequest(key=b"after"))
+    assert [one["request"]["key"] for one in events(path)] == ["before", "after"]
+    assert (stream.dropped, stream.refused) == (0, 1)
+
+
+@pytest.fixture
+def logged(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
+    with capture_logs() as entries:
+        monkeypatch.setattr(record, "log", structlog.get_logger())  # the module's logger may be cached
+        yield entries
+
+
+def test_backup_and_restore_are_logged_without_the_stream(tmp_path: Path, logged: list[Any]) -> None:
+    with Member(tmp_path / "old", backup_dir=str(tmp_path / "backups")) as member, SyncClient(member.address) as client:
+        client.put("key", SECRET)
+        client.tasks.submit([Task(queue="other", payload=BACKUP_QUEUE.encode())])
+        client.tasks.submit([Task(name="backup", queue=BACKUP_QUEUE, id="nightly")])
+        wait_for(lambda: any(one.get("action") == "BackupJob" for one in logged))
+    arguments = ["restore", f"--from={tmp_path}/old", f"--data-dir={tmp_path}/new", "--name=embedded"]
+    mask = os.umask(0o077)
+    try:
+        assert (
+            CliRunner().invoke(app, [*arguments, "--initial-advertise-peer-urls=http://127.0.0.1:2380"]).exit_code == 0
+        )
+    finally:
+        os.umask(mask)
+    for _ in range(2):
+        with Member(tmp_path / "new"):
+            pass
+    submit, job, restore = [one for one in logged if one["event"] == "audit"]
+    assert (submit["request"]["tasks"][0]["id"], job["request"]["id"], job["outcome"]) == ("nightly", "nightly", "ok")
+    assert (restore["action"], restore["request"]["from"]) == ("Restore", f"{tmp_path}/old")
+    assert restore["os_user"]
+
+
+@pytest.mark.parametrize(
+    ("policy", "error"),
+    [
+        ("rule: []", "a list named `rules`"),
+        ("rules: [{}, {prefix: a}]", "rule 2 must be a mapping"),
+        ("rules: [{kinds: [reads]}]", "'reads' is not a kind"),
+        ("rules: [{prefixes: a/}]", "prefixes must be a list"),
+        ("rules: [{log: never}]", "true or false"),
+    ],
+)
+def test_invalid_policy_is_refused(tmp_path: Path, policy: str, error: str) -> None:
+    (tmp_path / "policy").write_text(policy)
+    with pytest.raises(SettingsError, match=error):
+        resolve({"audit-log": "-", "audit-policy-file": str(tmp_path / "policy")}, {})
