@@ -8,12 +8,13 @@ consumer, or an abandoned group could stop the others. They only prevent new sub
 from typing import Final
 
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.errors import rate_limited
+from kvstore.errors import quota_exceeded, rate_limited
 from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.pb.tasks_pb2 import TaskCommand
 from kvstore.state.prefix_quotas import backlog_refusal, is_backlog_full, shown_prefix
 from kvstore.state.tasks.consumer_groups import is_subscription
+from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.permissions import permission_key
 from kvstore.state.tasks.quotas import RETRY_MS, SHORT_ERROR_LENGTH
@@ -48,6 +49,10 @@ def check_command(ledger: Ledger, quotas: QuotaChanges, command: TaskCommand) ->
             quotas.count_refusal(full.prefix)
             reason = f"the dead letters of {shown_prefix(full.prefix)} exceed its quota of {full.max_bytes} bytes"
             raise rate_limited(reason, RETRY_MS)
+    elif len(command.complete.result) > TASK_BYTES and (held := ledger.held.get(command.complete.token)):
+        # The outcome of a message is kept for a minute, and is not counted.
+        if is_subscription(held.queue) and limits_of(quotas, held.queue):
+            raise quota_exceeded(f"under a quota, the result of a message may have {TASK_BYTES} bytes")
     elif len(error := command.fail.error) > SHORT_ERROR_LENGTH and (held := ledger.held.get(command.fail.token)):
         # The errors of messages that await a retry are not counted, so assume that all are as long as this one.
         waiting = ledger.queues[held.queue].row.delayed * len(error.encode())
