@@ -3275,6 +3275,7 @@ class JournalHead(_message.Message):
     HAS_COMPENSATED_FIELD_NUMBER: _builtins.int
     RECEIVED_SIGNALS_FIELD_NUMBER: _builtins.int
     QUEUE_FIELD_NUMBER: _builtins.int
+    NOTICES_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     """Part of the row keys of the entries."""
     last: _builtins.int
@@ -3297,6 +3298,8 @@ class JournalHead(_message.Message):
     """As its worker has last reported."""
     queue: _builtins.str
     """The queue in whose usage the journal counts. Empty: the run is not indexed."""
+    notices: _builtins.int
+    """Number of the cluster's stored entries, except signals, that count in that usage."""
     def __init__(
         self,
         *,
@@ -3312,10 +3315,11 @@ class JournalHead(_message.Message):
         has_compensated: _builtins.bool = ...,
         received_signals: _builtins.int = ...,
         queue: _builtins.str = ...,
+        notices: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_compensated", b"has_compensated", "is_cancelled", b"is_cancelled", "last", b"last", "queue", b"queue", "received_signals", b"received_signals", "record_bytes", b"record_bytes", "records", b"records", "seen", b"seen", "serial", b"serial", "signal_bytes", b"signal_bytes", "signals", b"signals", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_compensated", b"has_compensated", "is_cancelled", b"is_cancelled", "last", b"last", "notices", b"notices", "queue", b"queue", "received_signals", b"received_signals", "record_bytes", b"record_bytes", "records", b"records", "seen", b"seen", "serial", b"serial", "signal_bytes", b"signal_bytes", "signals", b"signals", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -140,8 +140,12 @@ class Journals:
             head.signals += count
             head.signal_bytes += size
         else:
-            count = sign if is_record(entry) else 0
-            head.records += count
+            if is_record(entry):
+                head.records += count
+            elif head.queue and head.notices + count >= 0:  # entries from before the indexing were not counted
+                head.notices += count
+            else:
+                count = 0
             head.record_bytes += size
         if queue := head.queue:
             self._ledger.usage.add(queue, size + count * ENTRY_BYTES)
@@ -151,7 +155,7 @@ class Journals:
 
 
 def journal_bytes(head: JournalHead) -> int:
-    return head.record_bytes + head.signal_bytes + ENTRY_BYTES * (head.records + head.signals)
+    return head.record_bytes + head.signal_bytes + ENTRY_BYTES * (head.records + head.signals + head.notices)
 
 
 def _last_row(serial: int, key: str) -> bytes:

@@ -19,6 +19,7 @@ from kvstore.state.prefix_quotas import backlog_refusal, is_backlog_full, shown_
 from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import with_handlers
+from kvstore.state.tasks.reads import queue_of
 
 HELD_BACK_SHARE: Final = 2
 RETRY_MS: Final = 1000
@@ -75,6 +76,8 @@ def check_command(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> 
         return
     if command.HasField("complete"):
         hold_back(tasks, group, growing_queues(tasks, command))
+    elif command.HasField("retry") and tasks.journals.head(command.retry.id) is not None:
+        hold_back(tasks, group, [queue_of(tasks.rows, command.retry.id) or ""])  # resuming adds to the journal
     elif command.HasField("set_schedule"):
         wanted = command.set_schedule.schedule
         before = tasks.schedules.get(wanted.name)
