@@ -133,6 +133,11 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "a topic name | {} bytes": [topics.NAME_BYTES_MAX],
     "a subscription's name | 1 to {} bytes": [subscriptions.SUBSCRIPTION_NAME_BYTES_MAX],
     "key or range end | {} bytes": [subscriptions.KEY_BYTES_MAX],
+    "may still have {} queues and schedules, and each user {} workers, up to {}": [
+        limits.QUEUES_ALL_MAX // limits.SHARE_PARTS,
+        limits.WORKERS_MAX // limits.SHARE_PARTS,
+        5 * limits.QUEUES_ALL_MAX // 2,
+    ],
     "workers together | {}; {}": [limits.QUEUES_ALL_MAX, limits.WORKERS_MAX],
     "{}, and up to {} more of stuck keys": [dispatch.WINDOW, dispatch.DEFERRED_MAX * dispatch.WINDOW],
     "set aside at a time | {}": [dispatch.DEFERRED_MAX],

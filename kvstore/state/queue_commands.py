@@ -213,7 +213,9 @@ class Tasks:
             )
             if refused is not None:
                 raise refused.fresh()
-        if self.lifecycle.is_guarded:
+        if self.lifecycle.has_index:
+            check_room(command, self._rows, self.ledger, group.quotas, who.user if table.enabled else "")
+        elif self.lifecycle.is_guarded:
             check_room(command, self._rows, self.ledger)
         quotas.check_command(self.lifecycle, group, command)
         if group.quotas is not None and self.lifecycle.has_index:

@@ -28,7 +28,9 @@ def index_more(tasks: Lifecycle, _: TasksIndex, now: int) -> None:
             _index_task(tasks, row[1:].decode(), now)
         else:
             schedule = tasks.rows.get_large(row) or b""
-            tasks.ledger.usage.add(TaskSchedule.FromString(schedule).task.queue, len(schedule))
+            queue = TaskSchedule.FromString(schedule).task.queue
+            tasks.ledger.usage.add(queue, len(schedule))
+            tasks.ledger.schedule_counts.add(queue, 1)
         totals.indexed_until = row + b"\0"
         if tasks.rows.large_bytes >= enough:
             break

@@ -134,3 +134,4 @@ class Schedules:
         totals.bytes += size
         if totals.is_indexed or _row(schedule.name) < totals.indexed_until:
             self._ledger.usage.add(schedule.task.queue, size)
+            self._ledger.schedule_counts.add(schedule.task.queue, 1 if size > 0 else -1)

@@ -20,7 +20,7 @@ def assert_index_matches(store):
     rows = TaskRows(store)
     if not count_totals(rows).is_indexed:
         return
-    expected, stored, prunable = set(), Counter(), Counter()
+    expected, stored, prunable, schedules = set(), Counter(), Counter(), Counter()
     for row, _ in all_rows(rows, TASKS):
         status = read_status(store, row[1:].decode())
         task, end = status.task, read_end(rows, status.task.id)
@@ -44,9 +44,11 @@ def assert_index_matches(store):
     for row, _ in all_rows(rows, SCHEDULES):
         schedule = TaskSchedule.FromString(rows.get_large(row))
         stored[schedule.task.queue] += schedule.ByteSize()
+        schedules[schedule.task.queue] += 1
     for row, _ in all_rows(rows, PARTS):
         for task in TaskSubmitRequest.FromString(rows.get_large(row)).tasks:
             stored[task.queue] += task.ByteSize() + index.TASK_BYTES
     assert {row for row, _ in all_rows(rows, b"y")} == expected
+    assert {row[1:].decode(): unpack(">qq", value)[0] for row, value in all_rows(rows, b"V")} == schedules
     usage = {row[1:].decode(): unpack(">qq", value) for row, value in all_rows(rows, b"v")}
     assert usage == {queue: (size, prunable[queue]) for queue, size in stored.items()}

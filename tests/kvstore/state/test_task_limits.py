@@ -5,6 +5,7 @@ import pytest
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
+from kvstore.pb.quota_pb2 import QuotaCommand
 from kvstore.pb.tasks_pb2 import CANCELLED, Task, TaskCommand, TasksDue
 from kvstore.state import queue_commands as tasks
 from kvstore.state.applier import AppliedResult
@@ -129,6 +130,23 @@ async def test_apply_limits_the_number_of_queues(guarded, monkeypatch) -> None:
         await guarded.complete(attempt)
     assert sorted(guarded.state.applier.tasks.ledger.queues) == [*"abcq"]
     assert guarded.status("d").state == CANCELLED
+
+
+@pytest.mark.parametrize("limit", ["QUEUES_ALL_MAX", "SCHEDULES_MAX"])
+@pytest.mark.parametrize(("level", "share"), [(schema.LEVEL_RUN_STATUS, 0), (schema.LEVEL_TASK_INDEX, 2)])
+async def test_prefix_with_a_quota_has_a_share_beyond_the_limits(guarded, monkeypatch, limit, level, share) -> None:
+    async def add(queue: str) -> bool:
+        task = Task(id=queue, queue=queue)
+        schedule = {"schedule": {"name": queue, "task": task, "every_ms": 1000}}
+        command = {"submit": {"tasks": [task]}} if limit == "QUEUES_ALL_MAX" else {"set_schedule": schedule}
+        return isinstance(await guarded.ask(**command), AppliedResult)
+
+    monkeypatch.setattr(limits, limit, 20)
+    await guarded.state.apply(FeatureLevel(level=level))
+    for prefix in (b"kvstore/tasks/a.", b"kvstore/tasks/b."):
+        await guarded.state.apply(QuotaCommand(set={"prefix": {"prefix": prefix}}))
+    for team, expected in (("b", 20), ("without quota", 0), ("a", share)):
+        assert sum([await add(f"{team}.{number}") for number in range(25)]) == expected
 
 
 @pytest.mark.parametrize("rate", [1e-300, -1.0, float("nan"), float("inf")])

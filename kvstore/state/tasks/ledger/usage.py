@@ -1,6 +1,7 @@
 """How many bytes each queue stores, for the quotas of queues. From LEVEL_TASK_INDEX on.
 
     v QUEUE               -> BYTES PRUNABLE
+    V QUEUE               -> SCHEDULES 0       the number of its schedules, for limits.py
 
 The bytes are those of the queue's indexed tasks with their results, errors and journals, of its schedules, and of its
 tasks in staged groups. The prunable bytes are the part that pruning (deletion.py) could free.
@@ -12,20 +13,22 @@ from typing import Final, final
 from kvstore.state.tasks.ledger.storage import Rows, all_rows
 
 _USAGE: Final = b"v"
+SCHEDULE_COUNTS: Final = b"V"
 _SIZES: Final = Struct(">qq")
 _SUMS_MAX: Final = 4096  # the sums of removed quotas are forgotten only when there are this many
 
 
 @final
 class Usage:
-    def __init__(self, rows: Rows) -> None:
+    def __init__(self, rows: Rows, kind: bytes = _USAGE) -> None:
         self._rows = rows
+        self._kind = kind
         self.stored: dict[str, int] = {}  # by queue; queues that store nothing are absent
         self.prunable: dict[str, int] = {}
         self.changed: set[str] = set()  # the queues whose rows `flush` must write
         self._sums: dict[bytes, int] = {}  # caches `under`
         self._lengths: set[int] = set()  # of the prefixes in `_sums`
-        for row, value in all_rows(rows, _USAGE):
+        for row, value in all_rows(rows, kind):
             queue = row[1:].decode()
             self.stored[queue], self.prunable[queue] = _SIZES.unpack(value)
 
@@ -51,7 +54,7 @@ class Usage:
     def flush(self) -> None:
         for queue in self.changed:
             stored, prunable = self.stored[queue], self.prunable[queue]
-            self._rows.put(_USAGE + queue.encode(), _SIZES.pack(stored, prunable) if stored or prunable else None)
+            self._rows.put(self._kind + queue.encode(), _SIZES.pack(stored, prunable) if stored or prunable else None)
             if not (stored or prunable):
                 del self.stored[queue], self.prunable[queue]
         self.changed = set()
