@@ -13,8 +13,8 @@ from typing import Final, final
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.offsets import offset_key
-from kvstore.common.reserved import TOPIC_KEYS
-from kvstore.common.transactions import AnyOp
+from kvstore.common.reserved import SUBSCRIPTION_KEYS, TOPIC_KEYS
+from kvstore.common.transactions import AnyOp, AnyPut
 from kvstore.mvcc import schema
 from kvstore.mvcc.overlay import add_interval, covers
 from kvstore.mvcc.quotas import QuotaChanges, stored_bytes
@@ -24,6 +24,7 @@ from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.state.draining import OFFSET_BYTES_MAX, drains, is_progress
 
+PROGRESS_BYTES_MIN: Final = 256 << 10  # the progress of subscribers may exceed even a tiny quota by this much
 _CHUNK: Final = 256
 
 
@@ -107,13 +108,22 @@ def _net_writes(
                 add_interval(deleted, *schema.latest_rows(*range_bounds(key, range_end)))
         elif op.HasField("request_put"):
             put = op.request_put
-            if is_progress(group.store.quotas, group.feature_level, put):
+            if is_progress(group.store.quotas, group.feature_level, put) and not _is_overrun(group, put):
                 continue
             if not put.ignore_value and not covers(deleted, schema.LATEST + put.key):
                 puts[put.key] = len(put.value)
         elif isinstance(op, KeysOp) and (key := op.request_increment.key) and not covers(deleted, schema.LATEST + key):
             puts[key] = len(counters[key])
     return puts, deleted
+
+
+def _is_overrun(group: WriteGroup, put: AnyPut) -> bool:
+    """Whether a subscriber's lock or attempt counter is no longer exempt, because so many exceed a quota of theirs."""
+    is_offset = not put.lease and len(put.value) <= OFFSET_BYTES_MAX
+    if is_offset or group.quotas is None or group.feature_level < schema.LEVEL_TASK_INDEX:
+        return False
+    found = [group.quotas.quota(one) for one in group.quotas.covering(put.key) if one.startswith(SUBSCRIPTION_KEYS)]
+    return any(one.max_bytes and one.used_bytes > 2 * one.max_bytes + PROGRESS_BYTES_MIN for one in found)
 
 
 def _add_put(group: WriteGroup, quotas: QuotaChanges, growths: dict[bytes, _Growth], key: bytes, size: int) -> None:

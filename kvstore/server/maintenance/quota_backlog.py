@@ -16,7 +16,7 @@ from typing import Final, final
 
 from kvstore.auth.table import MEMBER
 from kvstore.common.key_ranges import range_bounds
-from kvstore.common.reserved import QUEUE_KEYS, TOPIC_KEYS
+from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.common.topics import topic_prefix
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
@@ -40,6 +40,7 @@ from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.topics.gaps import resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of
+from kvstore.state.topics.quotas import backlogs
 from kvstore.state.topics.selection import may_read
 
 REST: Final = 9  # the pause after a measurement, as a multiple of its duration; bounded by REST_SECONDS_*
@@ -160,9 +161,12 @@ class BacklogMeter:
                     await budget.pause_if_spent()
 
     async def scan(self) -> None:
-        """Measure the message ids."""
+        """Measure the message ids, and the queues of subscriptions."""
         budget, prefixes = self._store.budget(), sorted(self._prefixes(TOPIC_KEYS))
-        self._scanned = {prefix: await self._id_bytes(prefix, budget) for prefix in prefixes}
+        found = {prefix: await self._id_bytes(prefix, budget) for prefix in prefixes}
+        if self._store.feature_level >= schema.LEVEL_TASK_INDEX:
+            found |= await backlogs(self._replica.tasks.ledger, self._prefixes(SUBSCRIPTION_KEYS), budget)
+        self._scanned = found
         self._report_due.set()
 
     async def _id_bytes(self, prefix: bytes, budget: Budget) -> int:

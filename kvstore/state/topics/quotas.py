@@ -10,6 +10,7 @@ from typing import Final
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.errors import quota_exceeded, rate_limited
 from kvstore.mvcc.quotas import QuotaChanges
+from kvstore.mvcc.slices import Budget
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.pb.tasks_pb2 import TaskCommand
 from kvstore.state.prefix_quotas import backlog_refusal, is_backlog_full, shown_prefix
@@ -30,6 +31,18 @@ def limits_of(quotas: QuotaChanges, queue: str) -> list[PrefixQuota]:
 
 def dead_letter_bytes(ledger: Ledger, prefix: bytes) -> int:
     return ledger.usage.under(_QUEUES + prefix.removeprefix(SUBSCRIPTION_KEYS))
+
+
+async def backlogs(ledger: Ledger, prefixes: frozenset[bytes], budget: Budget) -> dict[bytes, int]:
+    """Return the size of each prefix's dead letters, plus TASK_BYTES for each subscription and queued message."""
+    sizes = {prefix: dead_letter_bytes(ledger, prefix) for prefix in prefixes}
+    lengths = {len(prefix) for prefix in prefixes}
+    for queue in [ledger.queues[name] for name in ledger.sources] if prefixes else ():
+        key, row = permission_key(queue.name), queue.row
+        for prefix in prefixes & {key[:length] for length in lengths}:
+            sizes[prefix] += TASK_BYTES * (1 + row.waiting + row.behind + row.delayed + queue.running)
+        await budget.pause_if_spent()
+    return sizes
 
 
 def exceeded(ledger: Ledger, limits: list[PrefixQuota], added: int = 0) -> PrefixQuota | None:
