@@ -232,6 +232,8 @@ pydantic-ai: $(DEV_READY) ## suite: Pydantic AI's tests of durable engines, with
 		python -m pytest -rA tests/kvstore/contrib/test_pydantic_ai_conformance.py $(ARGS)
 chart: $(DEV_READY) build/kubernetes/.ready ## suite: the Helm chart on a real control plane, ten minutes (root, micromamba)
 	PATH="$(CURDIR)/build/kubernetes/bin:$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m tests.chart
+single-sign-on: $(DEV_READY) build/kubernetes/.ready ## suite: sign-in with the tokens of a real kube-apiserver (micromamba)
+	PATH="$(CURDIR)/build/kubernetes/bin:$$PATH" $(PYTEST) -s tests/e2e/test_single_sign_on.py -m long $(ARGS)
 alerts: MINUTES = 10
 alerts: $(DEV_READY) build/prometheus/bin/prometheus ## suite: a real Prometheus watches members under load for MINUTES; no alert may fire (micromamba)
 	$(BIN)/python -m tests.live_alerts build/prometheus/bin/prometheus $(MINUTES)

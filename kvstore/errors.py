@@ -215,3 +215,11 @@ NOT_A_NUMBER: Final = "kvstore: not a number: "
 def unimplemented(method: str) -> KvError:
     """Return the error for an RPC that this version does not serve."""
     return KvError(Code.UNIMPLEMENTED, f"{method} is not served by this version")
+
+
+def token_refused(reason: str) -> KvError:
+    """Return the refusal of an OpenID Connect token."""
+    return KvError(Code.UNAUTHENTICATED, f"kvstore: the token was refused: {reason}")
+
+
+TOKEN_EXPIRED: Final = token_refused("it has expired")

@@ -26,6 +26,11 @@ tls:
   issuerKind: Issuer # or ClusterIssuer
   clientCertificates: false # whether clients must present a certificate (mTLS)
 
+# Let pods sign in with their service accounts. See docs/operations/single-sign-on.md.
+serviceAccounts:
+  issuer: "" # this Kubernetes cluster's issuer, such as https://kubernetes.default.svc.cluster.local; empty disables it
+  audience: kvstore
+
 backup:
   schedule: "0 3 * * *" # empty disables backups
   keep: 30 # keeps this many of the newest backups, and the last one of this many days; 0 keeps all

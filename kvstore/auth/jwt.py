@@ -6,10 +6,13 @@ The claims are etcd's: username, revision (of the auth table when the token was 
 etcd but required here. nbf is respected, and all other claims are ignored. Only the algorithm from the settings is
 accepted, so a token cannot choose "none" or have a public key taken for an HMAC secret (RFC 8725).
 
-With only a public key, tokens can be verified but not issued.
+With only a public key, tokens can be verified but not issued. The file of pub-key may hold several keys, so that all
+members know a new key before one of them signs with it.
 """
 
 import json
+import re
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, final
 
 import jwt
@@ -23,6 +26,7 @@ from kvstore.errors import VERIFY_ONLY
 
 KNOWN_MAX: Final = 4096  # maximum number of verified tokens to cache; a cache hit skips the signature check
 _SIGNED: Final = jwt.PyJWS()
+_PUBLIC_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PUBLIC KEY-----.*?-----END [A-Z ]*-----", re.DOTALL)
 
 
 class _Known(NamedTuple):
@@ -38,7 +42,8 @@ class JwtTokens:
     def __init__(self, options: JwtOptions) -> None:
         self._method = options.sign_method
         self._ttl = options.ttl
-        self._sign_key, self._check_key = _keys(options)
+        self.files = read_key_files(options)
+        self._sign_key, self._check_keys = _keys(options, self.files)
         self._known: dict[str, _Known] = {}  # the cache of verified tokens, keyed by the token
         if self._sign_key is not None:
             self._try_keys()
@@ -66,17 +71,18 @@ class JwtTokens:
         return known.who if known.begins <= now < known.ends else None
 
     def _verify(self, token: str) -> _Known | None:
-        try:
-            # jwt.decode is not used, because it would also check claims that kvstore ignores.
-            claims = json.loads(_SIGNED.decode(token, self._check_key, algorithms=[self._method]))
-        except (jwt.PyJWTError, ValueError, RecursionError):
-            return None
+        claims = None
+        for key in self._check_keys:
+            with suppress(jwt.PyJWTError, TypeError, ValueError, RecursionError):
+                # jwt.decode is not used, because it would also check claims that kvstore ignores.
+                claims = json.loads(_SIGNED.decode(token, key, algorithms=[self._method]))
+                break
         if not isinstance(claims, dict) or not isinstance(claims.get("username"), str):
             return None
         revision, begins, ends = (
-            _integer(claims.get("revision")),
-            _integer(claims.get("nbf", 0)),
-            _integer(claims.get("exp")),
+            integer_claim(claims.get("revision")),
+            integer_claim(claims.get("nbf", 0)),
+            integer_claim(claims.get("exp")),
         )
         if not revision or revision < 0 or begins is None or ends is None:
             return None
@@ -92,33 +98,36 @@ class JwtTokens:
             raise ValueError("the public key does not match the private key")
 
 
-def _integer(claim: object) -> int | None:
+def integer_claim(claim: object) -> int | None:
     """Return the claim as an integer, or None if it is not a 64-bit number. Some libraries write 1 as 1.0."""
     if isinstance(claim, bool) or not isinstance(claim, int | float) or not abs(claim) < 2**64:
         return None
     return int(claim)
 
 
-def _public_key(pem: bytes) -> PublicKeyTypes:
-    """Parse a public key. As in etcd, the file may instead hold a certificate, such as the server's own."""
-    if b"-----BEGIN CERTIFICATE-----" in pem:
-        return load_pem_x509_certificate(pem).public_key()
-    return load_pem_public_key(pem)
+def _public_keys(pem: bytes) -> list[PublicKeyTypes]:
+    """Parse public keys. As in etcd, the file may instead hold a certificate, such as the server's own."""
+    if b"-----BEGIN CERTIFICATE-----" in pem:  # only the first one counts, since the others are those of its CAs
+        return [load_pem_x509_certificate(pem).public_key()]
+    return [load_pem_public_key(one) for one in _PUBLIC_KEY.findall(pem) or [pem]]
 
 
-def _keys(options: JwtOptions) -> tuple[Any, Any]:
-    """Return the signing key, which may be None, and the verification key."""
-    pub = options.pub_key.read_bytes() if options.pub_key is not None else None
-    priv = options.priv_key.read_bytes() if options.priv_key is not None else None
+def read_key_files(options: JwtOptions) -> list[bytes | None]:
+    return [None if path is None else path.read_bytes() for path in (options.pub_key, options.priv_key)]
+
+
+def _keys(options: JwtOptions, files: list[bytes | None]) -> tuple[Any, list[Any]]:
+    """Return the signing key, which may be None, and the verification keys."""
+    pub, priv = files
     if options.sign_method.startswith("HS"):
         if not priv:
             raise ValueError(f"{options.sign_method} needs priv-key, a file with the secret")
-        return priv, priv
+        return priv, [priv]
     if priv is None and pub is None:
         raise ValueError(f"{options.sign_method} needs priv-key, or pub-key to check tokens only")
     try:
         sign_key = load_pem_private_key(priv, None) if priv is not None else None
-        check_key = _public_key(pub) if pub is not None else sign_key.public_key()  # type: ignore[union-attr]
+        check_keys = _public_keys(pub) if pub is not None else [sign_key.public_key()]  # type: ignore[union-attr]
     except (ValueError, TypeError) as error:
         raise ValueError(f"not a key in PEM: {error}") from None
-    return sign_key, check_key
+    return sign_key, check_keys

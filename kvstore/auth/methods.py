@@ -20,7 +20,13 @@ from google.protobuf.message import DecodeError
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.errors import MALFORMED, KvError
 from kvstore.pb.history_pb2 import DiffRequest, FollowRequest, HistoryBudgetRequest, ReadHistoryRequest, StateAtRequest
-from kvstore.pb.rpc_pb2 import AlarmRequest, AuthRoleGetRequest, AuthUserGetRequest, RangeRequest
+from kvstore.pb.rpc_pb2 import (
+    AlarmRequest,
+    AuthRoleGetRequest,
+    AuthUserChangePasswordRequest,
+    AuthUserGetRequest,
+    RangeRequest,
+)
 
 Rule = Callable[[AuthTable, Identity, bytes], KvError | None]
 
@@ -58,6 +64,13 @@ def _alarm(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
 def _user_get(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
     """Users may see their own roles."""
     if who.user and who.user == AuthUserGetRequest.FromString(request).name:
+        return table.refuse_user(who)
+    return table.refuse_root(who)
+
+
+def _change_password(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
+    """Users may change their own password. The service demands the current one."""
+    if who.user and who.user == AuthUserChangePasswordRequest.FromString(request).name:
         return table.refuse_user(who)
     return table.refuse_root(who)
 
@@ -134,7 +147,7 @@ METHODS: Final[dict[str, Rule]] = {
     "/etcdserverpb.Auth/UserGet": _user_get,
     "/etcdserverpb.Auth/UserList": root,
     "/etcdserverpb.Auth/UserDelete": root,
-    "/etcdserverpb.Auth/UserChangePassword": root,
+    "/etcdserverpb.Auth/UserChangePassword": _change_password,
     "/etcdserverpb.Auth/UserGrantRole": root,
     "/etcdserverpb.Auth/UserRevokeRole": root,
     "/etcdserverpb.Auth/RoleAdd": root,

@@ -1,4 +1,4 @@
-"""The settings of authentication: --auth-token, --auth-token-ttl, --bcrypt-cost, --client-cert-auth."""
+"""The settings of authentication: --auth-token, --auth-token-ttl, --bcrypt-cost, --client-cert-auth, --oidc-*."""
 
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,9 +22,22 @@ class JwtOptions(NamedTuple):
     ttl: float  # seconds
 
 
+class OidcOptions(NamedTuple):
+    issuer: str
+    audiences: tuple[str, ...]
+    claim: str = "sub"
+    prefix: str = "oidc:"
+    skew: float = 30.0  # seconds
+    keys_url: str = ""  # empty if it is discovered
+    ca_file: Path | None = None
+    token_file: Path | None = None
+    header: str = ""  # the HTTP header in which a proxy passes the token, in lower case
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuthSettings:
     jwt: JwtOptions | None = None  # None if the member uses simple tokens
+    oidc: OidcOptions | None = None
     token_ttl: int = 300  # a simple token expires after this many seconds without use
     bcrypt_cost: int = 10
     by_certificate: bool = False  # whether the common name of a client's certificate is taken as its user name

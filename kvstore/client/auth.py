@@ -10,9 +10,12 @@ Add the user `root` with the role `root` before `enable`. From then on every cli
 
 from dataclasses import dataclass
 from typing import Any, Final, Literal, final
+from urllib.parse import quote
 
 from kvstore.client.calls import Calls
+from kvstore.client.calls.credentials import Credentials
 from kvstore.client.types import Bytes, Header, key_range
+from kvstore.common.reserved import CURRENT_PASSWORD
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission as PermissionMessage
 from kvstore.pb.auth_pb2 import UserAddOptions
@@ -69,8 +72,9 @@ class Role:
 class AuthCalls:
     """The calls for role-based access control (RBAC), available as `client.auth`."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: Calls, credentials: Credentials | None = None) -> None:
         self._calls = calls
+        self._credentials = credentials
 
     async def _read(self, rpc: str, request: Any, timeout: float | None) -> Any:
         return await self._calls.read(lambda endpoint: getattr(endpoint.auth, rpc), request, timeout)
@@ -95,7 +99,7 @@ class AuthCalls:
     # Users
 
     async def user_add(self, name: str, password: str | None, *, timeout: float | None = None) -> Header:
-        """Create a user. If `password` is None, the user needs a client certificate with `name` as its common name."""
+        """Create a user. If `password` is None, the user needs a client certificate or an OpenID Connect token."""
         request = pb.AuthUserAddRequest(name=name, password=password or "")
         if password is None:
             request.options.CopyFrom(UserAddOptions(no_password=True))
@@ -115,10 +119,24 @@ class AuthCalls:
         """Delete a user. Raises `PreconditionFailed` if there is no such user."""
         return await self._change("UserDelete", pb.AuthUserDeleteRequest(name=name), timeout)
 
-    async def user_change_password(self, name: str, password: str, *, timeout: float | None = None) -> Header:
-        """Change a user's password. The user must then log in again."""
+    async def user_change_password(
+        self, name: str, password: str, *, current_password: str = "", timeout: float | None = None
+    ) -> Header:
+        """Change a user's password. The user's other clients must then log in with the new one.
+
+        current_password: lets users without the role root change their own password.
+        """
         request = pb.AuthUserChangePasswordRequest(name=name, password=password)
-        return await self._change("UserChangePassword", request, timeout)
+        proof = [(CURRENT_PASSWORD, quote(current_password))] if current_password else []
+
+        def method(endpoint: Any) -> Any:
+            send = endpoint.auth.UserChangePassword
+            return lambda request, timeout, metadata: send(request, timeout=timeout, metadata=proof + (metadata or []))
+
+        response = await self._calls.mutate(method, request, timeout)
+        if self._credentials is not None:
+            self._credentials.password_changed(name, password)
+        return Header.of(response.header)
 
     async def user_grant_role(self, name: str, role: str, *, timeout: float | None = None) -> Header:
         """Grant a role to a user."""

@@ -12,8 +12,10 @@ When a member fails, a call is retried on another member (calls/attempts.py). A 
 that it is still applied only once (calls/keyed_write.py). A watch resumes after the last revision that it delivered.
 """
 
+import os
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
+from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
@@ -21,7 +23,7 @@ from kvstore import rpc
 from kvstore.client.auth import AuthCalls
 from kvstore.client.blocking.direct_gets import DirectGets
 from kvstore.client.calls import Calls
-from kvstore.client.calls.credentials import Credentials
+from kvstore.client.calls.credentials import Credentials, TokenFile
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.membership import Membership
 from kvstore.client.cluster import ClusterCalls
@@ -35,7 +37,7 @@ from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics import TopicCalls
 from kvstore.client.topics.subscribing import SubscriptionCalls
 from kvstore.client.watch import WatchHub
-from kvstore.common.client_urls import default_endpoints, parse_endpoints
+from kvstore.common.client_urls import TOKEN_FILE_VARIABLE, default_endpoints, parse_endpoints
 
 PROBE_MS: Final = 1000  # so that a connection that was dropped is replaced well within the 10 s of a lock's lease
 
@@ -63,6 +65,8 @@ class Client(
     tls: the CA to trust and the client certificate to present. It applies to https:// endpoints and to endpoints
         without a scheme.
     user, password: the credentials, if the cluster has authentication enabled. They override those of a URL.
+    token_file: instead of a user, a file with a token of the cluster's OpenID Connect issuer. It may be replaced at any
+        time. The default is the URL's parameter `token-file`, or else the variable KVSTORE_TOKEN_FILE.
     make_channel: a function that returns a channel with the `grpc.aio` interface for an endpoint. `tls` does not apply
         to such channels.
     retry_writes: give each write an idempotency key and retry it until the deadline, if the cluster supports that. If
@@ -78,13 +82,18 @@ class Client(
         tls: rpc.ChannelTls | None = None,
         user: str = "",
         password: str = "",
+        token_file: str | Path | None = None,
         make_channel: Callable[[str], Any] | None = None,
         retry_writes: bool = True,
     ) -> None:
         url = parse_endpoints(default_endpoints() if endpoints is None else endpoints, has_tls=tls is not None)
+        if user and token_file:
+            raise ValueError("give either user or token_file")
+        if token_file is None and not user:
+            token_file = url.token_file or ("" if url.user else os.environ.get(TOKEN_FILE_VARIABLE, ""))
         endpoints, user, password = (
             url.endpoints,
-            user or url.user,
+            "" if token_file else user or url.user,
             password or (url.password if user in ("", url.user) else ""),
         )
         if url.files and tls is None:
@@ -96,14 +105,15 @@ class Client(
             None  # the channels of `make_channel` may be tied to one loop
         )
         if make_channel is None:
-            again = partial(Client, endpoints, tls=tls, user=user, password=password)
+            again = partial(Client, endpoints, tls=tls, user=user, password=password, token_file=token_file or "")
             self._connect_again = lambda: again()._following(membership)
             # Only the native transport can skip certificate verification; grpcio cannot.
             transport = "native" if tls is not None and not tls.verify else None
             make_channel = partial(
                 rpc.make_channel, options=rpc.ChannelOptions(tls=tls, probe_ms=PROBE_MS), front=transport
             )
-        self._pool = EndpointPool(endpoints, make_channel, Credentials(user, password) if user else None)
+        credentials = TokenFile(Path(token_file)) if token_file else Credentials(user, password) if user else None
+        self._pool = EndpointPool(endpoints, make_channel, credentials)
         self._calls = Calls(self._pool, timeout, dial_timeout, retry_writes)
         # Lets the blocking client send gets without the event loop. Disabled if the caller supplies `make_channel`,
         # because these gets would not use its channels.
@@ -138,7 +148,7 @@ class Client(
     @cached_property
     def auth(self) -> AuthCalls:
         """The calls that manage users, roles and permissions."""
-        return AuthCalls(self._calls)
+        return AuthCalls(self._calls, self._pool.credentials)
 
     @cached_property
     def tasks(self) -> TaskCalls:

@@ -13,6 +13,7 @@ Threads and forked processes can share one client. Each process opens its own co
 from asyncio import timeout as within
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
+from pathlib import Path
 from time import monotonic
 from typing import Any, Generic, Protocol, Self, TypeVar
 
@@ -371,6 +372,7 @@ class SyncClient(Blocking[Client]):
         tls: ChannelTls | None = None,
         user: str = "",
         password: str = "",
+        token_file: str | Path | None = None,
         make_channel: Callable[[str], Any] | None = None,
         retry_writes: bool = True,
     ) -> None:
@@ -382,6 +384,7 @@ class SyncClient(Blocking[Client]):
             tls=tls,
             user=user,
             password=password,
+            token_file=token_file,
             make_channel=make_channel,
             retry_writes=retry_writes,
         )

@@ -23,10 +23,9 @@ from typing import Final, Literal, Self, TypedDict
 
 import grpc.aio
 
-from kvstore.client.calls.credentials import LOG_IN_AGAIN
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool, to_client_error
 from kvstore.client.calls.resumption import Resumption
-from kvstore.client.errors import ClientError, Compacted, Unavailable, WatchCanceled
+from kvstore.client.errors import ClientError, Compacted, Unavailable, WatchCanceled, from_status
 from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
 from kvstore.errors import INVALID_AUTH_TOKEN, Code, KvError
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -273,8 +272,8 @@ class WatchHub:
         call = endpoint.watch.Watch(stream.requests(), metadata=(("hasleader", "true"),))
         try:
             async for message in call:
+                self._received(stream, message)  # raises if the token was refused, which is no success
                 self.resumption.succeeded()
-                self._received(stream, message)
         except grpc.aio.AioRpcError as failure:
             raise to_client_error(failure, endpoint, mutation=False) from None
         finally:
@@ -302,9 +301,9 @@ class WatchHub:
             # etcd 3.5.1 reports an expired token as a missing permission.
             if error.code is Code.PERMISSION_DENIED and watch.was_permitted and self._pool.credentials is not None:
                 error, watch.was_permitted = INVALID_AUTH_TOKEN, False
-            if error in LOG_IN_AGAIN and self._pool.credentials is not None:
+            if self._pool.credentials is not None and self._pool.credentials.refused(error):
                 # Raising closes the stream. The hub then logs in again, and resumes all watches on a new stream.
-                raise ClientError(error.message, error.code)
+                raise from_status(error.code, error.message, mutation=False)
             self._fail(watch, _cancellation(message))
         elif watch in self._watches:
             stream.by_id[message.watch_id] = watch

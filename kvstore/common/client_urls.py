@@ -2,6 +2,7 @@
 
     kvstore://USER:PASSWORD@HOST:PORT,HOST:PORT          kvstores:// and https:// use TLS
     kvstores://HOST?cacert=PATH&cert=PATH&key=PATH       the port is 2379 unless it is given
+    kvstores://HOST?token-file=PATH                      a token of an OpenID Connect issuer, instead of a user
 
 No error repeats a password.
 """
@@ -15,12 +16,13 @@ from typing import Final
 from urllib.parse import unquote
 
 URL_VARIABLE: Final = "KVSTORE_URL"
+TOKEN_FILE_VARIABLE: Final = "KVSTORE_TOKEN_FILE"
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
 
 _SCHEMES: Final = {"kvstore": "http", "kvstores": "https"}
 _FILES: Final = ("cacert", "cert", "key")
 _FORM: Final = "kvstore://USER:PASSWORD@HOST:PORT,HOST:PORT"
-_PARAMETERS: Final = re.compile(r"\?(?=(?:cacert|cert|key)=)|\?(?=[^@]*$)")
+_PARAMETERS: Final = re.compile(r"\?(?=(?:cacert|cert|key|token-file)=)|\?(?=[^@]*$)")
 # A password often has characters that should have been percent-encoded, so it extends to the last "@".
 _URL: Final = re.compile(r"(?:(?P<scheme>[\w+.-]+):/+)?(?:(?P<login>.*)@)?(?P<hosts>[^@]*)", re.DOTALL)
 _HOST: Final = re.compile(r"(?:[\w.-]+|\[[\w:.%]+\])(?P<port>:\d{1,5})?")
@@ -31,6 +33,7 @@ class ClientUrl:
     endpoints: list[str] = field(default_factory=list)
     user: str = ""
     password: str = field(default="", repr=False)
+    token_file: Path | None = None
     files: dict[str, Path] = field(default_factory=dict)  # by the names in `_FILES`
     is_plain: bool = False  # the scheme is kvstore://, which rules out TLS
 
@@ -70,9 +73,16 @@ def _add_url(found: ClientUrl, text: str) -> None:
             raise ValueError(f"the endpoints must name one user, as in {_FORM}")
         found.user, found.password = user, password
     for name, _, path in [one.partition("=") for one in "".join(query).split("&") if one]:
+        if name == "token-file" and path:
+            found.token_file = Path(unquote(path))
+            continue
         if name not in _FILES or not path or scheme not in ("kvstores", "https"):
-            raise ValueError(f"only a kvstores:// URL takes parameters, and these are {', '.join(_FILES)}")
+            raise ValueError(
+                f"only a kvstores:// URL takes parameters, and these are {', '.join(_FILES)}; any URL takes token-file"
+            )
         found.files[name] = Path(unquote(path))
+    if found.user and found.token_file:
+        raise ValueError("a URL can have either a user or a token-file")
     if ("cert" in found.files) != ("key" in found.files):
         raise ValueError("the parameters cert and key of a URL must be given together")
     found.is_plain |= scheme == "kvstore"

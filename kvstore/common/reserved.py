@@ -26,3 +26,8 @@ RECLAIM: Final = "kvstore/reclaim"  # marks a member's deletion of topic keys to
 def is_internal(key: bytes) -> bool:
     """Whether writing the key publishes a message or moves an offset. Tools that copy keys must skip such a key."""
     return key.startswith((TOPIC_KEYS, SUBSCRIPTION_KEYS))
+
+
+# The metadata of UserChangePassword that holds the current password, percent-encoded. It is not a field of the request,
+# because an older member would write an unknown field into its log.
+CURRENT_PASSWORD: Final = "kvstore-current-password"

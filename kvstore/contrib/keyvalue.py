@@ -65,7 +65,7 @@ class KvstoreStore(
         `Client` instead, the store works only on that client's event loop, and does not close the client.
     prefix: the prefix of all keys that the store reads and writes. `destroy` deletes only these keys.
     default_collection: the collection of calls that name none.
-    options: `timeout`, `tls`, `user` and `password`, as for `Client`.
+    options: `timeout`, `tls`, `user`, `password` and `token_file`, as for `Client`.
     """
 
     def __init__(

@@ -36,7 +36,7 @@ R = TypeVar("R")
 
 EXPIRED_TTL: Final = 0.001  # the TTL that a read reports for a key that has just expired
 TLS_FILES: Final = ("ca_file", "cert_file", "key_file")
-OPTIONS: Final = ("key_prefix", "timeout", "user", "password", *TLS_FILES)
+OPTIONS: Final = ("key_prefix", "timeout", "user", "password", "token_file", *TLS_FILES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,8 @@ class AsyncKvstoreStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindo
     """The storage for `limits.aio`. Any event loop can use it.
 
     uri: `async+kvstore://[USER:PASSWORD@]HOST:PORT[,HOST:PORT...][?OPTION=VALUE...]`, or `async+kvstores://` for TLS.
-    options: `key_prefix`, `timeout`, `user`, `password`, `ca_file`, `cert_file` and `key_file`, also in the URI.
+    options: `key_prefix`, `timeout`, `user`, `password`, `token_file`, `ca_file`, `cert_file` and `key_file`, also in
+        the URI.
     """
 
     STORAGE_SCHEME = ["async+kvstore", "async+kvstores"]  # noqa: RUF012

@@ -4,6 +4,7 @@
                                                              (CVE-2018-5702)
     an Origin that is not in --cors                      ->  no CORS headers, so the browser hides the response from
                                                              the web page; 403 under /v3/ (CVE-2018-1098)
+    the header of --oidc-header                          ->  Authorization, unless that holds a token already
     OPTIONS                                              ->  200
     /v3beta/...                                          ->  /v3/..., as in etcd since 3.4
 
@@ -34,17 +35,22 @@ class Access:
         *,
         hosts: frozenset[str] = frozenset((EVERY,)),
         origins: frozenset[str] = frozenset(),
+        token_header: str = "",
     ) -> None:
         """gateway: None if /v3/ is not served. hosts, origins: the allowed values; "*" allows all."""
         self._endpoints = endpoints
         self._gateway = gateway
         self._hosts = hosts
         self._origins = origins
+        self._token_header = token_header.encode()
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         if scope["path"].startswith(OLD_V3):
             scope = {**scope, "path": V3 + scope["path"].removeprefix(OLD_V3)}
         headers = dict(scope["headers"])
+        # A proxy may also send Basic credentials, which mean nothing to a member.
+        if self._token_header in headers and headers.get(b"authorization", b"Basic ").startswith(b"Basic "):
+            scope = {**scope, "headers": [*scope["headers"], (b"authorization", headers[self._token_header])]}
         host = headers.get(b"host", b"").decode("latin-1")
         origin = headers.get(b"origin", b"").decode("latin-1")
         if scope["scheme"] in ("http", "ws") and not self._is_known(hostname(host)):

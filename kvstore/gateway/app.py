@@ -57,6 +57,7 @@ class Handovers:
             gateway if config.enable_grpc_gateway else None,
             hosts=config.host_whitelist,
             origins=config.cors,
+            token_header=config.auth.oidc.header if config.auth.oidc else "",
         )
         self.clients = Http1Handover(
             audited(access, STREAM.get()), uploads=local.counts.uploads, close_streams=gateway.close_streams

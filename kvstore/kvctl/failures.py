@@ -72,7 +72,7 @@ _NEXT_STEPS_BY_TEXT: Final = {
     table.BAD_LEADER_TRANSFEREE: "`kvctl member list` prints the members; a learner cannot lead",
     table.USER_EMPTY: "pass --user NAME[:PASSWORD]",
     table.AUTH_FAILED: "check --user and --password",
-    table.INVALID_AUTH_TOKEN: "try again",
+    table.INVALID_AUTH_TOKEN: "try again; a token file works only if the members have --oidc-issuer-url",
     table.PERMISSION_DENIED: "`kvctl user get NAME --detail` prints a user's permissions",
     table.ROOT_USER_NOT_EXIST: "run `kvctl user add root` first",
     table.AUTH_NOT_ENABLED: "omit --user, or run `kvctl auth enable` first",

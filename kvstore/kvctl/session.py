@@ -117,8 +117,13 @@ class Session:
             dial_timeout=settings.dial_timeout,
             tls=self.tls,
             user=settings.user,
-            password=settings.password or (getpass.getpass("Password: ") if settings.user else ""),
+            password=self.password,
+            token_file=settings.token_file or "",
         )
+
+    @cached_property
+    def password(self) -> str:
+        return self.settings.password or (getpass.getpass("Password: ") if self.settings.user else "")
 
     async def reason(self, error: ClientError, *urls: str) -> str:
         """Return the error's message, with a diagnosis if an endpoint was unavailable."""

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvstore.common.client_urls import URL_VARIABLE, parse_endpoints
+from kvstore.common.client_urls import TOKEN_FILE_VARIABLE, URL_VARIABLE, parse_endpoints
 from kvstore.settings.values import Found, Setting, SettingsError, Values, check_known, variables
 
 
@@ -48,6 +48,7 @@ OPTIONS: Final = {
         _option("insecure-skip-tls-verify", "bool", "false", "Do not verify the server's certificate. For tests only."),
         _option("user", "name[:password]", "", "The user to authenticate as."),
         _option("password", "text", "", "The user's password. kvctl prompts for it if it is omitted."),
+        _option("token-file", "path", "", "File with a token of the OpenID Connect issuer, instead of --user."),
         _option("config", "path", "", "YAML file with these options. Default: ~/.config/kvctl.yaml"),
     )
 }
@@ -65,6 +66,7 @@ class Settings:
     insecure_skip_tls_verify: bool = False
     user: str = ""
     password: str = field(default="", repr=False)
+    token_file: Path | None = None
 
     @property
     def asks_for_tls(self) -> bool:
@@ -78,7 +80,9 @@ def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Setting
     layers.insert(0, _config_file(Values(OPTIONS, _merged(layers)), environment))
     if environment.get(URL_VARIABLE) and not _merged(layers).keys() & {"endpoints", "discovery-srv"}:
         layers.insert(1, {"endpoints": (environment[URL_VARIABLE], URL_VARIABLE)})
-    values = Values(OPTIONS, _with_url(layers))
+    if environment.get(TOKEN_FILE_VARIABLE):
+        layers.insert(0, {"token-file": (environment[TOKEN_FILE_VARIABLE], TOKEN_FILE_VARIABLE)})
+    values = Values(OPTIONS, _with_url(_with_one_identity(layers)))
     endpoints = _discovered(values) if values.text("discovery-srv") else values.listed("endpoints")
     if not endpoints:
         raise values.error("endpoints", "the list is empty; use host:port,host:port,...")
@@ -101,11 +105,21 @@ def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Setting
         insecure_skip_tls_verify=values.boolean("insecure-skip-tls-verify"),
         user=user,
         password=password,
+        token_file=_file(values, "token-file"),
     )
 
 
 def _merged(layers: list[Found]) -> Found:
     return {flag: found for layer in layers for flag, found in layer.items()}
+
+
+def _with_one_identity(layers: list[Found]) -> list[Found]:
+    """Keep either the user or the token file: the one that the highest layer names."""
+    top = next((layer for layer in reversed(layers) if layer.keys() & {"user", "token-file"}), {})
+    if top.keys() >= {"user", "token-file"}:
+        raise SettingsError(f"{top['user'][1]} and {top['token-file'][1]} cannot be used together")
+    dropped = ("user", "password") if "token-file" in top else ("token-file",)
+    return [{flag: found for flag, found in layer.items() if flag not in dropped} for layer in layers]
 
 
 def _with_url(layers: list[Found]) -> Found:
@@ -120,9 +134,9 @@ def _with_url(layers: list[Found]) -> Found:
         raise SettingsError(f"{origin}: {error}") from None
     below, above = _merged(layers[:at]), _merged(layers[at:])
     parts = {flag: str(path) for flag, path in url.files.items()}
-    if url.user and "user" not in above:
-        below.pop("password", None)
-        parts |= {"user": url.user, "password": url.password}
+    if (url.user or url.token_file) and not above.keys() & {"user", "token-file"}:
+        below = {flag: found for flag, found in below.items() if flag not in ("user", "password", "token-file")}
+        parts |= {"user": url.user, "password": url.password, "token-file": str(url.token_file or "")}
     in_url = {flag: (part, origin) for flag, part in parts.items() if part}
     return below | in_url | above | {"endpoints": (",".join(url.endpoints), origin)}
 

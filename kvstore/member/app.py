@@ -326,7 +326,11 @@ async def _check_front(config: ServerConfig) -> str:
 
 
 def _auth_problem(config: ServerConfig) -> str:
-    """Return the reason why the keys of --auth-token cannot be used, or "" if they can."""
+    """Return the reason why the files of --auth-token or --oidc-* cannot be used, or "" if they can."""
+    oidc = config.auth.oidc
+    for path in (oidc.ca_file, oidc.token_file) if oidc is not None else ():
+        if path is not None and not os.access(path, os.R_OK):
+            return f"--oidc-issuer-url: {path} cannot be read"
     try:
         jwt_tokens(config.auth.jwt)
     except OSError as error:

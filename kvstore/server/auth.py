@@ -6,13 +6,14 @@
 While authentication is enabled, the RPC server consults the `Guard` (rpc/server/gate.py) before each handler. The rules
 for all methods are in one table (kvstore/auth/methods.py). A token may have been issued by a member that has applied
 more than this one. The token contains the index that this member must apply before it knows the token, and the call
-waits for that. kvstore/auth/DESIGN.md lists what a service must do.
+waits for that. Likewise, a call waits for the keys of the OIDC issuer if its token names an unknown one.
+kvstore/auth/DESIGN.md lists what a service must do.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, final
-from weakref import WeakValueDictionary
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Final, final
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import structlog
 from google.protobuf.message import DecodeError
@@ -30,6 +31,7 @@ from kvstore.errors import (
     NO_PASSWORD_USER,
     Code,
     KvError,
+    token_refused,
 )
 from kvstore.pb.command_pb2 import Authenticate
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, MemberAddRequest, PutRequest, RangeRequest, TxnRequest
@@ -44,6 +46,8 @@ from raft.errors import Stopped
 
 if TYPE_CHECKING:
     from kvstore.auth.jwt import JwtTokens
+    from kvstore.auth.oidc import Verified
+    from kvstore.server.issuer import Issuer
 
 log = structlog.get_logger(__name__)
 
@@ -51,6 +55,7 @@ LOGIN_ATTEMPTS: Final = 5  # a login is retried if users or roles change during 
 WAITING_MAX: Final = 1000  # maximum number of calls waiting for the entry that issued their token to be applied
 HELD_MESSAGES_MAX: Final = 1000  # maximum number of messages that a stream buffers during that wait
 TOKEN_WAIT_SECONDS: Final = 5.0  # how long a call waits for this member to apply the entry that issued its token
+POLL_SECONDS: Final = 1.0  # how often the key files and the OIDC tokens of open streams are checked
 BEARER: Final = "Bearer "
 
 # The code is UNAVAILABLE so that etcd's clients open another stream, for which they log in again.
@@ -79,6 +84,13 @@ class Auth:
         self._store = replica.store
         self._by_certificate = settings.by_certificate
         self._jwt = jwt_tokens(settings.jwt)
+        self._jwt_options = settings.jwt
+        self._issuer: Issuer | None = None
+        if settings.oidc is not None:
+            from kvstore.server import issuer  # imported late, since it loads the cryptography package
+
+            self._issuer = issuer.Issuer(settings.oidc, replica.config.data_dir)
+        self._expiring: WeakKeyDictionary[Login, Verified] = WeakKeyDictionary()  # the logins with OIDC tokens
         self._simple = SimpleTokens(settings.token_ttl)
         self.passwords = Passwords(settings.bcrypt_cost)
         self._waiting = 0  # how many calls wait for this member to apply the entry that issued their token
@@ -137,6 +149,13 @@ class Auth:
         login = self._delegated.get(token)
         if login is not None:
             return login.identity()
+        verified = self._of_issuer(token)
+        if verified is not None:
+            named = table.users.get(verified.user)
+            # A user with a password is a local one, whom the issuer must not be able to name.
+            if named is None or not named.options.no_password:
+                raise token_refused(f"there is no user {verified.user!r:.300} that was added with --no-password")
+            return Identity(verified.user, table.revision)
         if self._jwt is not None:
             return self._jwt.check(token, self._replica.agreed_time() / 1e9)
         parts = tokens.split(token)
@@ -145,8 +164,21 @@ class Auth:
         user = self._simple.user_of(parts[0], self._replica.now(), self._store.last_entry_time)
         return None if user is None else Identity(user, table.revision)
 
+    def _of_issuer(self, token: str) -> "Verified | None":
+        return None if self._issuer is None else self._issuer.verified(token, self._replica.agreed_time() / 1e9)
+
+    def end_with_token(self, login: "Login", caller: Caller) -> None:
+        """If the caller has an OIDC token, end the login with it. Expiry is an issuer's only way to revoke access."""
+        token = _token(caller)
+        parent = self._delegated.get(token)
+        verified = self._of_issuer(token) if parent is None else self._expiring.get(parent)
+        if verified is not None:
+            self._expiring[login] = verified
+
     def is_ahead(self, caller: Caller) -> bool:
-        """Whether the caller's token was issued by a log entry that this member has not applied yet."""
+        """Whether the caller's token comes from a log entry or an OIDC key that this member does not have yet."""
+        if self._issuer is not None and self._issuer.lacks_key(_token(caller)):
+            return True
         return self._index_of(caller) > self._store.applied_index
 
     def _index_of(self, caller: Caller) -> int:
@@ -154,11 +186,14 @@ class Auth:
         return parts[1] if parts is not None else 0
 
     async def caught_up(self, caller: Caller) -> None:
-        """Wait until this member has applied the entry that issued the caller's token. May give up silently."""
+        """Wait until this member has the entry or the key that issued the caller's token. May give up silently."""
         if not self.is_on or not self.is_ahead(caller) or self._waiting >= WAITING_MAX:
             return
         self._waiting += 1
         try:
+            if self._issuer is not None and self._issuer.lacks_key(_token(caller)):
+                await self._issuer.refreshed()
+                return
             async with asyncio.timeout(TOKEN_WAIT_SECONDS):
                 await self._replica.node.wait_applied(self._index_of(caller))
         except (TimeoutError, Stopped):
@@ -232,13 +267,7 @@ class Auth:
             table = self.table
             if not table.enabled:
                 raise AUTH_NOT_ENABLED.fresh()
-            user = table.users.get(name)
-            if user is not None and user.options.no_password:
-                raise NO_PASSWORD_USER.fresh()
-            if not await self.passwords.fits(password, b"" if user is None else user.password):
-                # A name that is not a user's may be a password that was typed into the wrong field.
-                log.warning("login failed", user="" if user is None else name)
-                raise AUTH_FAILED.fresh()
+            await self.check_password(table, name, password)
             try:
                 return await self._token_for(Identity(name, table.revision))
             except KvError as error:
@@ -246,6 +275,16 @@ class Auth:
                 if error != AUTH_OLD_REVISION:
                     raise
         raise AUTH_OLD_REVISION.fresh()
+
+    async def check_password(self, table: AuthTable, name: str, password: str) -> None:
+        """Raise KvError unless this is the user's password."""
+        user = table.users.get(name)
+        if user is not None and user.options.no_password:
+            raise NO_PASSWORD_USER.fresh()
+        if not await self.passwords.fits(password, b"" if user is None else user.password):
+            # A name that is not a user's may be a password that was typed into the wrong field.
+            log.warning("login failed", user="" if user is None else name)
+            raise AUTH_FAILED.fresh()
 
     async def _token_for(self, who: Identity) -> str:
         """Issue a token. Raises AUTH_OLD_REVISION if users or roles have changed since `who.revision`."""
@@ -257,6 +296,45 @@ class Auth:
             return f"{random_part}.{self._store.applied_index}"
         now = self._replica.agreed_time() / 1e9
         return await self.passwords.run(lambda: jwt.issue(who, now))
+
+    # Rotation and expiry
+
+    def start(self, spawn: Callable[[Coroutine[Any, Any, None]], object]) -> None:
+        if self._jwt_options is not None:
+            spawn(self._follow_key_files(self._jwt_options))
+        if self._issuer is not None:
+            spawn(self._issuer.run())
+            spawn(self._end_expired_logins(self._issuer))
+
+    async def _follow_key_files(self, options: JwtOptions) -> None:
+        from kvstore.auth.jwt import JwtTokens, read_key_files
+
+        problem = ""
+        while self._jwt is not None:
+            await asyncio.sleep(POLL_SECONDS)
+            try:
+                if read_key_files(options) != self._jwt.files:
+                    self._jwt = await asyncio.to_thread(JwtTokens, options)  # checking an RSA key takes long
+                    log.info("reloaded the keys of --auth-token")
+                problem = ""
+            except (OSError, ValueError) as error:
+                if problem != str(error):
+                    log.warning("new keys of --auth-token cannot be used; keeping the previous ones", reason=str(error))
+                problem = str(error)
+
+    async def _end_expired_logins(self, issuer: "Issuer") -> None:
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            if self._end_logins(issuer, self._replica.agreed_time() / 1e9) and self.is_on:
+                for changed in self.on_change:
+                    changed()
+
+    def _end_logins(self, issuer: "Issuer", now: float) -> bool:
+        ended = [login for login, token in self._expiring.items() if issuer.tokens.refusal(token, now) is not None]
+        for login in ended:
+            login.has_ended = True
+            del self._expiring[login]
+        return bool(ended)
 
     # Called by the applier and the server
 
@@ -283,13 +361,14 @@ class Auth:
 class Login:
     """The logged-in user of a stream.
 
-    The login stays valid after its token expires. It ends when the user is deleted or gets a new password.
+    The login ends when the user is deleted or gets a new password. It outlives a member's token, but not an OIDC token.
     """
 
     def __init__(self, auth: Auth, caller: Caller) -> None:
         self._auth = auth
         self._caller = caller
         self.user = ""
+        self.has_ended = False
         self._password = b""  # the salted hash, which also reveals if the user was deleted and recreated
 
     def identity(self) -> Identity:
@@ -302,16 +381,17 @@ class Login:
             refused = table.refuse_stale(who)
             if refused is not None:
                 raise refused.fresh()
+            self._auth.end_with_token(self, self._caller)
             self.user, self._password = who.user, table.users[who.user].password
         user = table.users.get(self.user)
-        if user is None or user.password != self._password:
+        if user is None or user.password != self._password or self.has_ended:
             raise LOGGED_OUT.fresh()
         return Identity(self.user, table.revision)
 
 
 @final
 class _Early(StreamHandler):
-    """A placeholder stream handler, used until this member has applied the entry that issued the caller's token."""
+    """A placeholder stream handler, used while `Auth.caught_up` waits for the origin of the caller's token."""
 
     def __init__(self, stream: Stream, factory: StreamHandlerFactory) -> None:
         self._stream = stream

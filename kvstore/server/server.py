@@ -371,6 +371,7 @@ class KvServer:
         await self.node.start()
         self.reads.start()
         self._spawn(self._watch_node())
+        self.auth.start(self._spawn)
         self._spawn(self.leases.run_keep_alives())
         self._spawn(self.leases.run_time())
         self._spawn(self.peers.run())

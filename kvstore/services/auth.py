@@ -7,12 +7,15 @@ barrier. kvstore/auth/methods.py and kvstore/state/auth.py say who may do what.
 
 from base64 import b64decode
 from typing import Any, Final
+from urllib.parse import unquote
 
 from google.protobuf.message import Message
 
 from kvstore import errors
-from kvstore.auth.table import ROOT, AuthTable
+from kvstore.auth.table import ROOT, AuthTable, Identity
 from kvstore.common.idempotency import KEY_REUSED
+from kvstore.common.reserved import CURRENT_PASSWORD
+from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.rpc_pb2_grpc import AuthServicer
@@ -49,7 +52,7 @@ class AuthService(AuthServicer):
         self._server = server
 
     async def _change(
-        self, op: Op, request: Message, context: Any, password: str = "", hashed: str = ""
+        self, op: Op, request: Message, context: Any, password: str = "", hashed: str = "", who: Identity | None = None
     ) -> pb.ResponseHeader:
         """Propose a change of users or roles. The caller has removed any password from `request`; `hashed` is its hash.
 
@@ -57,7 +60,7 @@ class AuthService(AuthServicer):
         the bcrypt hash, which differs in each attempt. To verify that a retry has the same password, apply returns the
         first attempt's hash, and this method checks the password against it.
         """
-        who = identify(self._server, context)
+        who = who or identify(self._server, context)
         tag = idempotency_tag_of(ContextCaller(context), bytes([op, bool(hashed)]), request.SerializeToString())
         if isinstance(request, pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest):
             request.hashedPassword = hashed
@@ -131,10 +134,31 @@ class AuthService(AuthServicer):
         password = request.password
         request.ClearField("password")
         request.ClearField("hashedPassword")
+        who = await self._check_current_password(request.name, password, context)
         # As in etcd, an empty password removes the old one, after which no password is accepted.
         hashed = await self._server.auth.passwords.hash(password) if password else ""
-        header = await self._change(Op.AUTH_USER_CHANGE_PASSWORD, request, context, password, hashed)
+        header = await self._change(Op.AUTH_USER_CHANGE_PASSWORD, request, context, password, hashed, who)
         return pb.AuthUserChangePasswordResponse(header=header)
+
+    async def _check_current_password(self, name: str, new: str, context: Any) -> Identity:
+        """Demand the current password of all but root, so that a stolen token cannot take over an account.
+
+        Returns the caller at the auth revision of this check, so that apply notices a later change.
+        """
+        auth, current = self._server.auth, unquote(ContextCaller(context).text(CURRENT_PASSWORD))
+        if current:
+            await self._server.linearizable()
+        table, who = auth.table, identify(self._server, context)
+        refused = table.refuse_root(who)
+        if not current or not table.enabled or (refused is not None and who.user != name):
+            check(refused)
+            return who
+        await auth.check_password(table, name, current)
+        if refused is not None:
+            if not new:
+                raise errors.KvError(errors.Code.INVALID_ARGUMENT, "kvstore: the new password is empty")
+            await self._server.features.require_level("changing one's own password", LEVEL_TASK_INDEX, who.user)
+        return who
 
     async def UserGrantRole(self, request: pb.AuthUserGrantRoleRequest, context: Any) -> pb.AuthUserGrantRoleResponse:
         return pb.AuthUserGrantRoleResponse(header=await self._change(Op.AUTH_USER_GRANT_ROLE, request, context))

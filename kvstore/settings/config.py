@@ -24,6 +24,7 @@ from kvstore.common.urls import is_secure, peer_url_problem, unix_path, url_prob
 from kvstore.settings.audit import AuditSettings, audit_settings
 from kvstore.settings.compatible import GATES
 from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX, SETTINGS
+from kvstore.settings.oidc import oidc_options
 from kvstore.settings.tls import TlsFiles, tls_files
 from kvstore.settings.values import (
     Found,
@@ -329,6 +330,7 @@ def _auth(values: Values) -> AuthSettings:
         raise values.error("auth-token", str(error)) from None
     return AuthSettings(
         jwt=jwt,
+        oidc=oidc_options(values),
         token_ttl=values.integer("auth-token-ttl", 1),
         bcrypt_cost=values.integer("bcrypt-cost", 4, 31),
         by_certificate=values.boolean("client-cert-auth"),

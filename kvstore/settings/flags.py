@@ -345,6 +345,20 @@ _SECURITY: Final = [
     Setting("bcrypt-cost", "int", "10", "Cost of hashing a password, 4 to 31. Each step doubles the time."),
 ]
 
+_SIGN_ON: Final = [
+    Setting(
+        "oidc-issuer-url", "text", "", "Accept the tokens of this OpenID Connect issuer (https://). Default: none."
+    ),
+    Setting("oidc-audience", "text", "", "Audiences, comma-separated, of which a token must name one. Required."),
+    Setting("oidc-username-claim", "text", "sub", "The claim that names the user."),
+    Setting("oidc-username-prefix", "text", "oidc:", "Precedes the claim in the user's name. It cannot be empty."),
+    Setting("oidc-clock-skew", "duration", "30s", "How long a token is accepted before and after its validity."),
+    Setting("oidc-jwks-url", "text", "", "URL of the issuer's keys. Default: that of its discovery document."),
+    Setting("oidc-ca-file", "path", "", "CA certificates that verify the issuer (PEM). Default: the system's."),
+    Setting("oidc-discovery-token-file", "path", "", "File with a bearer token for the requests to the issuer."),
+    Setting("oidc-header", "text", "", "HTTP header in which a proxy passes the token, if it is not Authorization."),
+]
+
 _LIMITS: Final = [
     Setting("max-concurrent-streams", "int", str(2**32 - 1), "Maximum concurrent streams per client connection."),
     Setting("max-txn-ops", "int", "128", "Maximum number of operations in a transaction."),
@@ -531,6 +545,7 @@ _SECTIONS: Final = {
     "Member": _MEMBER,
     "Clustering": _CLUSTERING,
     "Security": _SECURITY,
+    "Single sign-on": _SIGN_ON,
     "Limits": _LIMITS,
     "Checks": _CHECKS,
     "Logging": _LOGGING,

@@ -111,6 +111,9 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
     op = request.WhichOneof("op")
     if op is None:
         return None  # a request type from a newer version; applying it will stop this member
+    if op == "auth_user_change_password" and _is_own_password(group, request):
+        # The member has checked the current password at this auth revision. If root has reset it since, that stands.
+        return table.refuse_stale(who)
     refused = refuse_at_once(table, who, request, txn)
     if refused is not None or table.is_root(who.user):
         return refused
@@ -128,6 +131,11 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
         if refused is not None:
             return refused
     return None
+
+
+def _is_own_password(group: WriteGroup, request: Request) -> bool:
+    is_own = request.user == request.auth_user_change_password.name and not group.auth.table.is_root(request.user)
+    return is_own and group.feature_level >= schema.LEVEL_TASK_INDEX
 
 
 async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, lease: int) -> KvError | None:

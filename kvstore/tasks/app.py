@@ -5,6 +5,7 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, final, overload
 
 from kvstore import rpc
@@ -54,6 +55,7 @@ class ClientOptions(TypedDict, total=False):
     tls: rpc.ChannelTls | None
     user: str
     password: str
+    token_file: str | Path | None
 
 
 class ScheduleOptions(TypedDict, total=False):

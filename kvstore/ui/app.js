@@ -102,6 +102,7 @@ function logInForm() {
   const isInsecure = location.protocol === "http:" && !LOOPBACK.test(location.hostname);
   return html`<form class="login panel" @submit=${enter}>
     <h1>Log in</h1>
+    ${session.refusal ? html`<p class="problem" role="alert">Single sign-on failed. ${session.refusal}</p>` : nothing}
     ${loginError ? html`<p class="problem" role="alert">${loginError}</p>` : nothing}
     <label>User <input name="user" autocomplete="username" autofocus required .value=${session.user} /></label>
     <label>Password <input name="password" type="password" autocomplete="current-password" /></label>

@@ -72,6 +72,13 @@ spec:
             - {name: KVSTORE_PEER_CERT_ALLOWED_HOSTNAME, value: {{ $peers }}}
             - {name: KVSTORE_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
             {{- end }}
+            {{- if (.Values.serviceAccounts).issuer }}
+            - {name: KVSTORE_OIDC_ISSUER_URL, value: {{ .Values.serviceAccounts.issuer | quote }}}
+            - {name: KVSTORE_OIDC_AUDIENCE, value: {{ .Values.serviceAccounts.audience | default "kvstore" | quote }}}
+            - {name: KVSTORE_OIDC_JWKS_URL, value: "https://kubernetes.default.svc/openid/v1/jwks"}
+            - {name: KVSTORE_OIDC_CA_FILE, value: /etc/kvstore-issuer/ca.crt}
+            - {name: KVSTORE_OIDC_DISCOVERY_TOKEN_FILE, value: /etc/kvstore-issuer/token}
+            {{- end }}
             {{- range $key, $value := .Values.settings }}
             - {name: KVSTORE_{{ $key | upper | replace "-" "_" }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
             {{- end }}
@@ -103,6 +110,9 @@ spec:
             {{- end }}
             {{- if .Values.tls.issuer }}
             - {name: certificate, mountPath: /etc/kvstore}
+            {{- end }}
+            {{- if (.Values.serviceAccounts).issuer }}
+            - {name: issuer, mountPath: /etc/kvstore-issuer}
             {{- end }}
       {{- if .Values.restore }}
       initContainers:
@@ -140,6 +150,13 @@ spec:
         {{- end }}
         {{- if .Values.tls.issuer }}
         - {name: certificate, secret: {secretName: {{ $name }}-tls}}
+        {{- end }}
+        {{- if (.Values.serviceAccounts).issuer }}
+        - name: issuer
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
         {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}

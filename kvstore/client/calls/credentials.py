@@ -1,4 +1,4 @@
-"""A user's name and password, and the token that the last login returned.
+"""A user's name and password and the token that the last login returned, or a token file that rotates.
 
 Every call carries the token, which is valid at every member. A server refuses a call if it no longer knows the token or
 if users have changed since the login. It does so before doing anything else, so it is safe to log in again and repeat
@@ -6,30 +6,43 @@ the call, even a write.
 """
 
 import asyncio
+import re
+import time
 from collections import defaultdict
+from pathlib import Path
 from typing import Any, Final, final
 
 import grpc.aio
 
+from kvstore.client.errors import Unauthenticated
 from kvstore.errors import AUTH_NOT_ENABLED, AUTH_OLD_REVISION, INVALID_AUTH_TOKEN, USER_EMPTY, Code, KvError
 from kvstore.pb.rpc_pb2 import AuthenticateRequest
 from kvstore.pb.rpc_pb2_grpc import AuthStub
 
 LOG_IN_AGAIN: Final = (INVALID_AUTH_TOKEN, AUTH_OLD_REVISION, USER_EMPTY)
+TOKEN_FILE_SECONDS: Final = 1.0  # how long a token is used before its file is read again
+TOKEN_BYTES_MAX: Final = 16 << 10
 
 
-@final
 class Credentials:
     def __init__(self, user: str, password: str) -> None:
         self._user = user
         self._password = password
         # One lock for each member, so that a login at an unreachable member does not block logins at the others.
         self._locks: defaultdict[Any, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self.token = ""
+        self._token = ""
         self.is_done = False  # True after a login, or if authentication is off
 
     def __repr__(self) -> str:
         return f"Credentials({self._user!r})"
+
+    @property
+    def token(self) -> str:
+        return self._token
+
+    def password_changed(self, user: str, password: str) -> None:
+        if user == self._user:
+            self._password, self.is_done = password, False
 
     async def log_in(self, channel: Any, timeout: float) -> None:
         """Log in if needed. Raises TimeoutError, or an AioRpcError that does not contain the password."""
@@ -37,7 +50,7 @@ class Credentials:
             return
         async with asyncio.timeout(timeout), self._locks[channel]:
             if not self.is_done:
-                self.token = await self._authenticate(channel, timeout)
+                self._token = await self._authenticate(channel, timeout)
                 self.is_done = True
 
     async def _authenticate(self, channel: Any, timeout: float) -> str:
@@ -56,6 +69,44 @@ class Credentials:
             return False
         self.is_done = False
         return True
+
+
+@final
+class TokenFile(Credentials):
+    """A token of an OpenID Connect issuer, in a file that another program replaces before the token expires."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__("", "")
+        self._path = path.absolute()
+        self._read_at = 0.0
+
+    @property
+    def token(self) -> str:
+        if time.monotonic() > self._read_at + TOKEN_FILE_SECONDS:
+            self._read()
+        return self._token
+
+    async def log_in(self, channel: Any, timeout: float) -> None:
+        """Read the file if needed. Raises Unauthenticated if it has never held a token."""
+        if not self.is_done and (problem := self._read()) and not self._token:
+            raise Unauthenticated(f"the token file {self._path} {problem}")
+        self.is_done = True
+
+    def _read(self) -> str:
+        """Return why the file is unusable, or "". The last token then stays, since the file may be being replaced."""
+        self._read_at = time.monotonic()
+        try:
+            with self._path.open("rb") as file:
+                content = file.read(TOKEN_BYTES_MAX + 1)
+        except OSError as error:
+            return f"cannot be read: {error.strerror}"
+        if len(content) > TOKEN_BYTES_MAX or not re.fullmatch(rb"[!-~]+", content.strip()):
+            return f"must hold one token of at most {TOKEN_BYTES_MAX} bytes"
+        self._token = content.strip().decode()
+        return ""
+
+    def refused(self, error: KvError) -> bool:
+        return super().refused(INVALID_AUTH_TOKEN if error.code is Code.UNAUTHENTICATED else error)
 
 
 def error_of(failure: grpc.aio.AioRpcError) -> KvError:

@@ -4,10 +4,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, final
 
+from kvstore.client.calls.credentials import TokenFile
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool, wait_for_quota, with_jitter
 from kvstore.client.errors import ClientError, NoSpace, Overloaded, QuotaExceeded, RateLimited, Unavailable
+from kvstore.errors import TOKEN_EXPIRED, Code
 
 OUTAGE_SECONDS: Final = 2.0  # a shorter interruption, such as a proxy's reset or an election, is no outage
+LATE_TOKEN_SECONDS: Final = 60.0  # how long a stream that has worked waits for its expired token file to be replaced
 
 
 @final
@@ -27,6 +30,7 @@ class Resumption:
         self._waits_for_quota = waits_for_quota
         self._is_urgent = is_urgent
         self._failed_at: float | None = None  # the first failure since the last message
+        self._refused_at: float | None = None  # the first refusal of a token file since the last message
         self._has_responded = False
 
     async def run(self, follow: Callable[[Endpoint], Awaitable[None]], dial_timeout: float) -> ClientError:
@@ -47,6 +51,7 @@ class Resumption:
 
     def succeeded(self) -> None:
         self._pool.succeeded(self._endpoint)
+        self._refused_at = None
         if self._failed_at is not None or not self._has_responded:
             self._failed_at, self._has_responded = None, True
             self.on_outage(None)
@@ -63,9 +68,22 @@ class Resumption:
             self._failed_at = self._failed_at or now
             if now >= self._failed_at + OUTAGE_SECONDS:
                 self.on_outage(error)
-        elif self._endpoint.wants_login(error):
+        elif self._endpoint.wants_login(error) and self._may_get_better_token(error, now):
             self._pool.failed(self._endpoint)
         else:
             return False
         await asyncio.sleep(self._pool.wait_seconds())
         return True
+
+    def _may_get_better_token(self, error: ClientError, now: float) -> bool:
+        """A login yields a valid token or fails, but a file may hold a token that is refused forever."""
+        if not isinstance(self._pool.credentials, TokenFile) or error.code is not Code.UNAUTHENTICATED:
+            return True
+        if self._refused_at is None:
+            self._refused_at = now
+            return True
+        is_late = self._has_responded and error.message == TOKEN_EXPIRED.message
+        if is_late:
+            self._failed_at = self._failed_at or now
+            self.on_outage(error)
+        return is_late and now < self._refused_at + LATE_TOKEN_SECONDS

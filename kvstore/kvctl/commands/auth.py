@@ -97,7 +97,7 @@ async def user_add(
         bool,
         typer.Option(
             "--no-password",
-            help="Create a user without a password, who authenticates with a certificate whose common name is NAME.",
+            help="Create a user without a password, for a certificate or an OIDC token. NAME may have colons.",
         ),
     ] = False,
     new_user_password: Annotated[str, typer.Option(help="The password, instead of prompting for it.")] = "",
@@ -111,7 +111,7 @@ async def user_add(
 
     kvctl user add ann --interactive=false < password.txt
     """
-    name, colon, given = wanted.partition(":")
+    name, colon, given = (wanted, "", "") if no_password else wanted.partition(":")
     if not name:
         raise usage("a user needs a name; give NAME or NAME:PASSWORD")
     password = None if no_password else given if colon else new_user_password or new_password(interactive)
@@ -170,14 +170,17 @@ async def user_delete(session: SimpleOrJson, name: UserName) -> None:
 async def user_passwd(session: SimpleOrJson, name: UserName, interactive: Interactive = "true") -> None:
     """Change a user's password. Clients that use this user must authenticate again.
 
+    Users who log in with their password may change it themselves.
+
     Example:
 
     kvctl user passwd ann
     """
-    password = new_password(interactive)
+    current = session.password if name == session.settings.user else ""
+    password = new_password(interactive, "New password: " if current else "Password: ")
     if not password:
         raise usage("an empty password is not allowed")
-    header = await session.client.auth.user_change_password(name, password)
+    header = await session.client.auth.user_change_password(name, password, current_password=current)
     session.show(response_json(header), "Password updated")
 
 
@@ -338,11 +341,11 @@ def _prefix_text(permission: "Permission") -> bytes:
     return b" (prefix " + key + b")" if key and permission.range_end == prefix_end(key) else b""
 
 
-def new_password(interactive: str) -> str:
+def new_password(interactive: str, prompt: str = "Password: ") -> str:
     """Prompt for a password twice, or read it from stdin if `interactive` (the flag's text) is false."""
     if not truth(interactive, "--interactive"):
         return sys.stdin.readline().rstrip("\r\n")
-    password = getpass.getpass("Password: ")
+    password = getpass.getpass(prompt)
     if password != getpass.getpass("Type the password again: "):
         raise usage("the two passwords differ; nothing was changed")
     return password

@@ -63,8 +63,8 @@ async def make_mirror(
     cert, key = (dest_cert, dest_key) if dest_cert else (url.files.get("cert"), url.files.get("key"))
     settings = replace(session.settings, endpoints=tuple(url.endpoints), cert=cert, key=key)
     settings = replace(settings, cacert=dest_cacert or url.files.get("cacert"))
-    if url.user:
-        settings = replace(settings, user=url.user, password=url.password)
+    if url.user or url.token_file:
+        settings = replace(settings, user=url.user, password=url.password, token_file=url.token_file)
     async with Session(settings).new_client() as target:
         mirror = Mirror(session.client, target, os.fsencode(prefix), os.fsencode(target_prefix), max_txn_ops, ttls)
 

@@ -18,6 +18,7 @@ from kvstore.client.errors import (
     SessionExpired,
     StaleAttempt,
     TooManyOperations,
+    Unauthenticated,
 )
 from kvstore.client.recipes.session import Session
 from kvstore.common.task_rules import ERROR_LENGTH_MAX
@@ -82,7 +83,7 @@ class Reporter:
             took_ms=int(1000 * job.seconds),
         )
         try:
-            response = await self._retry(session, job, call, (Overloaded, DataLoss, ResponseDropped))
+            response = await self._retry(session, job, call, (Overloaded, DataLoss, ResponseDropped, Unauthenticated))
         except ClientError as refused:
             is_final = isinstance(refused, RequestTooLarge | TooManyOperations | DuplicateKey)
             text = f"the cluster rejected the task's completion: {refused.message}"

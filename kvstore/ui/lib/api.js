@@ -4,12 +4,13 @@
 import { fromBase64, toBase64 } from "./bytes.js";
 
 const NO_USER = "etcdserver: user name is empty";
+const TOKEN_REFUSED = "kvstore: the token was refused"; // that of a proxy with single sign-on
 const TIMEOUT_MS = 30_000;
 const DEADLINE_EXCEEDED = 4;
 const UNAUTHENTICATED = 16;
 const INCONCLUSIVE = [1, 2, 4, 13, 14]; // cancelled, unknown, deadline exceeded, internal, unavailable
 
-export const session = { user: "", token: "", mustLogIn: false };
+export const session = { user: "", token: "", mustLogIn: false, refusal: "" };
 
 export class ApiError extends Error {
   constructor({ error, message = error, code, grpc_code: grpcCode = code }) {
@@ -112,6 +113,7 @@ async function post(path, request, signal, extraHeaders = {}) {
     error = new ApiError({ message: body.trim() || response.statusText });
   }
   if (error.code === UNAUTHENTICATED || error.message === NO_USER) session.mustLogIn = true;
+  if (session.mustLogIn) session.refusal = error.message.startsWith(TOKEN_REFUSED) ? error.message : "";
   throw error;
 }
 

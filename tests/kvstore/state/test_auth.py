@@ -15,9 +15,10 @@ from kvstore.errors import KvError
 from kvstore.mvcc import deletes
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.leases import LeaseOverlay
+from kvstore.mvcc.schema import LEVEL_TASK_INDEX
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
-from kvstore.pb.command_pb2 import Authenticate, LeaseRevoke, Request
+from kvstore.pb.command_pb2 import Authenticate, FeatureLevel, LeaseRevoke, Request
 from kvstore.state import applier as applier_module
 from kvstore.state import auth
 from kvstore.state.applier import Applier, Result
@@ -183,6 +184,17 @@ async def test_lease_revocation_by_the_leader_needs_no_user(members: Members) ->
     await members.must(pb.LeaseGrantRequest(ID=7, TTL=100), pb.PutRequest(key=b"z", lease=7), user="root")
     await members.must(LeaseRevoke(ids=[7], term=1))
     assert members.state.store.get_latest(b"z") is None
+
+
+async def test_own_password_needs_the_feature_level_and_yields_to_a_reset(members: Members) -> None:
+    own = pb.AuthUserChangePasswordRequest(name="ann", hashedPassword=HASHED)
+    assert await members.refused(own, "ann") == errors.PERMISSION_DENIED
+    await members.must(FeatureLevel(level=LEVEL_TASK_INDEX))
+    checked_at = members.table.revision
+    await members.must(own, user="root")
+    assert await members.refused(own, "ann", checked_at) == errors.AUTH_OLD_REVISION
+    assert await members.refused(pb.AuthUserChangePasswordRequest(name="root"), "ann") == errors.PERMISSION_DENIED
+    assert await members.refused(own, "ann") is None
 
 
 async def test_login_is_refused_if_the_auth_revision_changed_since_the_password_check(members: Members) -> None:

@@ -1,0 +1,147 @@
+"""Follows the signing keys of an OpenID Connect issuer. kvstore/auth/oidc.py verifies tokens with them.
+
+The keys are fetched in a thread: at the start, periodically, and when a token names an unknown key. The last good set
+is kept in the data directory, so a member serves on while the issuer is down, even after a restart.
+"""
+
+import asyncio
+import json
+import ssl
+from contextlib import suppress
+from functools import partial
+from http.client import HTTPException
+from pathlib import Path
+from typing import Any, Final, final
+from urllib import request
+
+import structlog
+
+from kvstore.auth.oidc import UNKNOWN_KEY, OidcTokens, Verified
+from kvstore.auth.settings import OidcOptions
+from kvstore.common.fsync import replace_durably
+from kvstore.errors import NOT_APPLIED, Code, KvError
+from kvstore.server.recovery.daemon_threads import in_daemon_thread
+
+log = structlog.get_logger(__name__)
+
+KEYS_FILE: Final = "oidc-keys.json"
+REFRESH_SECONDS: Final = 300.0  # so a key that the issuer has withdrawn is accepted for at most this long
+RETRY_SECONDS: Final = 10.0
+PAUSE_SECONDS: Final = 2.0  # between two fetches, however many tokens name unknown keys
+WAIT_SECONDS: Final = 3.0  # how long a call waits for a fetch; less than the clients' default timeout
+FETCH_SECONDS: Final = 10.0
+DOCUMENT_BYTES_MAX: Final = 1 << 20
+_FAILURES: Final = (OSError, ValueError, HTTPException, RecursionError)
+
+# The code is UNAVAILABLE so that clients try another member, which may have the key.
+UNREACHABLE: Final = KvError(
+    Code.UNAVAILABLE,
+    NOT_APPLIED + "the token's signing key is unknown, and the issuer's keys cannot be fetched; see the member's log",
+)
+
+
+@final
+class Issuer:
+    def __init__(self, options: OidcOptions, data_dir: Path) -> None:
+        self.tokens = OidcTokens(options)
+        self._options = options
+        self._path = data_dir / KEYS_FILE
+        self._wanted = asyncio.Event()
+        self._next_fetch = asyncio.Event()  # set at the end of the next fetch that begins
+        self._is_fetching = False
+        self._problem = ""  # why the last fetch failed
+        self._saved: Any = None
+        try:
+            saved = json.loads(self._path.read_bytes())
+            if saved["issuer"] == options.issuer:
+                self.tokens.use_keys(saved)
+                self._saved = saved
+        except FileNotFoundError:
+            pass
+        except (*_FAILURES, KeyError, TypeError) as error:
+            log.warning("ignoring the saved keys of the OIDC issuer", path=str(self._path), reason=str(error))
+
+    def verified(self, token: str, now: float) -> Verified | None:
+        """Return what the token proves, or None for another kind of token. Raises KvError with the reason."""
+        found = self.tokens.verdict(token)
+        if isinstance(found, Verified):
+            found = self.tokens.refusal(found, now) or found
+        if isinstance(found, KvError):
+            raise (UNREACHABLE if found is UNKNOWN_KEY and (self._problem or self._is_fetching) else found).fresh()
+        return found
+
+    def lacks_key(self, token: str) -> bool:
+        return self.tokens.verdict(token) is UNKNOWN_KEY
+
+    async def refreshed(self) -> None:
+        """Request a fetch, and wait for it briefly."""
+        self._wanted.set()
+        await _wait(self._next_fetch, WAIT_SECONDS)
+
+    async def run(self) -> None:
+        while True:
+            self._wanted.clear()
+            fetched, self._next_fetch, self._is_fetching = self._next_fetch, asyncio.Event(), True
+            await self._refresh()
+            self._is_fetching = False
+            fetched.set()
+            await asyncio.sleep(PAUSE_SECONDS)
+            await _wait(self._wanted, RETRY_SECONDS if self._problem else REFRESH_SECONDS)
+
+    async def _refresh(self) -> None:
+        before, self._problem = self._problem, ""
+        try:
+            async with asyncio.timeout(FETCH_SECONDS):
+                key_set = await in_daemon_thread(partial(_fetch_keys, self._options))
+            self.tokens.use_keys(key_set)
+            saved = {"issuer": self._options.issuer, "keys": key_set["keys"]}
+            if saved != self._saved or before:
+                await asyncio.to_thread(replace_durably, self._path, json.dumps(saved))
+                self._saved = saved
+                log.info("fetched the keys of the OIDC issuer", keys=len(saved["keys"]))
+        except _FAILURES as error:
+            self._problem = str(error) or "the issuer did not respond in time"
+            if self._problem != before:
+                log.warning("cannot refresh the keys of the OIDC issuer; keeping the known ones", reason=self._problem)
+
+
+async def _wait(event: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+
+
+def _fetch_keys(options: OidcOptions) -> Any:
+    url: Any = options.keys_url
+    if not url:
+        found = _get(options, options.issuer.removesuffix("/") + "/.well-known/openid-configuration")
+        if found.get("issuer") != options.issuer:
+            raise ValueError(f"the discovery document names the issuer {found.get('issuer')!r:.200}")
+        url = found.get("jwks_uri")
+        if not isinstance(url, str) or not url.startswith("https://"):
+            raise ValueError("the discovery document has no jwks_uri that begins with https://")
+    return _get(options, url)
+
+
+def _get(options: OidcOptions, url: str) -> dict[str, Any]:
+    """Fetch a JSON object. The files are read each time, because they rotate too."""
+    headers = {"Accept": "application/json, application/jwk-set+json", "User-Agent": "kvstore"}
+    # This opener follows no redirects, which could take the bearer token elsewhere.
+    opener = request.OpenerDirector()
+    try:
+        if options.token_file is not None:
+            token = options.token_file.read_text("latin-1").strip()
+            if not token.isprintable():  # http.client's error would quote the token
+                raise ValueError(f"{options.token_file} must hold one line")
+            headers["Authorization"] = f"Bearer {token}"
+        opener.add_handler(request.ProxyHandler())
+        opener.add_handler(request.HTTPSHandler(context=ssl.create_default_context(cafile=options.ca_file)))
+        with opener.open(request.Request(url, headers=headers), timeout=FETCH_SECONDS) as response:
+            if response.status != 200:
+                raise ValueError(f"HTTP status {response.status}")
+            body = response.read(DOCUMENT_BYTES_MAX + 1)
+        if len(body) > DOCUMENT_BYTES_MAX or not isinstance(document := json.loads(body), dict):
+            raise ValueError(f"not a JSON object of at most {DOCUMENT_BYTES_MAX} bytes")
+    except _FAILURES as error:
+        raise ValueError(f"{url}: {error}") from None
+    return document

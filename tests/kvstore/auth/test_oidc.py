@@ -1,0 +1,184 @@
+"""The verification of OpenID Connect tokens, the fetching of keys, the settings, and the clients' token files."""
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
+from jwt.algorithms import RSAAlgorithm
+
+from kvstore.auth.jwt import JwtTokens
+from kvstore.auth.oidc import OidcTokens, Verified
+from kvstore.auth.settings import JwtOptions, OidcOptions
+from kvstore.auth.table import Identity
+from kvstore.client.calls.credentials import TokenFile
+from kvstore.client.errors import Unauthenticated
+from kvstore.errors import TOKEN_EXPIRED, KvError
+from kvstore.kvctl.settings import resolve
+from kvstore.server import issuer as issuers
+from kvstore.settings.flags import SETTINGS
+from kvstore.settings.oidc import oidc_options
+from kvstore.settings.values import SettingsError, Values
+from tests.support.certificates import Certificates
+from tests.support.issuer import SUBJECT, LocalIssuer, Signer
+from tests.support.waiting import until
+
+SIGNER = Signer("https://127.0.0.1:1")
+CLAIMS = jwt.decode(SIGNER.token(), options={"verify_signature": False})
+
+
+def tokens_of(**options: Any) -> OidcTokens:
+    tokens = OidcTokens(OidcOptions(SIGNER.url, ("other", "kvstore"), **options))
+    tokens.use_keys({"keys": [None, {"kty": "oct", "k": "AAAA"}, {"kty": "RSA"}, *SIGNER.key_set()["keys"]]})
+    return tokens
+
+
+def test_token_is_verified_once_and_is_valid_within_the_clock_skew() -> None:
+    tokens, token = tokens_of(), SIGNER.token(nbf=1000, exp=2000, aud="kvstore")
+    verified = tokens.verdict(token)
+    assert isinstance(verified, Verified)
+    assert verified.user == f"oidc:{SUBJECT}"
+    assert tokens.verdict(token) is verified
+    assert [tokens.refusal(verified, now) for now in (970, 2029, 2030)] == [None, None, TOKEN_EXPIRED]
+    assert "not valid yet" in str(tokens.refusal(verified, 969))
+
+
+REFUSED = [
+    (jwt.encode(CLAIMS, None, "none"), "not signed with"),
+    (jwt.encode(CLAIMS, b"\0" * 32, "HS256", {"kid": SIGNER.key_id}), "not signed with"),
+    (Signer(SIGNER.url).token(), "signature is invalid"),
+    (jwt.encode(CLAIMS, SIGNER.key, "ES256", {"kid": "other"}), "not among"),
+    (SIGNER.token(iss=SIGNER.url + "/"), "its issuer"),
+    *[(SIGNER.token(aud=audience), "its audience") for audience in (None, "kv", [], [["kvstore"]], {"kvstore": 1})],
+    *[(SIGNER.token(exp=ends), "claim exp") for ends in (None, "never", float("nan"), True)],
+    *[(SIGNER.token(sub=name), "claim sub") for name in (None, "", 7, "a\nb", "\ud800")],
+    (SIGNER.token(padding="x" * 20_000), "larger than"),
+    (jwt.PyJWS().encode(b"[" * 5000, SIGNER.key, "ES256"), "well-formed"),
+    ("a.b.c", "well-formed"),
+]
+
+
+@pytest.mark.parametrize(("token", "reason"), REFUSED, ids=[reason for _, reason in REFUSED])
+def test_refusal_has_a_reason(token: str, reason: str) -> None:
+    refused = tokens_of().verdict(token)
+    assert isinstance(refused, KvError)
+    assert reason in refused.message
+
+
+def test_tokens_of_members_are_left_to_them() -> None:
+    assert tokens_of().verdict("simple.17") is None
+    assert tokens_of().verdict(jwt.encode({"username": "ann", "revision": 1}, b"\0" * 32)) is None
+
+
+@pytest.mark.parametrize("flag", [None, False, "false", True])
+def test_email_must_be_verified(flag: object) -> None:
+    found = tokens_of(claim="email").verdict(SIGNER.token(email="ann@example.com", email_verified=flag))
+    assert isinstance(found, Verified) == (flag is True)
+
+
+def test_weak_and_encryption_keys_are_not_used() -> None:
+    weak = RSAAlgorithm.to_jwk(rsa.generate_private_key(65537, 1024).public_key(), as_dict=True)
+    with pytest.raises(ValueError, match="no public signing key"):
+        tokens_of().use_keys({"keys": [weak, SIGNER.key_set()["keys"][0] | {"use": "enc"}]})
+
+
+@pytest.fixture
+def local(tmp_path: Path, certificates: Certificates) -> Iterator[LocalIssuer]:
+    issuer = LocalIssuer(tmp_path, certificates)
+    yield issuer
+    issuer.stop()
+
+
+def options_of(local: LocalIssuer) -> OidcOptions:
+    return OidcOptions(local.url, ("kvstore",), ca_file=local.ca_file, token_file=local.token_file)
+
+
+async def test_unknown_keys_cause_no_fetch_during_the_pause(
+    local: LocalIssuer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(issuers, "PAUSE_SECONDS", 3600)
+    monkeypatch.setattr(issuers, "WAIT_SECONDS", 0.002)
+    issuer = issuers.Issuer(options_of(local), tmp_path)
+    running = asyncio.create_task(issuer.run())
+    await until((tmp_path / issuers.KEYS_FILE).exists)
+    for _ in range(50):
+        await issuer.refreshed()
+    running.cancel()
+    assert local.fetches == 1
+    assert not issuers.Issuer(options_of(local), tmp_path).lacks_key(local.token())
+    other = options_of(local)._replace(issuer=SIGNER.url)
+    assert issuers.Issuer(other, tmp_path).lacks_key(local.token(iss=SIGNER.url))
+
+
+def test_fetch_names_what_is_wrong(local: LocalIssuer, certificates: Certificates) -> None:
+    good = options_of(local)
+    for options, discovery, reason in [
+        (good._replace(ca_file=certificates.other_ca), {}, "certificate verify failed"),
+        (good._replace(token_file=None), {}, "HTTP status 401"),
+        (good._replace(keys_url=f"{local.url}/moved"), {}, "HTTP status 302"),
+        (good, {"issuer": "another"}, "names the issuer 'another'"),
+        (good, {"jwks_uri": local.url.replace("https", "http")}, "begins with https"),
+        (good, {"padding": "x" * issuers.DOCUMENT_BYTES_MAX}, "at most"),
+    ]:
+        local.discovery = discovery
+        with pytest.raises(ValueError, match=reason):
+            issuers._fetch_keys(options)
+
+
+@pytest.mark.parametrize(
+    ("flag", "text"),
+    [
+        *[("oidc-issuer-url", url) for url in ("", "http://127.0.0.1:1", "https://ann:secret@127.0.0.1:1")],
+        *[("oidc-username-prefix", prefix) for prefix in ("", "ro")],
+        ("oidc-audience", ""),
+        ("cors", "*"),
+    ],
+)
+def test_unsafe_setting_is_refused(flag: str, text: str) -> None:
+    given = {"oidc-issuer-url": SIGNER.url, "oidc-audience": "kvstore", flag: text}
+    with pytest.raises(SettingsError, match=flag):
+        oidc_options(Values(SETTINGS, {name: (value, f"--{name}") for name, value in given.items()}))
+
+
+async def test_token_file_keeps_its_last_token_while_it_is_being_replaced(tmp_path: Path) -> None:
+    path = tmp_path / "token"
+    file = TokenFile(path)
+    with pytest.raises(Unauthenticated, match="cannot be read: No such file"):
+        await file.log_in(None, 1)
+    for content, expected in [("one\n", "one"), ("", "one"), ("two\nlines", "one"), ("three", "three")]:
+        path.write_text(content)
+        assert file.refused(TOKEN_EXPIRED)
+        await file.log_in(None, 1)
+        assert file.token == expected
+
+
+def test_kvctl_uses_the_identity_of_the_highest_layer(tmp_path: Path) -> None:
+    def identity(given: dict[str, str], **variables: str) -> object:
+        settings = resolve(given, {"XDG_CONFIG_HOME": str(tmp_path), **variables})
+        return settings.user, settings.token_file
+
+    file, token = __file__, ("", Path(__file__))
+    assert identity({}, KVSTORE_URL=f"kvstore://127.0.0.1:1?token-file={file}") == token
+    assert identity({"token-file": file}, KVCTL_USER="ann", KVCTL_PASSWORD="x") == token
+    assert identity({"token-file": file}, KVSTORE_URL="kvstore://ann:x@127.0.0.1:1") == token
+    assert identity({"user": "ann"}, KVSTORE_TOKEN_FILE=file) == ("ann", None)
+    assert identity({}, KVSTORE_TOKEN_FILE=file, KVSTORE_URL="kvstore://ann:x@127.0.0.1:1") == ("ann", None)
+    with pytest.raises(SettingsError, match="cannot be used together"):
+        identity({"user": "ann", "token-file": file})
+
+
+def test_own_tokens_are_verified_with_any_key_of_the_public_key_file(tmp_path: Path) -> None:
+    keys, public, private = [Signer("").key, Signer("").key], tmp_path / "public", tmp_path / "private"
+    public.write_bytes(
+        b"".join(k.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo) for k in keys)
+    )
+    members = []
+    for key in keys:
+        private.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        members.append(JwtTokens(JwtOptions("ES256", public, private, 300)))
+    for signer, verifier in (members, members[::-1]):
+        assert verifier.check(signer.issue(Identity("ann", 7), 0), 0) == Identity("ann", 7)
