@@ -147,7 +147,7 @@ async def test_client_logs_in_again_when_its_token_is_rejected(guarded: Cluster)
         await root.auth.user_change_password("ann", "secret")
         await ann.put("a/1", "y")
         assert before.token != token
-        before.token = ""
+        before._token = ""
         assert (await ann.get("a/1")).value == b"y"
         with pytest.raises(PermissionDenied):
             await ann.put("b", "x")

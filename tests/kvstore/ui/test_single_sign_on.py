@@ -2,11 +2,15 @@
 
 from pathlib import Path
 
+import pytest
+
 from kvstore.client import SyncClient
-from tests.support.browser import Browser
+from tests.support.browser import PROGRAM, Browser
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster
 from tests.support.issuer import LocalIssuer
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(PROGRAM is None, reason="Chromium is not installed")]
 
 
 def test_token_of_a_proxy_replaces_the_login(chromium: Browser, certificates: Certificates, tmp_path: Path) -> None:
@@ -22,7 +26,7 @@ def test_token_of_a_proxy_replaces_the_login(chromium: Browser, certificates: Ce
             client.auth.enable()
             for name, text in [("ann", "color"), ("bob", "there is no user 'oidc:bob'")]:
                 chromium.open("about:blank")
-                chromium.call("Network.setExtraHTTPHeaders", headers={"X-Token": issuer.token(sub=name)})
+                chromium.ask("Network.setExtraHTTPHeaders", headers={"X-Token": issuer.token(sub=name)})
                 chromium.open(f"{cluster.endpoints[0]}/ui/#/keys")
                 chromium.wait_text(text)
     finally:
