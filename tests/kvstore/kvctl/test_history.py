@@ -70,6 +70,19 @@ async def test_history_without_a_subcommand_lists_changes(kvctl: Kvctl) -> None:
     assert await kvctl("history", "--", "log") == Outcome(0, "", ""), "a key with the name of a subcommand"
 
 
+async def test_history_names_the_user_in_every_format(kvctl: Kvctl, member: RunningMember) -> None:
+    async with Client([member.url]) as client:
+        await client.auth.user_add("root", "pw")
+        await client.auth.role_add("root")
+        await client.auth.user_grant_role("root", "root")
+        await client.auth.enable()
+    await kvctl("put", "e", "1", "--user=root:pw")
+    simple = await kvctl("history", "log", "e", "--user=root:pw")
+    assert (simple.out.split("\t")[3:], simple.err) == (["PUT", "e", "1\n"], "\tby root\n")
+    for style in ("table", "json", "fields"):
+        assert "root" in (await kvctl("history", "log", "e", "--user=root:pw", "-w", style)).out
+
+
 async def test_history_log_is_paginated_and_filtered(kvctl: Kvctl) -> None:
     everything = (await kvctl("history", "log")).out.splitlines()
     assert len(everything) == 6

@@ -89,7 +89,9 @@ def test_no_text_of_any_request_is_described_unless_it_is_a_name() -> None:
 
 
 @pytest.mark.parametrize("front", FRONTS)
-async def test_every_rpc_is_recorded_when_allowed_and_when_denied(tmp_path: Path, front: str) -> None:
+async def test_every_rpc_is_recorded_when_allowed_and_when_denied(
+    tmp_path: Path, front: str, logged: list[Any]
+) -> None:
     """test_rbac.py ensures that every RPC has a case."""
     cases = list({case.method: case for case in reversed(rbac.CASES)}.values())
     expected, tokens = set(), set()
@@ -112,7 +114,8 @@ async def test_every_rpc_is_recorded_when_allowed_and_when_denied(tmp_path: Path
     assert {("ann", "denied"), ("root", "ok")} <= {(e["user"], e["outcome"]) for e in found if e["kind"] == "login"}
     assert {one["user"] for one in found if one.get("forwarded_for") == "root" and one["kind"] != "login"} == {"root"}
     assert all(one["address"].startswith("127.0.0.1:") for one in found)
-    text = (tmp_path / "audit").read_text()
+    assert [one["outcomes"] for one in found if "outcomes" in one] == [["failed"]]  # CompleteMany of an unknown task
+    text = (tmp_path / "audit").read_text() + str([one for one in logged if one["event"] in ("audit", "login failed")])
     assert not [secret for secret in (SECRET, PASSWORD, *[one.split(".")[0] for one in tokens]) if secret in text]
 
 
