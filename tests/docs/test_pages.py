@@ -21,6 +21,7 @@ import pytest
 import yaml
 
 from kvstore.pb import rpc_pb2
+from kvstore.settings.config import resolve
 from kvstore.settings.file import read_file
 from tests.kvstore.backup.programs import ETCDUTL
 from tests.support.cluster import Cluster, Member, clean_environment
@@ -175,7 +176,10 @@ def test_yaml_examples_are_valid(page: Path, tmp_path: Path) -> None:
     for text in blocks(page, "yaml"):
         assert isinstance(yaml.safe_load(text), dict)
         is_foreign = "scrape_configs" in text or page.name == "proxies.md"
-        if (page.name == "settings.md" or page.parent.name == "operations") and not is_foreign:
+        if page.name == "audit-log.md":
+            (tmp_path / "policy.yaml").write_text(text)
+            assert resolve({"audit-log": "-", "audit-policy-file": str(tmp_path / "policy.yaml")}, {}).audit
+        elif (page.name == "settings.md" or page.parent.name == "operations") and not is_foreign:
             (tmp_path / "member.yaml").write_text(text)
             assert read_file(tmp_path / "member.yaml", [])
 
