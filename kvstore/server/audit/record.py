@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import os
 import pwd
 import socket
@@ -19,7 +20,7 @@ from kvstore.server.audit.describe import outcome_of
 from kvstore.server.audit.stream import AuditStream, timestamp
 from kvstore.settings.config import ServerConfig
 
-log = structlog.get_logger("kvstore.audit")
+log = structlog.wrap_logger(logging.getLogger("kvstore.audit"))  # never stdout, even if structlog is not configured
 
 OFFLINE_FILE: Final = "audit-event.json"  # in the data directory: what an offline command has done to it
 

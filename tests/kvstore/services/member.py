@@ -9,7 +9,6 @@ from unittest.mock import AsyncMock
 
 from kvstore.auth.settings import AuthSettings
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
-from kvstore.member import logs
 from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.schema import LEVEL_NEWEST
@@ -274,7 +273,6 @@ class RunningMember:
     level = LEVEL_NEWEST  # the fixture `level_0` changes it
 
     def __init__(self, path: Path, front: str | None = None, **options: Any) -> None:
-        logs.leave_to_program()  # otherwise structlog prints to stdout, where tests read kvctl's output
         self.server = FakeServer(path, **options)
         self.url = ""
         self._front = front
