@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import NamedTuple, final
 
-from kvstore.auth.table import STATE_ROW, AuthTable, role_row, user_row
+from kvstore.auth.table import STATE_ROW, WORKERS_NEED_WRITE_ROW, AuthTable, role_row, user_row
 from kvstore.pb.auth_pb2 import Role, User
 
 
@@ -51,6 +51,10 @@ class AuthChanges:
         roles = {other: role for other, role in self.table.roles.items() if other != name}
         self._replace_table(users=self._with_users(holders), roles=roles)
 
+    def set_workers_need_write(self, is_on: bool) -> None:
+        self.rows[WORKERS_NEED_WRITE_ROW] = b"" if is_on else None
+        self._replace_table(workers_need_write=is_on)
+
     def enable(self) -> None:
         self._replace_table(enabled=True, new_revision=False)
 
@@ -72,6 +76,7 @@ class AuthChanges:
         roles: Mapping[str, Role] | None = None,
         enabled: bool | None = None,
         new_revision: bool = True,
+        workers_need_write: bool | None = None,
     ) -> None:
         before = self.table
         self.table = AuthTable(
@@ -79,5 +84,6 @@ class AuthChanges:
             before.revision + new_revision,
             before.users if users is None else users,
             before.roles if roles is None else roles,
+            before.workers_need_write if workers_need_write is None else workers_need_write,
         )
         self.rows[STATE_ROW] = self.table.state_row()

@@ -10,6 +10,7 @@ later: a write is checked when its log entry is applied, and a read against the 
     any_user      a user that exists
     keys          a user identified at the newest auth revision; the service and apply check the keys
     root          a user with the role root
+    backup        a user with the role root or kvstore/backup
 """
 
 from collections.abc import Callable
@@ -53,6 +54,10 @@ def keys(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
 
 def root(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
     return table.refuse_root(who)
+
+
+def backup(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
+    return table.refuse_backup(who)
 
 
 def _alarm(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
@@ -100,6 +105,8 @@ def _reads(
 
     def rule(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
         wanted = message.FromString(request)
+        if not isinstance(wanted, RangeRequest) and wanted.only_readable:
+            return table.refuse_stale(who)
         return table.refuse_read(who, wanted.key, wanted.range_end)
 
     return rule
@@ -119,6 +126,7 @@ METHODS: Final[dict[str, Rule]] = {
     "/kvstore.v1.Keys/TimeToLive": keys,
     "/kvstore.v1.Keys/FindTtl": keys,
     "/kvstore.v1.Keys/Topics": keys,
+    "/kvstore.v1.Keys/Leases": keys,
     "/kvstore.v1.Keys/Txn": keys,
     "/etcdserverpb.Watch/Watch": by_message,
     "/etcdserverpb.Lease/LeaseGrant": any_user,
@@ -136,7 +144,7 @@ METHODS: Final[dict[str, Rule]] = {
     "/etcdserverpb.Maintenance/Defragment": root,
     "/etcdserverpb.Maintenance/Hash": root,
     "/etcdserverpb.Maintenance/HashKV": root,
-    "/etcdserverpb.Maintenance/Snapshot": root,
+    "/etcdserverpb.Maintenance/Snapshot": backup,
     "/etcdserverpb.Maintenance/MoveLeader": root,
     "/etcdserverpb.Maintenance/Downgrade": root,
     "/etcdserverpb.Auth/AuthEnable": root,
@@ -180,7 +188,9 @@ METHODS: Final[dict[str, Rule]] = {
     "/kvstore.v1.Peers/Time": any_user,
     "/kvstore.v1.Peers/CorrectTime": root,
     "/kvstore.v1.Peers/RaiseFeatureLevel": root,
-    "/kvstore.v1.Peers/Backup": root,
+    "/kvstore.v1.Peers/Backup": backup,
+    "/kvstore.v1.Peers/Access": any_user,
+    "/kvstore.v1.Peers/SetAccess": root,
     "/kvstore.v1.Quotas/List": keys,
     "/kvstore.v1.Quotas/Set": root,
     "/kvstore.v1.Quotas/Remove": root,

@@ -37,6 +37,17 @@ class Ranges:
             return top is None
         return top is None or (low < top and high <= top)
 
+    def within(self, low: bytes, high: bytes | None) -> list[Interval]:
+        """Return the parts of [low, high) that are in the set, in order."""
+        parts: list[Interval] = []
+        for at in range(max(bisect_right(self._lows, low) - 1, 0), len(self._lows)):
+            start, top = max(low, self._lows[at]), self._highs[at]
+            if high is not None and start >= high:
+                break
+            if top is None or start < top:
+                parts.append((start, min([end for end in (top, high) if end is not None], default=None)))
+        return parts
+
     def end_of(self, key: bytes) -> bytes | None:
         """Return the upper bound of the interval that holds the key. The key must be in the set."""
         return self._highs[bisect_right(self._lows, key) - 1]

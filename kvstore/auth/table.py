@@ -4,6 +4,7 @@ A table never changes. Apply creates a new table (changes.py), which becomes vis
 holds its rows. So the permissions for a read always come from the same state as the data.
 
     state        -> enabled, revision
+    strict       -> (empty) present while workers need write permission
     role/ NAME   -> authpb.Role
     user/ NAME   -> authpb.User, the password as its bcrypt string
 
@@ -26,8 +27,10 @@ from kvstore.errors import AUTH_OLD_REVISION, PERMISSION_DENIED, USER_EMPTY, KvE
 from kvstore.pb.auth_pb2 import Permission, Role, User
 
 ROOT: Final = "root"  # name of the superuser role, and of the user that must exist before auth is enabled
+BACKUP_ROLE: Final = "kvstore/backup"  # the role that may download snapshots and backups
 
 STATE_ROW: Final = b"state"
+WORKERS_NEED_WRITE_ROW: Final = b"strict"
 _ROLE: Final = b"role/"
 _USER: Final = b"user/"
 _STATE: Final = Struct(">?Q")
@@ -61,11 +64,12 @@ class _Allowed(NamedTuple):
     is_root: bool
     read: Ranges
     write: Ranges
+    either: Ranges
 
 
 @final
 class AuthTable:
-    __slots__ = ("_allowed", "enabled", "revision", "roles", "users")
+    __slots__ = ("_allowed", "enabled", "revision", "roles", "users", "workers_need_write")
 
     def __init__(
         self,
@@ -73,7 +77,9 @@ class AuthTable:
         revision: int = 1,
         users: Mapping[str, User] | None = None,
         roles: Mapping[str, Role] | None = None,
+        workers_need_write: bool = False,
     ) -> None:
+        self.workers_need_write = workers_need_write
         self.enabled = enabled
         self.revision = revision
         self.users = users or {}
@@ -86,17 +92,19 @@ class AuthTable:
     @classmethod
     def from_rows(cls, rows: Iterable[tuple[bytes, bytes]]) -> "AuthTable":
         """Build the table from its stored rows. Raises struct.error or DecodeError if a row is corrupt."""
-        enabled, revision = False, 1
+        enabled, revision, workers_need_write = False, 1, False
         users: dict[str, User] = {}
         roles: dict[str, Role] = {}
         for row, value in rows:
             if row == STATE_ROW:
                 enabled, revision = _STATE.unpack(value)
+            elif row == WORKERS_NEED_WRITE_ROW:
+                workers_need_write = True
             elif row.startswith(_USER):
                 users[row[len(_USER) :].decode()] = User.FromString(value)
             elif row.startswith(_ROLE):
                 roles[row[len(_ROLE) :].decode()] = Role.FromString(value)
-        return cls(enabled, revision, users, roles)
+        return cls(enabled, revision, users, roles, workers_need_write)
 
     def state_row(self) -> bytes:
         return _STATE.pack(self.enabled, self.revision)
@@ -126,6 +134,10 @@ class AuthTable:
             return refused
         return None if self.is_root(who.user) else PERMISSION_DENIED
 
+    def refuse_backup(self, who: Identity) -> KvError | None:
+        user = self.users.get(who.user)
+        return None if user is not None and BACKUP_ROLE in user.roles else self.refuse_root(who)
+
     def refuse_read(self, who: Identity, key: bytes, range_end: bytes = b"") -> KvError | None:
         return self._refuse_keys(who, key, range_end, False)
 
@@ -141,6 +153,20 @@ class AuthTable:
         if who.revision < self.revision:
             return AUTH_OLD_REVISION
         return None if who.user in self.users else PERMISSION_DENIED
+
+    def readable(self, name: str, low: bytes, high: bytes | None, *, or_writable: bool = False) -> list[Interval]:
+        """Return the parts of [low, high) that the user may read, in order."""
+        if not self.enabled or self.is_root(name):
+            return [(low, high)]
+        allowed = self._allowed_of(name)
+        return [] if allowed is None else (allowed.either if or_writable else allowed.read).within(low, high)
+
+    def may_only_read_some(self, name: str, low: bytes, high: bytes) -> bool:
+        """Whether the user may read a key of [low, high) without being allowed to write it."""
+        allowed = self._allowed_of(name)
+        if allowed is None or allowed.is_root:
+            return False
+        return not all(allowed.write.covers(*part) for part in allowed.read.within(low, high))
 
     def may_write_everything(self, name: str) -> bool:
         allowed = self._allowed_of(name)
@@ -181,6 +207,7 @@ class AuthTable:
                 ROOT in user.roles,
                 Ranges([_interval(one) for one in granted if one.permType in READS]),
                 Ranges([_interval(one) for one in granted if one.permType in WRITES]),
+                Ranges([_interval(one) for one in granted if one.permType in READS | WRITES]),
             )
             self._allowed[name] = allowed
         return allowed

@@ -19,6 +19,8 @@ from kvstore.common.reserved import CURRENT_PASSWORD
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission as PermissionMessage
 from kvstore.pb.auth_pb2 import UserAddOptions
+from kvstore.pb.command_pb2 import AccessSettings
+from kvstore.pb.peer_pb2 import AccessRequest, AccessResponse
 
 Kind = Literal["read", "write", "readwrite"]
 _KINDS: Final[dict[Kind, PermissionMessage.Type.ValueType]] = {
@@ -68,6 +70,20 @@ class Role:
     permissions: tuple[Permission, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class Access:
+    """The cluster's access settings, and the keys that the user may read."""
+
+    workers_need_write: bool
+    queue_readers: tuple[str, ...]  # only for root: up to 100 users who may read a task queue, but not write it
+    readable: tuple[tuple[bytes, bytes], ...]  # pairs of key and range_end, in order
+
+    @staticmethod
+    def of(message: AccessResponse) -> "Access":
+        readable = tuple([(one.key, one.range_end) for one in message.readable])
+        return Access(message.workers_need_write, tuple(message.queue_readers), readable)
+
+
 @final
 class AuthCalls:
     """The calls for role-based access control (RBAC), available as `client.auth`."""
@@ -95,6 +111,18 @@ class AuthCalls:
         """Return whether authentication is enabled, and the revision of the users and roles."""
         response = await self._read("AuthStatus", pb.AuthStatusRequest(), timeout)
         return AuthStatus(Header.of(response.header), response.enabled, response.authRevision)
+
+    async def access(self, *, timeout: float | None = None) -> Access:
+        """Return the cluster's access settings, and the keys that the user may read. Not in etcd."""
+        return Access.of(await self._calls.read(lambda e: e.peers.Access, AccessRequest(), timeout))
+
+    async def set_access(self, *, workers_need_write: bool, timeout: float | None = None) -> Access:
+        """Change the cluster's access settings. Requires root and feature level 7. Not in etcd.
+
+        workers_need_write: taking and completing tasks needs `readwrite` on the queue, instead of only `read`.
+        """
+        request = AccessSettings(workers_need_write=workers_need_write)
+        return Access.of(await self._calls.mutate(lambda e: e.peers.SetAccess, request, timeout))
 
     # Users
 

@@ -21,7 +21,7 @@ import grpc.aio
 from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error
 from kvstore.client.calls.resumption import Resumption
-from kvstore.client.errors import ClientError, LeaseNotFound, NotFound, Unavailable
+from kvstore.client.errors import ClientError, LeaseNotFound, NotFound, Unavailable, Unimplemented
 from kvstore.client.types import Header, LeaseGrant, LeaseKept, LeaseList, LeaseRevoked, LeaseTtl
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
@@ -69,9 +69,16 @@ class LeaseCalls:
         request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=keys)
         return LeaseTtl.of(await self._calls.read(lambda e: e.lease.LeaseTimeToLive, request, timeout))
 
-    async def leases(self, *, timeout: float | None = None) -> LeaseList:
-        """Return the ids of all leases."""
+    async def leases(self, *, only_readable: bool = False, timeout: float | None = None) -> LeaseList:
+        """Return the ids of all leases.
+
+        only_readable: omit other users' workers, and the leases with keys that the user may not read. Otherwise, such
+            a key raises `PermissionDenied`.
+        """
         request = rpc_pb2.LeaseLeasesRequest()
+        if only_readable:
+            with suppress(Unimplemented):  # etcd, or an older member
+                return LeaseList.of(await self._calls.read(lambda e: e.keys.Leases, request, timeout))
         return LeaseList.of(await self._calls.read(lambda e: e.lease.LeaseLeases, request, timeout))
 
     async def lease_keep_alive_once(self, lease: int, *, timeout: float | None = None) -> LeaseKept:

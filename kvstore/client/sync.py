@@ -55,6 +55,8 @@ class SyncAuthCalls(Blocking[AuthCalls]):
     enable = blocking(AuthCalls.enable)
     disable = blocking(AuthCalls.disable)
     status = blocking(AuthCalls.status)
+    access = blocking(AuthCalls.access)
+    set_access = blocking(AuthCalls.set_access)
     user_add = blocking(AuthCalls.user_add)
     user_get = blocking(AuthCalls.user_get)
     user_list = blocking(AuthCalls.user_list)

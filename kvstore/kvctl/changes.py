@@ -35,6 +35,11 @@ def range_of(subcommand: str, key: str, *, prefix: bool) -> dict[str, Any]:
     return {"key": os.fsencode(key), "prefix": prefix}
 
 
+def listed_range(subcommand: str, key: str, *, prefix: bool) -> dict[str, Any]:
+    """Like `range_of`, but without a key it selects only the keys that the user may read."""
+    return range_of(subcommand, key, prefix=prefix) | {"only_readable": not key}
+
+
 def parse_point(text: str, now: datetime) -> int | datetime:
     """Parse a revision or a time relative to `now`, which needs a time zone. Raises Failure."""
     try:

@@ -80,6 +80,7 @@ MODULES: Final = {
         "auth enable",
         "auth disable",
         "auth status",
+        "auth workers",
         "user add",
         "user get",
         "user list",
@@ -95,6 +96,7 @@ MODULES: Final = {
         "role revoke-permission",
     ),
     "quota": ("quota set", "quota list", "quota remove"),
+    "team": ("team set",),
     "debug": ("debug log", "debug state", "debug trace"),
     "completion": ("completion show", "completion install"),
     "version": ("version",),
@@ -122,6 +124,7 @@ GROUPS: Final = {
     "user": "Manage users, their passwords and their roles.",
     "role": "Manage roles and their permissions (RBAC).",
     "quota": "Limit the size of prefixes, and the request rate and watches of users.",
+    "team": "Give a team its keys, queues, topics, subscriptions and quotas.",
     "debug": "Inspect a member's files and Raft traces.",
     "completion": "Set up tab completion for bash, zsh or fish.",
 }

@@ -136,6 +136,7 @@ class Request(_message.Message):
     AUTH_ROLE_GRANT_PERMISSION_FIELD_NUMBER: _builtins.int
     AUTH_ROLE_REVOKE_PERMISSION_FIELD_NUMBER: _builtins.int
     AUTHENTICATE_FIELD_NUMBER: _builtins.int
+    ACCESS_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     ACK_FIELD_NUMBER: _builtins.int
@@ -210,6 +211,8 @@ class Request(_message.Message):
     @_builtins.property
     def authenticate(self) -> Global___Authenticate: ...
     @_builtins.property
+    def access(self) -> Global___AccessSettings: ...
+    @_builtins.property
     def task(self) -> _tasks_pb2.TaskCommand: ...
     @_builtins.property
     def history(self) -> Global___HistoryCommand: ...
@@ -261,6 +264,7 @@ class Request(_message.Message):
         auth_role_grant_permission: _rpc_pb2.AuthRoleGrantPermissionRequest | None = ...,
         auth_role_revoke_permission: _rpc_pb2.AuthRoleRevokePermissionRequest | None = ...,
         authenticate: Global___Authenticate | None = ...,
+        access: Global___AccessSettings | None = ...,
         task: _tasks_pb2.TaskCommand | None = ...,
         history: Global___HistoryCommand | None = ...,
         ack: _tasks_pb2.TaskCompleteManyRequest | None = ...,
@@ -270,11 +274,11 @@ class Request(_message.Message):
         keys_expiry: _keys_pb2.KeysExpiry | None = ...,
         quota: _quota_pb2.QuotaCommand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "alarm", b"alarm", "auth_disable", b"auth_disable", "auth_enable", b"auth_enable", "auth_role_add", b"auth_role_add", "auth_role_delete", b"auth_role_delete", "auth_role_grant_permission", b"auth_role_grant_permission", "auth_role_revoke_permission", b"auth_role_revoke_permission", "auth_user_add", b"auth_user_add", "auth_user_change_password", b"auth_user_change_password", "auth_user_delete", b"auth_user_delete", "auth_user_grant_role", b"auth_user_grant_role", "auth_user_revoke_role", b"auth_user_revoke_role", "authenticate", b"authenticate", "cluster_version", b"cluster_version", "compaction", b"compaction", "delete_range", b"delete_range", "downgrade", b"downgrade", "feature_level", b"feature_level", "history", b"history", "keys", b"keys", "keys_expiry", b"keys_expiry", "lease_checkpoint", b"lease_checkpoint", "lease_grant", b"lease_grant", "lease_revoke", b"lease_revoke", "member_publish", b"member_publish", "member_update", b"member_update", "op", b"op", "put", b"put", "quota", b"quota", "task", b"task", "time", b"time", "txn", b"txn"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "ack", b"ack", "alarm", b"alarm", "auth_disable", b"auth_disable", "auth_enable", b"auth_enable", "auth_role_add", b"auth_role_add", "auth_role_delete", b"auth_role_delete", "auth_role_grant_permission", b"auth_role_grant_permission", "auth_role_revoke_permission", b"auth_role_revoke_permission", "auth_user_add", b"auth_user_add", "auth_user_change_password", b"auth_user_change_password", "auth_user_delete", b"auth_user_delete", "auth_user_grant_role", b"auth_user_grant_role", "auth_user_revoke_role", b"auth_user_revoke_role", "authenticate", b"authenticate", "cluster_version", b"cluster_version", "compaction", b"compaction", "delete_range", b"delete_range", "downgrade", b"downgrade", "feature_level", b"feature_level", "history", b"history", "keys", b"keys", "keys_expiry", b"keys_expiry", "lease_checkpoint", b"lease_checkpoint", "lease_grant", b"lease_grant", "lease_revoke", b"lease_revoke", "member_publish", b"member_publish", "member_update", b"member_update", "op", b"op", "put", b"put", "quota", b"quota", "task", b"task", "time", b"time", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "alarm", b"alarm", "auth_disable", b"auth_disable", "auth_enable", b"auth_enable", "auth_revision", b"auth_revision", "auth_role_add", b"auth_role_add", "auth_role_delete", b"auth_role_delete", "auth_role_grant_permission", b"auth_role_grant_permission", "auth_role_revoke_permission", b"auth_role_revoke_permission", "auth_user_add", b"auth_user_add", "auth_user_change_password", b"auth_user_change_password", "auth_user_delete", b"auth_user_delete", "auth_user_grant_role", b"auth_user_grant_role", "auth_user_revoke_role", b"auth_user_revoke_role", "authenticate", b"authenticate", "boot", b"boot", "cluster_version", b"cluster_version", "compaction", b"compaction", "delete_range", b"delete_range", "downgrade", b"downgrade", "feature_level", b"feature_level", "history", b"history", "idempotency_tag", b"idempotency_tag", "keys", b"keys", "keys_expiry", b"keys_expiry", "lease_checkpoint", b"lease_checkpoint", "lease_grant", b"lease_grant", "lease_revoke", b"lease_revoke", "member", b"member", "member_publish", b"member_publish", "member_update", b"member_update", "op", b"op", "put", b"put", "quota", b"quota", "request_id", b"request_id", "sequence", b"sequence", "task", b"task", "time", b"time", "txn", b"txn", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "ack", b"ack", "alarm", b"alarm", "auth_disable", b"auth_disable", "auth_enable", b"auth_enable", "auth_revision", b"auth_revision", "auth_role_add", b"auth_role_add", "auth_role_delete", b"auth_role_delete", "auth_role_grant_permission", b"auth_role_grant_permission", "auth_role_revoke_permission", b"auth_role_revoke_permission", "auth_user_add", b"auth_user_add", "auth_user_change_password", b"auth_user_change_password", "auth_user_delete", b"auth_user_delete", "auth_user_grant_role", b"auth_user_grant_role", "auth_user_revoke_role", b"auth_user_revoke_role", "authenticate", b"authenticate", "boot", b"boot", "cluster_version", b"cluster_version", "compaction", b"compaction", "delete_range", b"delete_range", "downgrade", b"downgrade", "feature_level", b"feature_level", "history", b"history", "idempotency_tag", b"idempotency_tag", "keys", b"keys", "keys_expiry", b"keys_expiry", "lease_checkpoint", b"lease_checkpoint", "lease_grant", b"lease_grant", "lease_revoke", b"lease_revoke", "member", b"member", "member_publish", b"member_publish", "member_update", b"member_update", "op", b"op", "put", b"put", "quota", b"quota", "request_id", b"request_id", "sequence", b"sequence", "task", b"task", "time", b"time", "txn", b"txn", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["put", "delete_range", "txn", "compaction", "member_publish", "lease_grant", "lease_revoke", "lease_checkpoint", "member_update", "alarm", "downgrade", "cluster_version", "auth_enable", "auth_disable", "auth_user_add", "auth_user_delete", "auth_user_change_password", "auth_user_grant_role", "auth_user_revoke_role", "auth_role_add", "auth_role_delete", "auth_role_grant_permission", "auth_role_revoke_permission", "authenticate", "task", "history", "ack", "feature_level", "time", "keys", "keys_expiry", "quota"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["put", "delete_range", "txn", "compaction", "member_publish", "lease_grant", "lease_revoke", "lease_checkpoint", "member_update", "alarm", "downgrade", "cluster_version", "auth_enable", "auth_disable", "auth_user_add", "auth_user_delete", "auth_user_change_password", "auth_user_grant_role", "auth_user_revoke_role", "auth_role_add", "auth_role_delete", "auth_role_grant_permission", "auth_role_revoke_permission", "authenticate", "access", "task", "history", "ack", "feature_level", "time", "keys", "keys_expiry", "quota"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -329,6 +333,28 @@ class MemberChange(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MemberChange: _TypeAlias = MemberChange  # noqa: Y015
+
+@_typing.final
+class AccessSettings(_message.Message):
+    """The cluster's settings for access control."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKERS_NEED_WRITE_FIELD_NUMBER: _builtins.int
+    workers_need_write: _builtins.bool
+    """Taking and completing tasks needs write as well as read permission on the queue key."""
+    def __init__(
+        self,
+        *,
+        workers_need_write: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["workers_need_write", b"workers_need_write"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AccessSettings: _TypeAlias = AccessSettings  # noqa: Y015
 
 @_typing.final
 class MemberPublish(_message.Message):

@@ -48,6 +48,7 @@ class ReadHistoryRequest(_message.Message):
     FROM_TIME_FIELD_NUMBER: _builtins.int
     TO_TIME_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    ONLY_READABLE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key, or the start of the range. Required."""
     range_end: _builtins.bytes
@@ -72,6 +73,8 @@ class ReadHistoryRequest(_message.Message):
     """Inclusive. With `from_revision`, the later of the two applies."""
     to_time: _builtins.int
     """Inclusive. With `to_revision`, the earlier of the two applies."""
+    only_readable: _builtins.bool
+    """Omit the keys that the caller may not read, instead of failing."""
     @_builtins.property
     def after(self) -> Global___Place:
         """For paging: continue after this change, the last one of the previous page."""
@@ -91,10 +94,11 @@ class ReadHistoryRequest(_message.Message):
         from_time: _builtins.int = ...,
         to_time: _builtins.int = ...,
         after: Global___Place | None = ...,
+        only_readable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "backwards", b"backwards", "from_revision", b"from_revision", "from_time", b"from_time", "key", b"key", "kind", b"kind", "limit", b"limit", "range_end", b"range_end", "serializable", b"serializable", "to_revision", b"to_revision", "to_time", b"to_time", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "backwards", b"backwards", "from_revision", b"from_revision", "from_time", b"from_time", "key", b"key", "kind", b"kind", "limit", b"limit", "only_readable", b"only_readable", "range_end", b"range_end", "serializable", b"serializable", "to_revision", b"to_revision", "to_time", b"to_time", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -319,6 +323,7 @@ class StateAtRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     KEYS_ONLY_FIELD_NUMBER: _builtins.int
     SERIALIZABLE_FIELD_NUMBER: _builtins.int
+    ONLY_READABLE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key, or the start of the range. Required."""
     range_end: _builtins.bytes
@@ -335,6 +340,8 @@ class StateAtRequest(_message.Message):
     """Omit the values."""
     serializable: _builtins.bool
     """Read this member's state, which may be stale. Default: a linearizable read."""
+    only_readable: _builtins.bool
+    """Omit the keys that the caller may not read, instead of failing."""
     def __init__(
         self,
         *,
@@ -345,10 +352,11 @@ class StateAtRequest(_message.Message):
         limit: _builtins.int = ...,
         keys_only: _builtins.bool = ...,
         serializable: _builtins.bool = ...,
+        only_readable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "keys_only", b"keys_only", "limit", b"limit", "range_end", b"range_end", "revision", b"revision", "serializable", b"serializable", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "keys_only", b"keys_only", "limit", b"limit", "only_readable", b"only_readable", "range_end", b"range_end", "revision", b"revision", "serializable", b"serializable", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -410,6 +418,7 @@ class DiffRequest(_message.Message):
     TO_TIME_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     SERIALIZABLE_FIELD_NUMBER: _builtins.int
+    ONLY_READABLE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key, or the start of the range. Required."""
     range_end: _builtins.bytes
@@ -426,6 +435,8 @@ class DiffRequest(_message.Message):
     """Maximum number of keys, with paging as in StateAtRequest. 0: no limit."""
     serializable: _builtins.bool
     """Read this member's state, which may be stale. Default: a linearizable read."""
+    only_readable: _builtins.bool
+    """Omit the keys that the caller may not read, instead of failing."""
     def __init__(
         self,
         *,
@@ -437,10 +448,11 @@ class DiffRequest(_message.Message):
         to_time: _builtins.int = ...,
         limit: _builtins.int = ...,
         serializable: _builtins.bool = ...,
+        only_readable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_revision", b"from_revision", "from_time", b"from_time", "key", b"key", "limit", b"limit", "range_end", b"range_end", "serializable", b"serializable", "to_revision", b"to_revision", "to_time", b"to_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_revision", b"from_revision", "from_time", b"from_time", "key", b"key", "limit", b"limit", "only_readable", b"only_readable", "range_end", b"range_end", "serializable", b"serializable", "to_revision", b"to_revision", "to_time", b"to_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -551,6 +563,7 @@ class FollowRequest(_message.Message):
     FROM_TIME_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
+    ONLY_READABLE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key, or the start of the range. Required."""
     range_end: _builtins.bytes
@@ -563,6 +576,8 @@ class FollowRequest(_message.Message):
     """Only the changes of this user. Empty: those of all users."""
     kind: Global___Change.Kind.ValueType
     """Only puts or only deletes. Default: both."""
+    only_readable: _builtins.bool
+    """Omit the keys that the caller may not read, instead of failing."""
     def __init__(
         self,
         *,
@@ -572,10 +587,11 @@ class FollowRequest(_message.Message):
         from_time: _builtins.int = ...,
         user: _builtins.str = ...,
         kind: Global___Change.Kind.ValueType = ...,
+        only_readable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_revision", b"from_revision", "from_time", b"from_time", "key", b"key", "kind", b"kind", "range_end", b"range_end", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_revision", b"from_revision", "from_time", b"from_time", "key", b"key", "kind", b"kind", "only_readable", b"only_readable", "range_end", b"range_end", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -52,6 +52,11 @@ class KeysStub:
                 request_serializer=kvstore_dot_v1_dot_keys__pb2.TopicsRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_keys__pb2.TopicsResponse.FromString,
                 _registered_method=True)
+        self.Leases = channel.unary_unary(
+                '/kvstore.v1.Keys/Leases',
+                request_serializer=etcdserverpb_dot_rpc__pb2.LeaseLeasesRequest.SerializeToString,
+                response_deserializer=etcdserverpb_dot_rpc__pb2.LeaseLeasesResponse.FromString,
+                _registered_method=True)
         self.Txn = channel.unary_unary(
                 '/kvstore.v1.Keys/Txn',
                 request_serializer=kvstore_dot_v1_dot_keys__pb2.KeysTxnRequest.SerializeToString,
@@ -118,7 +123,16 @@ class KeysServicer:
 
     def Topics(self, request, context):
         """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
-        Permission: read on the prefix "kvstore/topics/".
+        Permission: none. Only the keys that the caller may read count.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Leases(self, request, context):
+        """Like Lease.LeaseLeases, but omits the leases that have keys which the caller may not read, instead of failing. The
+        leases of other users' workers are omitted too.
+        Permission: none.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -169,6 +183,11 @@ def add_KeysServicer_to_server(servicer, server):
                     servicer.Topics,
                     request_deserializer=kvstore_dot_v1_dot_keys__pb2.TopicsRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_keys__pb2.TopicsResponse.SerializeToString,
+            ),
+            'Leases': grpc.unary_unary_rpc_method_handler(
+                    servicer.Leases,
+                    request_deserializer=etcdserverpb_dot_rpc__pb2.LeaseLeasesRequest.FromString,
+                    response_serializer=etcdserverpb_dot_rpc__pb2.LeaseLeasesResponse.SerializeToString,
             ),
             'Txn': grpc.unary_unary_rpc_method_handler(
                     servicer.Txn,
@@ -366,6 +385,33 @@ class Keys:
             '/kvstore.v1.Keys/Topics',
             kvstore_dot_v1_dot_keys__pb2.TopicsRequest.SerializeToString,
             kvstore_dot_v1_dot_keys__pb2.TopicsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Leases(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Keys/Leases',
+            etcdserverpb_dot_rpc__pb2.LeaseLeasesRequest.SerializeToString,
+            etcdserverpb_dot_rpc__pb2.LeaseLeasesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -69,7 +69,12 @@ class KeysStub:
     """
     Topics: _grpc.UnaryUnaryMultiCallable[_keys_pb2.TopicsRequest, _keys_pb2.TopicsResponse]
     """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
-    Permission: read on the prefix "kvstore/topics/".
+    Permission: none. Only the keys that the caller may read count.
+    """
+    Leases: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.LeaseLeasesRequest, _rpc_pb2.LeaseLeasesResponse]
+    """Like Lease.LeaseLeases, but omits the leases that have keys which the caller may not read, instead of failing. The
+    leases of other users' workers are omitted too.
+    Permission: none.
     """
     Txn: _grpc.UnaryUnaryMultiCallable[_keys_pb2.KeysTxnRequest, _keys_pb2.KeysTxnResponse]
     """Runs a transaction that may also contain TTLs, increments and signals.
@@ -112,7 +117,12 @@ class KeysAsyncStub(KeysStub):
     """
     Topics: _aio.UnaryUnaryMultiCallable[_keys_pb2.TopicsRequest, _keys_pb2.TopicsResponse]  # type: ignore[assignment]
     """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
-    Permission: read on the prefix "kvstore/topics/".
+    Permission: none. Only the keys that the caller may read count.
+    """
+    Leases: _aio.UnaryUnaryMultiCallable[_rpc_pb2.LeaseLeasesRequest, _rpc_pb2.LeaseLeasesResponse]  # type: ignore[assignment]
+    """Like Lease.LeaseLeases, but omits the leases that have keys which the caller may not read, instead of failing. The
+    leases of other users' workers are omitted too.
+    Permission: none.
     """
     Txn: _aio.UnaryUnaryMultiCallable[_keys_pb2.KeysTxnRequest, _keys_pb2.KeysTxnResponse]  # type: ignore[assignment]
     """Runs a transaction that may also contain TTLs, increments and signals.
@@ -194,7 +204,18 @@ class KeysServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_keys_pb2.TopicsResponse, _abc.Awaitable[_keys_pb2.TopicsResponse]]:
         """Returns a page of the names of the topics that have a message key. Its cost does not depend on their sizes.
-        Permission: read on the prefix "kvstore/topics/".
+        Permission: none. Only the keys that the caller may read count.
+        """
+
+    @_abc_1.abstractmethod
+    def Leases(
+        self,
+        request: _rpc_pb2.LeaseLeasesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_rpc_pb2.LeaseLeasesResponse, _abc.Awaitable[_rpc_pb2.LeaseLeasesResponse]]:
+        """Like Lease.LeaseLeases, but omits the leases that have keys which the caller may not read, instead of failing. The
+        leases of other users' workers are omitted too.
+        Permission: none.
         """
 
     @_abc_1.abstractmethod

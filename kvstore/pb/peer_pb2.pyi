@@ -1563,3 +1563,84 @@ class CatchUpResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CatchUpResponse: _TypeAlias = CatchUpResponse  # noqa: Y015
+
+@_typing.final
+class AccessRequest(_message.Message):
+    """The request of Peers.Access."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AccessRequest: _TypeAlias = AccessRequest  # noqa: Y015
+
+@_typing.final
+class AccessResponse(_message.Message):
+    """The response of Peers.Access and Peers.SetAccess."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    WORKERS_NEED_WRITE_FIELD_NUMBER: _builtins.int
+    QUEUE_READERS_FIELD_NUMBER: _builtins.int
+    READABLE_FIELD_NUMBER: _builtins.int
+    workers_need_write: _builtins.bool
+    """As in AccessSettings."""
+    @_builtins.property
+    def header(self) -> _rpc_pb2.ResponseHeader: ...
+    @_builtins.property
+    def queue_readers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only for root: up to 100 users who may read a task queue without being allowed to write it."""
+
+    @_builtins.property
+    def readable(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReadableRange]:
+        """The keys that the caller may read, in order."""
+
+    def __init__(
+        self,
+        *,
+        header: _rpc_pb2.ResponseHeader | None = ...,
+        workers_need_write: _builtins.bool = ...,
+        queue_readers: _abc.Iterable[_builtins.str] | None = ...,
+        readable: _abc.Iterable[Global___ReadableRange] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "queue_readers", b"queue_readers", "readable", b"readable", "workers_need_write", b"workers_need_write"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AccessResponse: _TypeAlias = AccessResponse  # noqa: Y015
+
+@_typing.final
+class ReadableRange(_message.Message):
+    """A range of keys."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    RANGE_END_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """The start of the range."""
+    range_end: _builtins.bytes
+    """The end of the range, exclusive. "\\0": the range has no end."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        range_end: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "range_end", b"range_end"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadableRange: _TypeAlias = ReadableRange  # noqa: Y015

@@ -764,6 +764,16 @@ class PeersStub:
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.SerializeToString,
                 response_deserializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.FromString,
                 _registered_method=True)
+        self.Access = channel.unary_unary(
+                '/kvstore.v1.Peers/Access',
+                request_serializer=kvstore_dot_v1_dot_peer__pb2.AccessRequest.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.AccessResponse.FromString,
+                _registered_method=True)
+        self.SetAccess = channel.unary_unary(
+                '/kvstore.v1.Peers/SetAccess',
+                request_serializer=kvstore_dot_v1_dot_command__pb2.AccessSettings.SerializeToString,
+                response_deserializer=kvstore_dot_v1_dot_peer__pb2.AccessResponse.FromString,
+                _registered_method=True)
         self.RaiseFeatureLevel = channel.unary_unary(
                 '/kvstore.v1.Peers/RaiseFeatureLevel',
                 request_serializer=kvstore_dot_v1_dot_peer__pb2.RaiseFeatureLevelRequest.SerializeToString,
@@ -847,6 +857,22 @@ class PeersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Access(self, request, context):
+        """Returns the cluster's access settings, and the keys that the caller may read.
+        Permission: any user.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetAccess(self, request, context):
+        """Replaces the cluster's access settings. Needs feature level 7.
+        Permission: the root role.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RaiseFeatureLevel(self, request, context):
         """Raises the feature level to the newest one. Members cannot be rolled back to an older release afterwards.
         Permission: the root role.
@@ -871,7 +897,7 @@ class PeersServicer:
     def Backup(self, request, context):
         """Streams a complete, unencrypted backup of the responding member. The backup file is the concatenation of the blobs.
         `remaining_bytes` counts the store's bytes before compression.
-        Permission: the root role.
+        Permission: the role "root" or "kvstore/backup".
         Errors: RESOURCE_EXHAUSTED if the member is already taking two backups. ABORTED if the backup fails, or if the
         member abandons a stalled download.
         """
@@ -916,6 +942,16 @@ def add_PeersServicer_to_server(servicer, server):
                     servicer.CorrectTime,
                     request_deserializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.FromString,
                     response_serializer=kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.SerializeToString,
+            ),
+            'Access': grpc.unary_unary_rpc_method_handler(
+                    servicer.Access,
+                    request_deserializer=kvstore_dot_v1_dot_peer__pb2.AccessRequest.FromString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.AccessResponse.SerializeToString,
+            ),
+            'SetAccess': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetAccess,
+                    request_deserializer=kvstore_dot_v1_dot_command__pb2.AccessSettings.FromString,
+                    response_serializer=kvstore_dot_v1_dot_peer__pb2.AccessResponse.SerializeToString,
             ),
             'RaiseFeatureLevel': grpc.unary_unary_rpc_method_handler(
                     servicer.RaiseFeatureLevel,
@@ -1123,6 +1159,60 @@ class Peers:
             '/kvstore.v1.Peers/CorrectTime',
             kvstore_dot_v1_dot_peer__pb2.CorrectTimeRequest.SerializeToString,
             kvstore_dot_v1_dot_peer__pb2.CorrectTimeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Access(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Peers/Access',
+            kvstore_dot_v1_dot_peer__pb2.AccessRequest.SerializeToString,
+            kvstore_dot_v1_dot_peer__pb2.AccessResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetAccess(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.Peers/SetAccess',
+            kvstore_dot_v1_dot_command__pb2.AccessSettings.SerializeToString,
+            kvstore_dot_v1_dot_peer__pb2.AccessResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -308,6 +308,14 @@ class PeersStub:
     Permission: the root role.
     Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
     """
+    Access: _grpc.UnaryUnaryMultiCallable[_peer_pb2.AccessRequest, _peer_pb2.AccessResponse]
+    """Returns the cluster's access settings, and the keys that the caller may read.
+    Permission: any user.
+    """
+    SetAccess: _grpc.UnaryUnaryMultiCallable[_command_pb2.AccessSettings, _peer_pb2.AccessResponse]
+    """Replaces the cluster's access settings. Needs feature level 7.
+    Permission: the root role.
+    """
     RaiseFeatureLevel: _grpc.UnaryUnaryMultiCallable[_peer_pb2.RaiseFeatureLevelRequest, _peer_pb2.FeaturesResponse]
     """Raises the feature level to the newest one. Members cannot be rolled back to an older release afterwards.
     Permission: the root role.
@@ -324,7 +332,7 @@ class PeersStub:
     Backup: _grpc.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]
     """Streams a complete, unencrypted backup of the responding member. The backup file is the concatenation of the blobs.
     `remaining_bytes` counts the store's bytes before compression.
-    Permission: the root role.
+    Permission: the role "root" or "kvstore/backup".
     Errors: RESOURCE_EXHAUSTED if the member is already taking two backups. ABORTED if the backup fails, or if the
     member abandons a stalled download.
     """
@@ -368,6 +376,14 @@ class PeersAsyncStub(PeersStub):
     Permission: the root role.
     Errors: FAILED_PRECONDITION if no majority of the voters' clocks agrees.
     """
+    Access: _aio.UnaryUnaryMultiCallable[_peer_pb2.AccessRequest, _peer_pb2.AccessResponse]  # type: ignore[assignment]
+    """Returns the cluster's access settings, and the keys that the caller may read.
+    Permission: any user.
+    """
+    SetAccess: _aio.UnaryUnaryMultiCallable[_command_pb2.AccessSettings, _peer_pb2.AccessResponse]  # type: ignore[assignment]
+    """Replaces the cluster's access settings. Needs feature level 7.
+    Permission: the root role.
+    """
     RaiseFeatureLevel: _aio.UnaryUnaryMultiCallable[_peer_pb2.RaiseFeatureLevelRequest, _peer_pb2.FeaturesResponse]  # type: ignore[assignment]
     """Raises the feature level to the newest one. Members cannot be rolled back to an older release afterwards.
     Permission: the root role.
@@ -384,7 +400,7 @@ class PeersAsyncStub(PeersStub):
     Backup: _aio.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]  # type: ignore[assignment]
     """Streams a complete, unencrypted backup of the responding member. The backup file is the concatenation of the blobs.
     `remaining_bytes` counts the store's bytes before compression.
-    Permission: the root role.
+    Permission: the role "root" or "kvstore/backup".
     Errors: RESOURCE_EXHAUSTED if the member is already taking two backups. ABORTED if the backup fails, or if the
     member abandons a stalled download.
     """
@@ -469,6 +485,26 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
+    def Access(
+        self,
+        request: _peer_pb2.AccessRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.AccessResponse, _abc.Awaitable[_peer_pb2.AccessResponse]]:
+        """Returns the cluster's access settings, and the keys that the caller may read.
+        Permission: any user.
+        """
+
+    @_abc_1.abstractmethod
+    def SetAccess(
+        self,
+        request: _command_pb2.AccessSettings,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.AccessResponse, _abc.Awaitable[_peer_pb2.AccessResponse]]:
+        """Replaces the cluster's access settings. Needs feature level 7.
+        Permission: the root role.
+        """
+
+    @_abc_1.abstractmethod
     def RaiseFeatureLevel(
         self,
         request: _peer_pb2.RaiseFeatureLevelRequest,
@@ -501,7 +537,7 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_rpc_pb2.SnapshotResponse], _abc.AsyncIterator[_rpc_pb2.SnapshotResponse]]:
         """Streams a complete, unencrypted backup of the responding member. The backup file is the concatenation of the blobs.
         `remaining_bytes` counts the store's bytes before compression.
-        Permission: the root role.
+        Permission: the role "root" or "kvstore/backup".
         Errors: RESOURCE_EXHAUSTED if the member is already taking two backups. ABORTED if the backup fails, or if the
         member abandons a stalled download.
         """

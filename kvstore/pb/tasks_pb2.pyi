@@ -559,7 +559,7 @@ class Checkpoint(_message.Message):
     def entry(self) -> Global___JournalEntry:
         """The entry to append, atomically with the request's transaction and tasks. Unset: the request can have neither.
         With the kind CHILD, the request has one task, which becomes a child of the run. Its id and unique key must be
-        free, and the caller needs read permission on its queue key.
+        free in its queue, and the caller needs read permission on its queue key.
         """
 
     @_builtins.property
@@ -1102,6 +1102,7 @@ class TaskCompleteResponse(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
     UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
+    CHILD_ID_FIELD_NUMBER: _builtins.int
     completed: _builtins.bool
     """False if a compare of the transaction failed."""
     repeated: _builtins.bool
@@ -1112,6 +1113,8 @@ class TaskCompleteResponse(_message.Message):
     """With `number`: the time of the new entry."""
     unread_signals: _builtins.int
     """As in TaskStatus."""
+    child_id: _builtins.str
+    """With a CHILD entry: the qualified id that the child has got, if any."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1138,10 +1141,11 @@ class TaskCompleteResponse(_message.Message):
         number: _builtins.int = ...,
         time_ms: _builtins.int = ...,
         unread_signals: _builtins.int = ...,
+        child_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "keys_txn", b"keys_txn", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed", b"completed", "duplicates", b"duplicates", "header", b"header", "keys_txn", b"keys_txn", "number", b"number", "repeated", b"repeated", "time_ms", b"time_ms", "txn", b"txn", "unread_signals", b"unread_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["child_id", b"child_id", "completed", b"completed", "duplicates", b"duplicates", "header", b"header", "keys_txn", b"keys_txn", "number", b"number", "repeated", b"repeated", "time_ms", b"time_ms", "txn", b"txn", "unread_signals", b"unread_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1342,6 +1346,7 @@ class TaskCancelRequest(_message.Message):
     DISMISS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     IF_STATE_FIELD_NUMBER: _builtins.int
+    IS_EXACT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     dismiss: _builtins.bool
@@ -1353,6 +1358,8 @@ class TaskCancelRequest(_message.Message):
     """Cancel a workflow run like any other task. It cannot compensate, and its children continue."""
     if_state: Global___TaskState.ValueType
     """With `dismiss`: the task must be in this state. UNKNOWN: no check. Needs feature level 7."""
+    is_exact: _builtins.bool
+    """`id` comes from a response of the cluster, so it is not looked up in other queues."""
     def __init__(
         self,
         *,
@@ -1360,10 +1367,11 @@ class TaskCancelRequest(_message.Message):
         dismiss: _builtins.bool = ...,
         force: _builtins.bool = ...,
         if_state: Global___TaskState.ValueType = ...,
+        is_exact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dismiss", b"dismiss", "force", b"force", "id", b"id", "if_state", b"if_state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dismiss", b"dismiss", "force", b"force", "id", b"id", "if_state", b"if_state", "is_exact", b"is_exact"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1403,21 +1411,25 @@ class TaskRetryRequest(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     FROM_ENTRY_FIELD_NUMBER: _builtins.int
+    IS_EXACT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     from_entry: _builtins.int
     """For a finished workflow run: the number of a step's entry in its journal. That step and all that the run has begun
     after it run again. The run may be DONE, unless it has a parent or belongs to a group. Needs feature level 6.
     """
+    is_exact: _builtins.bool
+    """`id` comes from a response of the cluster, so it is not looked up in other queues."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         from_entry: _builtins.int = ...,
+        is_exact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_entry", b"from_entry", "id", b"id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_entry", b"from_entry", "id", b"id", "is_exact", b"is_exact"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1457,21 +1469,27 @@ class TaskGetRequest(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     WAIT_FIELD_NUMBER: _builtins.int
+    IS_EXACT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     wait: _builtins.bool
     """Respond when the task has finished, or after 10 s with its current status."""
+    is_exact: _builtins.bool
+    """True: as in TaskCancelRequest. False: fail if the id is ambiguous. Unset: prefer the task with exactly this id."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         wait: _builtins.bool = ...,
+        is_exact: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "is_exact", b"is_exact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "id", b"id", "is_exact", b"is_exact", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__is_exact: _TypeAlias = _typing.Literal["is_exact"]  # noqa: Y015
+    _WhichOneofArgType__is_exact: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_exact) -> _WhichOneofReturnType__is_exact | None: ...
 
 Global___TaskGetRequest: _TypeAlias = TaskGetRequest  # noqa: Y015
 
@@ -1949,6 +1967,7 @@ class TaskSchedule(_message.Message):
     SKIPPED_FIELD_NUMBER: _builtins.int
     TIMER_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    QUALIFIED_NAME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """1 to 100 bytes of printable text."""
     cron: _builtins.str
@@ -1973,6 +1992,8 @@ class TaskSchedule(_message.Message):
     """Number of the schedule's timer. It changes with each write and each run."""
     owner: _builtins.str
     """The app that declared the schedule. Empty: no app declared it."""
+    qualified_name: _builtins.str
+    """Set if the caller sees several schedules with this name. DeleteSchedule takes it in place of the name."""
     @_builtins.property
     def task(self) -> Global___Task:
         """The task that each run creates, with the id "NAME@TIME". It cannot have an id, a unique key, a start time or a
@@ -1994,10 +2015,11 @@ class TaskSchedule(_message.Message):
         skipped: _builtins.int = ...,
         timer: _builtins.int = ...,
         owner: _builtins.str = ...,
+        qualified_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cron", b"cron", "every_ms", b"every_ms", "last_id", b"last_id", "may_overlap", b"may_overlap", "name", b"name", "next_ms", b"next_ms", "owner", b"owner", "paused", b"paused", "skipped", b"skipped", "task", b"task", "time_zone", b"time_zone", "timer", b"timer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cron", b"cron", "every_ms", b"every_ms", "last_id", b"last_id", "may_overlap", b"may_overlap", "name", b"name", "next_ms", b"next_ms", "owner", b"owner", "paused", b"paused", "qualified_name", b"qualified_name", "skipped", b"skipped", "task", b"task", "time_zone", b"time_zone", "timer", b"timer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

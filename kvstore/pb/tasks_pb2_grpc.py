@@ -11,6 +11,10 @@ class TasksStub:
     queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
     role.
 
+    From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
+    write. If there are several matches, Get, Journal and List take the task that has exactly this id. All other requests
+    fail with FAILED_PRECONDITION, and the error has a qualified name for each match, which they accept instead.
+
     A cluster has at most 10,000 queues, 10,000 workers and 10,000 schedules. A request for more fails with
     INVALID_ARGUMENT. All reads are linearizable.
     """
@@ -138,6 +142,10 @@ class TasksServicer:
     queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
     role.
 
+    From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
+    write. If there are several matches, Get, Journal and List take the task that has exactly this id. All other requests
+    fail with FAILED_PRECONDITION, and the error has a qualified name for each match, which they accept instead.
+
     A cluster has at most 10,000 queues, 10,000 workers and 10,000 schedules. A request for more fails with
     INVALID_ARGUMENT. All reads are linearizable.
     """
@@ -158,8 +166,8 @@ class TasksServicer:
         """Registers a worker, and streams attempts to it while it has spare capacity. The first response confirms the
         registration. Attempts that the worker already holds are resent, starting in that response. The stream closes
         without an error when the worker's lease expires or the worker opens another stream.
-        Permission: read on each queue key. For a subscription, also write on its queue key and read on its keys. A worker
-        belongs to the user who registered it.
+        Permission: read on each queue key, and write too if `workers_need_write` is set (Peers.SetAccess). For a
+        subscription, always both, and read on its keys. A worker belongs to the user who registered it.
         Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
         and the worker is not one of its subscribers. RESOURCE_EXHAUSTED if the worker leaves 16 MiB of responses unread.
         """
@@ -238,8 +246,7 @@ class TasksServicer:
 
     def List(self, request, context):
         """Returns a page of tasks, ordered by id or newest first. Tasks for which Get would be denied are omitted.
-        Permission: with `queue`, read on its queue key. In id order with neither `queue` nor `prefix`, read on the prefix
-        "kvstore/tasks/". Other requests need no permission.
+        Permission: with `queue`, read on its queue key. Other requests need no permission.
         Errors: FAILED_PRECONDITION for `newest_first` below feature level 7, and until older tasks have been indexed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -257,7 +264,7 @@ class TasksServicer:
 
     def Queues(self, request, context):
         """Returns the settings and task counts of queues, ordered by name. Queues that the caller may not read are omitted.
-        Permission: read on the queue key of each of `names`; without `names`, read on the prefix "kvstore/tasks/".
+        Permission: read on the queue key of each of `names`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -274,8 +281,7 @@ class TasksServicer:
 
     def Schedules(self, request, context):
         """Returns a page of schedules, ordered by name. Schedules whose queue the caller may not read are omitted.
-        Permission: with `name`, read on that schedule's queue key. With neither `name` nor `owner`, read on the prefix
-        "kvstore/tasks/". A request with only `owner` needs no permission.
+        Permission: none.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -302,7 +308,7 @@ class TasksServicer:
     def Subscriptions(self, request, context):
         """Returns a page of up to 500 subscriptions, ordered by name. If the caller may not read the keys of a subscription,
         its `key`, `range_end`, `pattern`, `unread` and `deferred` are cleared.
-        Permission: read on the prefix "kvstore/subscriptions/".
+        Permission: none. Subscriptions whose queue key the caller may not read are omitted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -482,6 +488,10 @@ class Tasks:
     """Permissions on a queue are those on its *queue key*: "kvstore/tasks/QUEUE", or "kvstore/subscriptions/NAME" for the
     queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
     role.
+
+    From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
+    write. If there are several matches, Get, Journal and List take the task that has exactly this id. All other requests
+    fail with FAILED_PRECONDITION, and the error has a qualified name for each match, which they accept instead.
 
     A cluster has at most 10,000 queues, 10,000 workers and 10,000 schedules. A request for more fails with
     INVALID_ARGUMENT. All reads are linearizable.

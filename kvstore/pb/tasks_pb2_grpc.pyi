@@ -50,6 +50,10 @@ class TasksStub:
     queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
     role.
 
+    From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
+    write. If there are several matches, Get, Journal and List take the task that has exactly this id. All other requests
+    fail with FAILED_PRECONDITION, and the error has a qualified name for each match, which they accept instead.
+
     A cluster has at most 10,000 queues, 10,000 workers and 10,000 schedules. A request for more fails with
     INVALID_ARGUMENT. All reads are linearizable.
     """
@@ -70,8 +74,8 @@ class TasksStub:
     """Registers a worker, and streams attempts to it while it has spare capacity. The first response confirms the
     registration. Attempts that the worker already holds are resent, starting in that response. The stream closes
     without an error when the worker's lease expires or the worker opens another stream.
-    Permission: read on each queue key. For a subscription, also write on its queue key and read on its keys. A worker
-    belongs to the user who registered it.
+    Permission: read on each queue key, and write too if `workers_need_write` is set (Peers.SetAccess). For a
+    subscription, always both, and read on its keys. A worker belongs to the user who registered it.
     Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
     and the worker is not one of its subscribers. RESOURCE_EXHAUSTED if the worker leaves 16 MiB of responses unread.
     """
@@ -118,8 +122,7 @@ class TasksStub:
     """
     List: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskListRequest, _tasks_pb2.TaskListResponse]
     """Returns a page of tasks, ordered by id or newest first. Tasks for which Get would be denied are omitted.
-    Permission: with `queue`, read on its queue key. In id order with neither `queue` nor `prefix`, read on the prefix
-    "kvstore/tasks/". Other requests need no permission.
+    Permission: with `queue`, read on its queue key. Other requests need no permission.
     Errors: FAILED_PRECONDITION for `newest_first` below feature level 7, and until older tasks have been indexed.
     """
     Names: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskNamesRequest, _tasks_pb2.TaskNamesResponse]
@@ -129,7 +132,7 @@ class TasksStub:
     """
     Queues: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskQueuesRequest, _tasks_pb2.TaskQueuesResponse]
     """Returns the settings and task counts of queues, ordered by name. Queues that the caller may not read are omitted.
-    Permission: read on the queue key of each of `names`; without `names`, read on the prefix "kvstore/tasks/".
+    Permission: read on the queue key of each of `names`.
     """
     SetQueue: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetQueueRequest, _tasks_pb2.TaskSetQueueResponse]
     """Pauses or resumes a queue, or changes its limits. The queue need not exist yet.
@@ -138,8 +141,7 @@ class TasksStub:
     """
     Schedules: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSchedulesRequest, _tasks_pb2.TaskSchedulesResponse]
     """Returns a page of schedules, ordered by name. Schedules whose queue the caller may not read are omitted.
-    Permission: with `name`, read on that schedule's queue key. With neither `name` nor `owner`, read on the prefix
-    "kvstore/tasks/". A request with only `owner` needs no permission.
+    Permission: none.
     """
     SetSchedule: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetScheduleRequest, _tasks_pb2.TaskSetScheduleResponse]
     """Creates or replaces a schedule.
@@ -154,7 +156,7 @@ class TasksStub:
     Subscriptions: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSubscriptionsRequest, _tasks_pb2.TaskSubscriptionsResponse]
     """Returns a page of up to 500 subscriptions, ordered by name. If the caller may not read the keys of a subscription,
     its `key`, `range_end`, `pattern`, `unread` and `deferred` are cleared.
-    Permission: read on the prefix "kvstore/subscriptions/".
+    Permission: none. Subscriptions whose queue key the caller may not read are omitted.
     """
     SetSubscription: _grpc.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetSubscriptionRequest, _tasks_pb2.TaskSetSubscriptionResponse]
     """Creates a consumer group, or changes or seeks an existing subscription of either kind. A seek removes the messages
@@ -192,6 +194,10 @@ class TasksAsyncStub(TasksStub):
     queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
     role.
 
+    From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
+    write. If there are several matches, Get, Journal and List take the task that has exactly this id. All other requests
+    fail with FAILED_PRECONDITION, and the error has a qualified name for each match, which they accept instead.
+
     A cluster has at most 10,000 queues, 10,000 workers and 10,000 schedules. A request for more fails with
     INVALID_ARGUMENT. All reads are linearizable.
     """
@@ -209,8 +215,8 @@ class TasksAsyncStub(TasksStub):
     """Registers a worker, and streams attempts to it while it has spare capacity. The first response confirms the
     registration. Attempts that the worker already holds are resent, starting in that response. The stream closes
     without an error when the worker's lease expires or the worker opens another stream.
-    Permission: read on each queue key. For a subscription, also write on its queue key and read on its keys. A worker
-    belongs to the user who registered it.
+    Permission: read on each queue key, and write too if `workers_need_write` is set (Peers.SetAccess). For a
+    subscription, always both, and read on its keys. A worker belongs to the user who registered it.
     Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
     and the worker is not one of its subscribers. RESOURCE_EXHAUSTED if the worker leaves 16 MiB of responses unread.
     """
@@ -257,8 +263,7 @@ class TasksAsyncStub(TasksStub):
     """
     List: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskListRequest, _tasks_pb2.TaskListResponse]  # type: ignore[assignment]
     """Returns a page of tasks, ordered by id or newest first. Tasks for which Get would be denied are omitted.
-    Permission: with `queue`, read on its queue key. In id order with neither `queue` nor `prefix`, read on the prefix
-    "kvstore/tasks/". Other requests need no permission.
+    Permission: with `queue`, read on its queue key. Other requests need no permission.
     Errors: FAILED_PRECONDITION for `newest_first` below feature level 7, and until older tasks have been indexed.
     """
     Names: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskNamesRequest, _tasks_pb2.TaskNamesResponse]  # type: ignore[assignment]
@@ -268,7 +273,7 @@ class TasksAsyncStub(TasksStub):
     """
     Queues: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskQueuesRequest, _tasks_pb2.TaskQueuesResponse]  # type: ignore[assignment]
     """Returns the settings and task counts of queues, ordered by name. Queues that the caller may not read are omitted.
-    Permission: read on the queue key of each of `names`; without `names`, read on the prefix "kvstore/tasks/".
+    Permission: read on the queue key of each of `names`.
     """
     SetQueue: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetQueueRequest, _tasks_pb2.TaskSetQueueResponse]  # type: ignore[assignment]
     """Pauses or resumes a queue, or changes its limits. The queue need not exist yet.
@@ -277,8 +282,7 @@ class TasksAsyncStub(TasksStub):
     """
     Schedules: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSchedulesRequest, _tasks_pb2.TaskSchedulesResponse]  # type: ignore[assignment]
     """Returns a page of schedules, ordered by name. Schedules whose queue the caller may not read are omitted.
-    Permission: with `name`, read on that schedule's queue key. With neither `name` nor `owner`, read on the prefix
-    "kvstore/tasks/". A request with only `owner` needs no permission.
+    Permission: none.
     """
     SetSchedule: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetScheduleRequest, _tasks_pb2.TaskSetScheduleResponse]  # type: ignore[assignment]
     """Creates or replaces a schedule.
@@ -293,7 +297,7 @@ class TasksAsyncStub(TasksStub):
     Subscriptions: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSubscriptionsRequest, _tasks_pb2.TaskSubscriptionsResponse]  # type: ignore[assignment]
     """Returns a page of up to 500 subscriptions, ordered by name. If the caller may not read the keys of a subscription,
     its `key`, `range_end`, `pattern`, `unread` and `deferred` are cleared.
-    Permission: read on the prefix "kvstore/subscriptions/".
+    Permission: none. Subscriptions whose queue key the caller may not read are omitted.
     """
     SetSubscription: _aio.UnaryUnaryMultiCallable[_tasks_pb2.TaskSetSubscriptionRequest, _tasks_pb2.TaskSetSubscriptionResponse]  # type: ignore[assignment]
     """Creates a consumer group, or changes or seeks an existing subscription of either kind. A seek removes the messages
@@ -330,6 +334,10 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
     queue of a subscription. The queues of the members' own jobs ("kvstore/backup", "kvstore/member/ID") need the root
     role.
 
+    From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
+    write. If there are several matches, Get, Journal and List take the task that has exactly this id. All other requests
+    fail with FAILED_PRECONDITION, and the error has a qualified name for each match, which they accept instead.
+
     A cluster has at most 10,000 queues, 10,000 workers and 10,000 schedules. A request for more fails with
     INVALID_ARGUMENT. All reads are linearizable.
     """
@@ -357,8 +365,8 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         """Registers a worker, and streams attempts to it while it has spare capacity. The first response confirms the
         registration. Attempts that the worker already holds are resent, starting in that response. The stream closes
         without an error when the worker's lease expires or the worker opens another stream.
-        Permission: read on each queue key. For a subscription, also write on its queue key and read on its keys. A worker
-        belongs to the user who registered it.
+        Permission: read on each queue key, and write too if `workers_need_write` is set (Peers.SetAccess). For a
+        subscription, always both, and read on its keys. A worker belongs to the user who registered it.
         Errors: NOT_FOUND if the lease does not exist. FAILED_PRECONDITION if a queue belongs to an ordered subscription
         and the worker is not one of its subscribers. RESOURCE_EXHAUSTED if the worker leaves 16 MiB of responses unread.
         """
@@ -453,8 +461,7 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskListResponse, _abc.Awaitable[_tasks_pb2.TaskListResponse]]:
         """Returns a page of tasks, ordered by id or newest first. Tasks for which Get would be denied are omitted.
-        Permission: with `queue`, read on its queue key. In id order with neither `queue` nor `prefix`, read on the prefix
-        "kvstore/tasks/". Other requests need no permission.
+        Permission: with `queue`, read on its queue key. Other requests need no permission.
         Errors: FAILED_PRECONDITION for `newest_first` below feature level 7, and until older tasks have been indexed.
         """
 
@@ -476,7 +483,7 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskQueuesResponse, _abc.Awaitable[_tasks_pb2.TaskQueuesResponse]]:
         """Returns the settings and task counts of queues, ordered by name. Queues that the caller may not read are omitted.
-        Permission: read on the queue key of each of `names`; without `names`, read on the prefix "kvstore/tasks/".
+        Permission: read on the queue key of each of `names`.
         """
 
     @_abc_1.abstractmethod
@@ -497,8 +504,7 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_tasks_pb2.TaskSchedulesResponse, _abc.Awaitable[_tasks_pb2.TaskSchedulesResponse]]:
         """Returns a page of schedules, ordered by name. Schedules whose queue the caller may not read are omitted.
-        Permission: with `name`, read on that schedule's queue key. With neither `name` nor `owner`, read on the prefix
-        "kvstore/tasks/". A request with only `owner` needs no permission.
+        Permission: none.
         """
 
     @_abc_1.abstractmethod
@@ -531,7 +537,7 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_tasks_pb2.TaskSubscriptionsResponse, _abc.Awaitable[_tasks_pb2.TaskSubscriptionsResponse]]:
         """Returns a page of up to 500 subscriptions, ordered by name. If the caller may not read the keys of a subscription,
         its `key`, `range_end`, `pattern`, `unread` and `deferred` are cleared.
-        Permission: read on the prefix "kvstore/subscriptions/".
+        Permission: none. Subscriptions whose queue key the caller may not read are omitted.
         """
 
     @_abc_1.abstractmethod

@@ -24,7 +24,7 @@ from kvstore.services.lock import LockService
 from kvstore.services.lock_queue import Waiters
 from kvstore.services.maintenance import MaintenanceService
 from kvstore.services.peers import PeersService
-from kvstore.services.permissions import is_only_learner
+from kvstore.services.permissions import is_only_learner, warn_of_queue_readers
 from kvstore.services.put_many import PutManyService
 from kvstore.services.quotas import QuotaService
 from kvstore.services.range_stream import RangeStreamService
@@ -53,9 +53,11 @@ class Services:
         self._dispatchers = Dispatchers(server, background)
         self._jobs = MemberJobs(server)
         self.auditor = Auditor(server.auth)
+        self._server = server
 
     def start(self) -> None:
         self._background.start(self.watch.catch_up())
+        self._background.start(warn_of_queue_readers(self._server))
         for service in (self.watch, self.tasks, self._dispatchers, self._jobs, self.auditor):
             self._background.start(service.run())
 

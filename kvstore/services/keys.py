@@ -138,16 +138,17 @@ async def _find_ttl(request: FindTtlRequest, view: ReadView, who: Identity, _: M
 
 async def _list_topics(request: TopicsRequest, view: ReadView, who: Identity, meter: Meter) -> bytes:
     """Read the first key of each topic, and skip the others."""
-    end, budget, names = schema.after(TOPIC_KEYS), view.budget(), list[bytes]()
-    check(view.auth.refuse_read(who, TOPIC_KEYS, end))
+    budget, names = view.budget(), list[bytes]()
+    check(view.auth.refuse_stale(who))
     start = schema.after(TOPIC_KEYS + request.after + b"/") if request.after else TOPIC_KEYS
-    while len(names) <= TOPICS_MAX and (rows := view.scan(*schema.latest_rows(start, end)).keys(1)):
-        key = rows[0][1:]
-        meter.examine(1, len(key))
-        name, slash, _ = key.removeprefix(TOPIC_KEYS).partition(b"/")
-        is_live = view.get_unexpired(key) is not None
-        if is_live and name and topic_prefix(key):
-            names.append(name)
-        start = schema.after(TOPIC_KEYS + name + slash) if is_live and slash else key + b"\0"
-        await budget.pause_if_spent()
+    for low, end in view.auth.readable(who.user, start, schema.after(TOPIC_KEYS)):
+        while len(names) <= TOPICS_MAX and (rows := view.scan(*schema.latest_rows(max(start, low), end)).keys(1)):
+            key = rows[0][1:]
+            meter.examine(1, len(key))
+            name, slash, _ = key.removeprefix(TOPIC_KEYS).partition(b"/")
+            is_live = view.get_unexpired(key) is not None
+            if is_live and name and topic_prefix(key):
+                names.append(name)
+            start = schema.after(TOPIC_KEYS + name + slash) if is_live and slash else key + b"\0"
+            await budget.pause_if_spent()
     return TopicsResponse(names=names[:TOPICS_MAX], more=len(names) > TOPICS_MAX).SerializeToString()

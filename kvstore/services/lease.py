@@ -7,6 +7,7 @@ request gets -1.
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, final
 
@@ -17,6 +18,7 @@ from kvstore.common.reserved import WORKER_LEASE
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.schema import LEVEL_DELIVERY
+from kvstore.mvcc.store import ReadView
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import (
     LeaseGrantRequest,
@@ -42,6 +44,7 @@ from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.services.writes import REQUEST_ID, Writes
 from kvstore.state.command import Op
 from kvstore.state.space_cost import LEASE_BYTES
+from kvstore.state.tasks.permissions import refuse_worker
 from raft.varint import varint
 
 LEASES_MAX: Final = 1_000_000  # maximum number of leases (about 190 MB of memory); further grants are refused
@@ -68,6 +71,7 @@ class LeaseService:
         rpc.add_calls("/etcdserverpb.Lease/LeaseRevoke", self.revoke)
         rpc.add_calls("/etcdserverpb.Lease/LeaseTimeToLive", self.time_to_live)
         rpc.add_calls("/etcdserverpb.Lease/LeaseLeases", self.list_)
+        rpc.add_calls("/kvstore.v1.Keys/Leases", partial(self.list_, only_visible=True))
         rpc.add_stream("/etcdserverpb.Lease/LeaseKeepAlive", self.open)
 
     # Requests that go through the log
@@ -152,16 +156,16 @@ class LeaseService:
                     check(table.refuse_read(who, key))
         return body
 
-    def list_(self, calls: list[Call]) -> None:
+    def list_(self, calls: list[Call], only_visible: bool = False) -> None:
         for call, _ in parsed(calls, LeaseLeasesRequest.FromString):
-            self._background.start(self._answer(call, self._listed(call)))
+            self._background.start(self._answer(call, self._listed(call, only_visible)))
 
     async def _answer(self, call: Call, work: Coroutine[Any, Any, bytes]) -> None:
         with fail_on_error(call, "lease call failed"):
             body = await work
             call.reply(self._server.header(self._server.store.current_revision) + body)
 
-    async def _listed(self, call: Call) -> bytes:
+    async def _listed(self, call: Call, only_visible: bool) -> bytes:
         """Encode the leases that this member knows. As in etcd, this needs no quorum."""
         if self._server.has_leader:  # another member may have acknowledged a grant or a revocation
             await try_linearizable(self._server)
@@ -169,12 +173,25 @@ class LeaseService:
         ids = self._leases.lessor.ids()
         if self._server.auth.is_on:
             with self._server.store.view() as view:
-                await check_leases(view, self._server.auth.identify(call), ids, write=False)
+                who = self._server.auth.identify(call)
+                ids = await self._visible(view, who, ids) if only_visible else ids
+                await check_leases(view, who, [] if only_visible else ids, write=False)
         parts: list[bytes] = []
         for at in range(0, len(ids), LISTED_MAX):
             parts += [field(b"\x12", b"\x08" + varint(id_ % UNSIGNED)) for id_ in ids[at : at + LISTED_MAX]]
             await asyncio.sleep(0)
         return b"".join(parts)
+
+    async def _visible(self, view: ReadView, who: Identity, ids: list[int]) -> list[int]:
+        check(view.auth.refuse_stale(who))  # otherwise all leases with keys would seem to be hidden
+        found, budget = [], view.budget()
+        for id_ in ids:
+            if refuse_worker(view.auth, who, id_, self._server.tasks.ledger) is None:
+                with suppress(KvError):
+                    await check_leases(view, who, [id_], write=False)
+                    found.append(id_)
+            await budget.pause_if_spent()
+        return found
 
     def open(self, stream: Stream) -> "KeepAliveHandler":
         self._leader_streams.opened(stream)

@@ -91,7 +91,7 @@ class MaintenanceService(MaintenanceServicer):
         await self._server.move_leader(request.targetID)
         return pb.MoveLeaderResponse()
 
-    @while_allowed(lambda table, who, _: table.refuse_root(who))
+    @while_allowed(lambda table, who, _: table.refuse_backup(who))
     async def Snapshot(self, request: pb.SnapshotRequest, context: Any) -> AsyncIterator[pb.SnapshotResponse]:
         async with aclosing(until_stalled(self._server, self._snapshot())) as responses:
             async for response in responses:

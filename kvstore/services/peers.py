@@ -4,17 +4,22 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any, Final
 
+from kvstore.auth.table import Identity
 from kvstore.common.idempotency import RETENTION_MS
 from kvstore.errors import MEMBER_NOT_FOUND, PERMISSION_DENIED
 from kvstore.mvcc import schema
 from kvstore.pb import peer_pb2 as pb
+from kvstore.pb.command_pb2 import AccessSettings
 from kvstore.pb.peer_pb2_grpc import PeersServicer
 from kvstore.pb.rpc_pb2 import SnapshotResponse
+from kvstore.rpc.server.generated import ContextCaller
 from kvstore.server.maintenance.comparison import NOBODY
 from kvstore.server.members.features import VOTER_TARGET
+from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.services.downloads import until_stalled
-from kvstore.services.permissions import check, check_root, identify, while_allowed
+from kvstore.services.permissions import check, check_root, identify, queue_readers, while_allowed
+from kvstore.state.command import Op
 
 # Clients that predate `only_check` need at most this level, and go on only if their query has raised the cluster to it.
 RAISED_BY_QUERY_MAX: Final = schema.LEVEL_WORKFLOWS
@@ -92,7 +97,31 @@ class PeersService(PeersServicer):
         corrected = await self._server.clocks.correct(who.user, who.revision)
         return pb.CorrectTimeResponse(header=self._server.header_message(0), corrected=corrected)
 
-    @while_allowed(lambda table, who, _: table.refuse_root(who))
+    async def Access(self, request: pb.AccessRequest, context: Any) -> pb.AccessResponse:
+        server = self._server
+        await server.linearizable()
+        check(server.auth.table.refuse_user(who := identify(server, context)))
+        return await self._access(who)
+
+    async def SetAccess(self, request: AccessSettings, context: Any) -> pb.AccessResponse:
+        server = self._server
+        await check_root(server, context)
+        who, raw = identify(server, context), request.SerializeToString()
+        await server.features.require_level("access settings", schema.LEVEL_TASK_INDEX, who.user)
+        tag = idempotency_tag_of(ContextCaller(context), bytes([Op.ACCESS]), raw)
+        await server.propose_one(Op.ACCESS, raw, who.user, who.revision, tag=tag)
+        return await self._access(who)
+
+    async def _access(self, who: Identity) -> pb.AccessResponse:
+        table = self._server.auth.table
+        response = pb.AccessResponse(header=self._server.header_message(0), workers_need_write=table.workers_need_write)
+        for low, high in table.readable(who.user, b"\0", None):
+            response.readable.add(key=low, range_end=high or b"\0")
+        if table.refuse_root(who) is None:
+            response.queue_readers.extend(await queue_readers(self._server))
+        return response
+
+    @while_allowed(lambda table, who, _: table.refuse_backup(who))
     async def Backup(self, request: pb.BackupRequest, context: Any) -> AsyncIterator[SnapshotResponse]:
         await self._server.shipper.name_timeline()
         async with aclosing(until_stalled(self._server, self._server.backups.stream())) as parts:

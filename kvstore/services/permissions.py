@@ -1,17 +1,27 @@
 """The permission checks of services, in addition to those of the RPC server (kvstore/auth/methods.py)."""
 
+import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
+
+import structlog
 
 from kvstore.auth.table import AuthTable, Identity
-from kvstore.errors import KvError
+from kvstore.common.reserved import QUEUE_KEYS
+from kvstore.errors import AUTH_OLD_REVISION, KvError
+from kvstore.mvcc import schema
 from kvstore.mvcc.leases import keys_of
 from kvstore.mvcc.store import ReadView
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.server.auth import Auth, Login
 from kvstore.server.server import KvServer
+
+log = structlog.get_logger(__name__)
+
+WARNING_POLL_SECONDS: Final = 5.0
+READERS_MAX: Final = 100  # user names in one response or warning
 
 StreamMethod = TypeVar("StreamMethod", bound=Callable[..., Any])
 
@@ -20,6 +30,12 @@ def check(refused: KvError | None) -> None:
     """Raise the error, if there is one."""
     if refused is not None:
         raise refused.fresh()
+
+
+def check_unchanged(server: KvServer, table: AuthTable) -> None:
+    """Raise KvError if the permissions have changed, and so may hide what a list has found. Clients then retry."""
+    if server.store.auth is not table:
+        raise AUTH_OLD_REVISION.fresh()
 
 
 def identify(server: KvServer, context: Any) -> Identity:
@@ -48,6 +64,28 @@ def while_allowed(rule: Callable[[AuthTable, Identity, Any], KvError | None]) ->
 def may_read_range(table: AuthTable, who: Identity, request: Any) -> KvError | None:
     """A rule for `while_allowed`: the user must be allowed to read the request's key and range_end."""
     return table.refuse_read(who, request.key, request.range_end)
+
+
+async def queue_readers(server: KvServer) -> list[str]:
+    """Return the first users who may read a task queue without being allowed to write it."""
+    table, budget, found = server.auth.table, server.store.budget(), list[str]()
+    for name in sorted(table.users):
+        if len(found) < READERS_MAX and table.may_only_read_some(name, QUEUE_KEYS, schema.after(QUEUE_KEYS)):
+            found.append(name)
+        await budget.pause_if_spent()
+    return found
+
+
+async def warn_of_queue_readers(server: KvServer) -> None:
+    """Log a warning whenever the set of users changes who can destroy work with only read permission."""
+    checked, warned = None, list[str]()
+    while True:
+        await asyncio.sleep(WARNING_POLL_SECONDS)
+        if (table := server.auth.table) is not checked:
+            users = await queue_readers(server) if table.enabled and not table.workers_need_write else []
+            if users and users != warned:
+                log.warning("read-only users can take and complete tasks; see `kvctl auth workers`", users=users)
+            checked, warned = table, users
 
 
 def is_only_learner(server: KvServer) -> bool:

@@ -65,6 +65,7 @@ def _txn(_: AuthTable, __: Identity, ___: Request) -> None:
 _MANAGE: Final[dict[str, Callable[[AuthChanges, Any], KvError | None]]] = {
     "auth_enable": lambda changes, _: manage.enable(changes),
     "auth_disable": lambda changes, _: manage.disable(changes),
+    "access": lambda changes, wanted: changes.set_workers_need_write(wanted.workers_need_write),
     "auth_user_add": manage.user_add,
     "auth_user_delete": manage.user_delete,
     "auth_user_change_password": manage.user_change_password,

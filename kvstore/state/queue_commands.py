@@ -36,6 +36,7 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state.command import UnknownRequest
 from kvstore.state.tasks import attempts, checkpoints, deletion, indexing, quotas, submission, timers
+from kvstore.state.tasks.ids import resolve
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.limits import check_room
 from kvstore.state.tasks.permissions import refuse, refuse_guarded
@@ -173,6 +174,8 @@ class Tasks:
             return timers.change_time(tasks, group, request.time)
         kind = command.WhichOneof("command")
         if kind not in ("due", "mark", "feed", "checked", "index", "prune"):
+            if tasks.has_index and group.auth.table.refuse_stale(who) is None:
+                resolve(self._rows, group.auth.table, who.user, command)
             self.check(group, command, who)
         body: bytes | KvError | None = None
         if kind == "submit":

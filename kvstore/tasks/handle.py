@@ -31,6 +31,7 @@ class Handle(Generic[R]):
     def __init__(self, client: Client | Connected, id_: str, decode: Callable[[bytes], Any] | None = None) -> None:
         self._source = client
         self._decode = decode
+        self._is_exact = False  # whether the id comes from the cluster, and so needs no look-up
         self.id = id_
         self.duplicate = False  # True if nothing was submitted because the id or unique key was already taken
 
@@ -64,7 +65,9 @@ class Handle(Generic[R]):
         is_reachable = True
         while True:
             try:
-                info = await self._client.tasks.get(self.id, wait=wait, timeout=POLL_SECONDS if wait else None)
+                info = await self._client.tasks.get(
+                    self.id, wait=wait, exact=self._is_exact, timeout=POLL_SECONDS if wait else None
+                )
             except ClientError as error:
                 if not is_outage(error):
                     raise
@@ -89,21 +92,21 @@ class Handle(Generic[R]):
 
     async def info(self) -> TaskInfo:
         """Return the task's current state."""
-        return await self._client.tasks.get(self.id)
+        return await self._client.tasks.get(self.id, exact=self._is_exact)
 
     async def cancel(self, *, force: bool = False) -> str:
         """Cancel the task and return its state, which stays "running" until its worker has stopped it.
 
         force: stop a workflow run without letting it compensate or cancel its children.
         """
-        return await self._client.tasks.cancel(self.id, force=force)
+        return await self._client.tasks.cancel(self.id, force=force, exact=self._is_exact)
 
     async def retry(self, *, from_step: str | int | None = None, confirmed: bool = False) -> None:
         """Requeue the task if it is dead-lettered or cancelled. A workflow run resumes from its failed step.
 
         from_step, confirmed: for workflow runs, as in `TaskCalls.retry`.
         """
-        await self._client.tasks.retry(self.id, from_step=from_step, confirmed=confirmed)
+        await self._client.tasks.retry(self.id, from_step=from_step, confirmed=confirmed, exact=self._is_exact)
 
     async def status(self, kind: Any = Any) -> Any:
         """Return what a workflow run has last passed to `set_status`, as the type `kind`, or None."""
@@ -117,6 +120,7 @@ class Handle(Generic[R]):
         idempotency_key: makes a repeated call have no effect, as for `Client.put`.
         """
         operation = txn.signal(self.id, name, value, kind=kind)
+        operation.is_exact = self._is_exact
         await self._client.txn(then=[operation], idempotency_key=idempotency_key)
 
     async def journal(self) -> list[JournalEntry]:
@@ -125,8 +129,8 @@ class Handle(Generic[R]):
 
     async def dismiss(self) -> None:
         """Delete the task, which must have finished, but not its descendants. See `TaskCalls.dismiss`."""
-        await self._client.tasks.dismiss(self.id)
+        await self._client.tasks.dismiss(self.id, exact=self._is_exact)
 
     async def delete(self) -> Deleted:
         """Delete the task, which must have finished, and its finished descendants. See `TaskCalls.delete`."""
-        return await self._client.tasks.delete(self.id)
+        return await self._client.tasks.delete(self.id, exact=self._is_exact)

@@ -14,7 +14,7 @@ from typing import Final, TypeVar, final
 
 from google.protobuf.message import DecodeError, Message
 
-from kvstore.auth.table import ROOT, STATE_ROW, AuthTable, role_row, user_row
+from kvstore.auth.table import ROOT, STATE_ROW, WORKERS_NEED_WRITE_ROW, AuthTable, role_row, user_row
 from kvstore.backup.etcd import schema, ttls
 from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
 from kvstore.backup.etcd.file import OnProgress
@@ -97,6 +97,8 @@ class _Loading:
         self._load_leases()
         self._load_tasks()
         self._load_feature_level(meta)
+        if schema.WORKERS_NEED_WRITE in meta:
+            self._put(rows.AUTH + WORKERS_NEED_WRITE_ROW, b"")
         for row, value in quota_rows(_parsed(ListQuotasResponse, schema.QUOTAS, meta.get(schema.QUOTAS, b""))):
             self._put(row, value)
         self._load_history(meta, compact)

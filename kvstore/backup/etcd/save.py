@@ -141,6 +141,8 @@ class Pinned:
             found[schema.FEATURE_LEVEL] = schema.pack_u64(self.feature_level)
         if self.quotas:
             found |= {schema.QUOTAS: self.quotas, schema.FEATURE_LEVEL: schema.pack_u64(self.feature_level)}
+        if self.auth.workers_need_write:
+            found |= {schema.WORKERS_NEED_WRITE: b"\1", schema.FEATURE_LEVEL: schema.pack_u64(self.feature_level)}
         if self.history:
             found[schema.HISTORY] = self.history
         if self.has_messages:

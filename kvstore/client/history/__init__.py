@@ -189,6 +189,7 @@ class HistoryCalls:
         limit: int = 0,
         serializable: bool = False,
         timeout: float | None = None,
+        only_readable: bool = False,
         backwards: bool = False,
         user: str = "",
         only: ChangeKind | None = None,
@@ -199,6 +200,7 @@ class HistoryCalls:
         """Iterate over past changes, oldest first, including compacted ones that are retained. Not in etcd.
 
         key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
+        only_readable: omit the keys that the user may not read, instead of raising `PermissionDenied`.
         from_revision, to_revision, from_time, to_time: return only changes within these inclusive bounds.
         limit: the maximum number of changes, or 0 for no limit.
         serializable: read the member's local state, which may be stale.
@@ -212,7 +214,12 @@ class HistoryCalls:
         """
         first, end = key_range(key, range_end, prefix or not key, from_key)
         request = pb.ReadHistoryRequest(
-            key=first, range_end=end, from_revision=from_revision, to_revision=to_revision, serializable=serializable
+            key=first,
+            range_end=end,
+            only_readable=only_readable,
+            from_revision=from_revision,
+            to_revision=to_revision,
+            serializable=serializable,
         )
         if isinstance(after, Change):
             after = after.revision, after.sub
@@ -278,10 +285,12 @@ class HistoryCalls:
         keys_only: bool = False,
         serializable: bool = False,
         timeout: float | None = None,
+        only_readable: bool = False,
     ) -> PastKeys:
         """Read keys as of a past revision or time, even before the compact revision. Not in etcd.
 
         key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
+        only_readable: omit the keys that the user may not read, instead of raising `PermissionDenied`.
         revision, time: the point to read at. Give one of them, or neither for the current state.
         limit: the maximum number of keys, or 0 for no limit. The result's `kvs.more` is True if keys were omitted.
         keys_only: omit the values.
@@ -294,6 +303,7 @@ class HistoryCalls:
         request = pb.StateAtRequest(
             key=first,
             range_end=end,
+            only_readable=only_readable,
             revision=revision,
             time=nanoseconds(time),
             limit=limit,
@@ -320,10 +330,12 @@ class HistoryCalls:
         limit: int = 0,
         serializable: bool = False,
         timeout: float | None = None,
+        only_readable: bool = False,
     ) -> Differences:
         """Return the keys that were changed, created or deleted between two points in time. Not in etcd.
 
         key, range_end, prefix, from_key: the keys to compare, as for `get`. An empty key selects all keys.
+        only_readable: omit the keys that the user may not read, instead of raising `PermissionDenied`.
         from_revision, from_time: the first point. Give one of them.
         to_revision, to_time: the second point, which may be the earlier one. The default is the current state.
         limit: the maximum number of keys, or 0 for no limit. The result's `items.more` is True if keys were omitted.
@@ -336,6 +348,7 @@ class HistoryCalls:
         request = pb.DiffRequest(
             key=first,
             range_end=end,
+            only_readable=only_readable,
             from_revision=from_revision,
             from_time=nanoseconds(from_time),
             to_revision=to_revision,
@@ -432,10 +445,12 @@ class HistoryCalls:
         user: str = "",
         only: ChangeKind | None = None,
         timeout: float | None = None,
+        only_readable: bool = False,
     ) -> AsyncGenerator[Change | CaughtUp, None]:
         """Iterate over past changes, then `CaughtUp`, then new changes as they happen. Not in etcd.
 
         key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
+        only_readable: omit the keys that the user may not read, instead of raising `PermissionDenied`.
         from_revision, from_time: where to start. The default is the first change.
         user: return only changes made by this user.
         only: "PUT" or "DELETE" to return only changes of that type.
@@ -450,6 +465,7 @@ class HistoryCalls:
         request = pb.FollowRequest(
             key=first,
             range_end=end,
+            only_readable=only_readable,
             from_revision=from_revision,
             from_time=nanoseconds(from_time),
             user=user,

@@ -18,7 +18,7 @@ class AdministrationCalls(TaskCallsBase):
     """The part of `TaskCalls` that lists and changes queues, schedules and subscriptions."""
 
     async def queues(self, *names: str, with_finished: bool = False, timeout: float | None = None) -> list[QueueInfo]:
-        """Return all queues, or those of `names` that exist, with their limits and task counts.
+        """Return the queues that the user may read, or those of `names` that exist, with their limits and task counts.
 
         with_finished: from feature level 7 on, also return the queues that have only completed or cancelled tasks.
         """
@@ -73,17 +73,29 @@ class AdministrationCalls(TaskCallsBase):
             more = response.more
         return [one for one in found if name in ("", one.name)]  # an older member ignores `name`
 
+    async def _schedule(self, name: str, queue: str, timeout: float | None) -> pb.TaskSchedule:
+        found = [one for one in await self._schedules(name, "", timeout) if name and queue in ("", one.task.queue)]
+        if not found:
+            raise NotFound("kvstore: there is no such schedule")
+        if found[1:]:
+            queues = ", ".join([one.task.queue for one in found])
+            raise PreconditionFailed(f"several queues have a schedule {name}; give one of these queues: {queues}")
+        return found[0]
+
     async def _require_owners(self, owner: str, timeout: float | None) -> None:
         if owner:
             await self._calls.require_level(levels.TRANSACTIONS, "declared schedules", timeout)
 
-    async def pause_schedule(self, name: str, paused: bool = True, *, timeout: float | None = None) -> None:
-        """Pause or resume a schedule, and change nothing else. Raises `NotFound` if it does not exist."""
+    async def pause_schedule(
+        self, name: str, paused: bool = True, *, queue: str = "", timeout: float | None = None
+    ) -> None:
+        """Pause or resume a schedule, and change nothing else. Raises `NotFound` if it does not exist.
+
+        queue: the schedule's queue. It is needed only if the user sees several schedules with this name.
+        """
         await self._calls.require_level(levels.TRANSACTIONS, "pause_schedule", timeout)
         for tries_left in reversed(range(_PAUSE_TRIES)):
-            schedule = next((one for one in await self._schedules(name, "", timeout) if one.name == name), None)
-            if schedule is None:
-                raise NotFound("kvstore: there is no such schedule")
+            schedule = await self._schedule(name, queue, timeout)
             schedule.paused = paused
             request = pb.TaskSetScheduleRequest(schedule=schedule, if_timer=schedule.timer)
             try:
@@ -137,17 +149,22 @@ class AdministrationCalls(TaskCallsBase):
         request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner)
         await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
 
-    async def delete_schedule(self, name: str, *, owner: str = "", timeout: float | None = None) -> None:
+    async def delete_schedule(
+        self, name: str, *, owner: str = "", queue: str = "", timeout: float | None = None
+    ) -> None:
         """Delete a schedule, but not the tasks that it has created. Raises `NotFound` if it does not exist.
 
         owner: raise `PreconditionFailed` unless the app of this name has declared the schedule.
+        queue: as for `pause_schedule`.
         """
         await self._require_owners(owner, timeout)
+        if queue:
+            name = (await self._schedule(name, queue, timeout)).qualified_name or name
         request = pb.TaskDeleteScheduleRequest(name=name, owner=owner)
         await self._write(lambda e: e.tasks.DeleteSchedule, request, timeout)
 
     async def subscriptions(self, *, timeout: float | None = None) -> list[SubscriptionInfo]:
-        """Return all consumer groups and ordered subscriptions."""
+        """Return the consumer groups and ordered subscriptions that the user may read."""
         found: list[SubscriptionInfo] = []
         more = True
         while more:

@@ -20,30 +20,34 @@ PRUNED: Final = "kvstore: the task has completed"  # how the error begins for a 
 class DeletingCalls(FindingCalls):
     """The part of `TaskCalls` that deletes finished tasks."""
 
-    async def dismiss(self, id_: str, *, if_state: str = "", timeout: float | None = None) -> None:
+    async def dismiss(self, id_: str, *, if_state: str = "", exact: bool = False, timeout: float | None = None) -> None:
         """Delete one finished task, but not its descendants. Raises `PreconditionFailed` if it is unfinished.
 
         A completed task needs feature level 7. While the task's group is unfinished, a completed task is refused, and a
         dead letter is marked as "cancelled" instead of being deleted.
 
         if_state: raise `PreconditionFailed` unless the task is in this state. Needs feature level 7.
+        exact: as for `cancel`.
         """
-        request = pb.TaskCancelRequest(id=id_, dismiss=True, if_state=wire_state("if_state", if_state))
+        request = pb.TaskCancelRequest(id=id_, dismiss=True, is_exact=exact, if_state=wire_state("if_state", if_state))
         level, feature = (levels.TASK_INDEX, "if_state") if request.if_state else (levels.TRANSACTIONS, "dismiss")
         await self._calls.require_level(level, feature, timeout)
         await self._write(lambda e: e.tasks.Cancel, request, timeout)
 
-    async def delete(self, id_: str, *, dry_run: bool = False, timeout: float | None = None) -> Deleted:
+    async def delete(
+        self, id_: str, *, dry_run: bool = False, exact: bool = False, timeout: float | None = None
+    ) -> Deleted:
         """Delete a finished task with its arguments, result and journal, and a workflow run's finished descendants.
 
         Their ids can then be used again. Raises `PreconditionFailed` if the task is unfinished or its group still needs
         it, and `NotFound` if it does not exist. Needs feature level 7.
 
         dry_run: only report what would be deleted.
+        exact: as for `cancel`.
         timeout: applies to each request.
         """
         deletion = await self._begin(dry_run, None, timeout)
-        await deletion.delete_id(id_)
+        await deletion.delete_id(id_, exact)
         return deletion.result()
 
     async def delete_all(
@@ -100,20 +104,20 @@ class _Deletion:
     def result(self) -> Deleted:
         return Deleted(tuple(self._deleted), self._reasons)
 
-    async def delete_id(self, id_: str) -> None:
+    async def delete_id(self, id_: str, exact: bool) -> None:
         try:
-            task = await self._calls.get(id_, timeout=self._timeout)
+            task = await self._calls.get(id_, exact=exact, timeout=self._timeout)
         except NotFound as error:
             if not error.message.startswith(PRUNED):
                 raise
             await self._delete_children(id_)
-            await self._dismiss(id_, "done")
+            await self._dismiss(id_, "done", exact)
         else:
             if reason := await self._obstacle(task):
                 raise PreconditionFailed(f"cannot delete the task: {reason}")
             if task.is_workflow:
-                await self._delete_children(id_)
-            await self._dismiss(id_, task.state)
+                await self._delete_children(task.id)
+            await self._dismiss(task.id, task.state)
 
     async def delete_each(self, tasks: AsyncIterator[TaskInfo], concurrency: int = CONCURRENCY) -> None:
         batch: list[TaskInfo] = []
@@ -169,8 +173,8 @@ class _Deletion:
                     return f"the final task of its group, {task.then}, still needs it"
         return ""
 
-    async def _dismiss(self, id_: str, state: str) -> None:
+    async def _dismiss(self, id_: str, state: str, exact: bool = True) -> None:
         if not self._dry_run:
-            await self._calls.dismiss(id_, if_state=state, timeout=self._timeout)
+            await self._calls.dismiss(id_, if_state=state, exact=exact, timeout=self._timeout)
         self._deleted[id_] = None
         self._reasons.pop(id_, None)

@@ -39,9 +39,15 @@ def wire_state(option: str, word: str) -> "TaskState.ValueType":
 class FindingCalls(TaskCallsBase):
     """The part of `TaskCalls` that reads a task, a journal or a list of tasks."""
 
-    async def get(self, id_: str, *, wait: bool = False, timeout: float | None = None) -> TaskInfo:
-        """Return a task. With `wait`, first wait up to ten seconds for it to finish."""
-        request = pb.TaskGetRequest(id=id_, wait=wait)
+    async def get(
+        self, id_: str, *, wait: bool = False, exact: bool | None = None, timeout: float | None = None
+    ) -> TaskInfo:
+        """Return a task. With `wait`, first wait up to ten seconds for it to finish.
+
+        exact: the id comes from the cluster, so do not look for it in other queues. With False, raise
+            `PreconditionFailed` if several of the user's queues have the id. By default, an exact match wins.
+        """
+        request = pb.TaskGetRequest(id=id_, wait=wait, is_exact=exact)
         return TaskInfo.of((await self._read(lambda e: e.tasks.Get, request, timeout)).status)
 
     async def _definition(self, id_: str) -> Task:

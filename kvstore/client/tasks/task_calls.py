@@ -209,12 +209,14 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             request.delay_ms = max(round(delay * 1000), 0)
         return state_name((await self._write(lambda e: e.tasks.Fail, request, timeout)).state)
 
-    async def cancel(self, id_: str, *, force: bool = False, timeout: float | None = None) -> str:
+    async def cancel(self, id_: str, *, force: bool = False, exact: bool = False, timeout: float | None = None) -> str:
         """Cancel a task and return its state, which stays "running" until its worker has stopped it.
 
         force: stop a workflow run without letting it compensate or cancel its children.
+        exact: the id comes from the cluster, so do not look for it in other queues. Otherwise, an id that several
+            of the user's queues have raises `PreconditionFailed`.
         """
-        request = pb.TaskCancelRequest(id=id_, force=force)
+        request = pb.TaskCancelRequest(id=id_, force=force, is_exact=exact)
         return state_name((await self._write(lambda e: e.tasks.Cancel, request, timeout)).state)
 
     async def _checkpoint(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
@@ -228,15 +230,22 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             return await self._completions.complete(request, None)
 
     async def retry(
-        self, id_: str, *, from_step: str | int | None = None, confirmed: bool = False, timeout: float | None = None
+        self,
+        id_: str,
+        *,
+        from_step: str | int | None = None,
+        confirmed: bool = False,
+        exact: bool = False,
+        timeout: float | None = None,
     ) -> None:
         """Requeue a dead-lettered or cancelled task. A workflow run resumes from the step at which it failed.
 
         from_step: the name or the journal number of a step or a child. It runs again, and so does all that the workflow
             run has begun after it. The run may also be completed.
         confirmed: do not warn if the run has compensated. Resuming a run does not undo its compensation.
+        exact: as for `cancel`.
         """
-        request = pb.TaskRetryRequest(id=id_)
+        request = pb.TaskRetryRequest(id=id_, is_exact=exact)
         if from_step is not None:
             await self._calls.require_level(levels.RUN_STATUS, "from_step", timeout)
             request.from_entry = _first_entry(await self.journal(id_, timeout=timeout), from_step)

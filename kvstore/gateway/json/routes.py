@@ -79,6 +79,7 @@ _PATHS: Final = {
         "TimeToLive": "/v3/keys/ttl",
         "FindTtl": "/v3/keys/ttl/find",
         "Topics": "/v3/keys/topics",
+        "Leases": "/v3/keys/leases",
         "Txn": "/v3/keys/txn",
     },
     "kvstore.v1.Peers": {
@@ -87,6 +88,8 @@ _PATHS: Final = {
         "Invite": "/v3/cluster/member/invite",
         "Features": "/v3/cluster/features",
         "RaiseFeatureLevel": "/v3/cluster/features/raise",
+        "Access": "/v3/cluster/access",
+        "SetAccess": "/v3/cluster/access/set",
         "Time": "/v3/cluster/time",
         "CorrectTime": "/v3/cluster/time/correct",
     },

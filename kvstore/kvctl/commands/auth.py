@@ -2,23 +2,34 @@
 
 import getpass
 import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from kvstore.client.errors import PreconditionFailed
+from kvstore.client.errors import ClientError, PreconditionFailed
 from kvstore.client.types import key_range, prefix_end
 from kvstore.errors import ROLE_EXISTS, ROOT_ROLE_NOT_EXIST
 from kvstore.kvctl.arguments import FirstKey, FromKey, Prefix
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import base64_text, present, quote, write, write_fields, write_json, write_table
+from kvstore.kvctl.formats import (
+    base64_text,
+    escaped,
+    present,
+    quote,
+    say,
+    write,
+    write_fields,
+    write_json,
+    write_table,
+)
 from kvstore.kvctl.printers import header_fields, response_json
 from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import truth
 
 if TYPE_CHECKING:
-    from kvstore.client.auth import Kind, Names, Permission, Role
+    from kvstore.client.auth import Access, Kind, Names, Permission, Role
 
 
 KINDS = ("read", "write", "readwrite")  # in the order of etcd's enum
@@ -44,6 +55,7 @@ async def auth_enable(session: SimpleOrJson) -> None:
     kvctl auth enable
     """
     client = session.client
+    await warn_of_readers(session)  # afterwards, this client may have no user
     try:
         header = await client.auth.enable()
     except PreconditionFailed as error:
@@ -83,6 +95,48 @@ async def auth_status(session: SimpleOrJson) -> None:
         f"Authentication Status: {str(status.enabled).lower()}",
         f"AuthRevision: {status.revision}",
     )
+    if status.enabled:
+        await warn_of_readers(session)
+
+
+async def auth_workers(
+    session: SimpleOrJson,
+    kind: Annotated[str, typer.Argument(metavar="[read|readwrite]", help="The permission to require.")] = "",
+) -> None:
+    """Print or set the permission on a queue that a worker needs to take and complete its tasks.
+
+    With read, the default, a read-only user can destroy work. Setting it requires root and feature level 7.
+
+    Example:
+
+    kvctl auth workers readwrite
+    """
+    if kind not in ("", "read", "readwrite"):
+        raise usage(f"auth workers: the permission must be read or readwrite, not {kind!r}")
+    auth = session.client.auth
+    access = await (auth.set_access(workers_need_write=kind == "readwrite") if kind else auth.access())
+    needed = "readwrite" if access.workers_need_write else "read"
+    session.show({"workers": needed, "queue_readers": access.queue_readers}, f"Workers need {needed} on their queues")
+    if access.queue_readers and access.workers_need_write:
+        say(f"These users may only read some queues, and cannot run their workers: {_readers(access)}")
+    _warn(access)
+
+
+async def warn_of_readers(session: Session) -> None:
+    with suppress(ClientError):  # etcd and older members have no such setting, and `auth status` needs no user
+        _warn(await session.client.auth.access())
+
+
+def _warn(access: "Access") -> None:
+    if access.queue_readers and not access.workers_need_write:
+        say(
+            f"warning: these users can take and complete the tasks of queues that they may only read: "
+            f"{_readers(access)}. Grant readwrite to the real workers, and run `kvctl auth workers readwrite`."
+        )
+
+
+def _readers(access: "Access") -> str:
+    return ", ".join(map(escaped, access.queue_readers))
 
 
 async def user_add(
@@ -197,6 +251,7 @@ async def user_grant_role(
     """
     header = await session.client.auth.user_grant_role(name, role)
     session.show(response_json(header), f"Role {role} is granted to user {name}")
+    await warn_of_readers(session)
 
 
 async def user_revoke_role(session: SimpleOrJson, name: UserName, role: RoleName) -> None:
@@ -273,6 +328,7 @@ async def role_grant_permission(
         role, cast("Kind", kind.lower()), key, range_end, prefix=prefix, from_key=from_key
     )
     session.show(response_json(header), f"Role {role} updated")
+    await warn_of_readers(session)
 
 
 async def role_revoke_permission(

@@ -21,10 +21,10 @@ from kvstore.kvctl.changes import (
     Only,
     User,
     kind,
+    listed_range,
     point,
     print_change,
     print_changes,
-    range_of,
     revision_text,
     when,
 )
@@ -74,7 +74,7 @@ async def history(
 
     kvctl history config/ --prefix --from 3 --to 9 -w table
     """
-    keys = range_of("history", key, prefix=prefix)
+    keys = listed_range("history", key, prefix=prefix)
     changes = session.client.history(**keys, from_revision=from_revision, to_revision=to_revision, limit=limit)
     await print_changes(session, changes)
 
@@ -105,7 +105,7 @@ async def history_log(
     if after and position is None:
         raise usage(f"--after must be a position such as 1234.0, not {after!r}")
     changes = session.client.history(
-        **range_of("history log", key, prefix=prefix),
+        **listed_range("history log", key, prefix=prefix),
         **point("from_", from_),
         **point("to_", to),
         limit=limit,
@@ -137,7 +137,7 @@ async def history_state(
     """
     rows: list[KeyValue] = []
     past = await session.client.state_at(
-        **range_of("history state", key, prefix=prefix), **point("", at), keys_only=keys_only, limit=limit
+        **listed_range("history state", key, prefix=prefix), **point("", at), keys_only=keys_only, limit=limit
     )
     if not session.is_json:
         say(f"As of {revision_text(past.revision, past.time_ns)}")
@@ -176,7 +176,7 @@ async def history_diff(
     kvctl history diff --from 3 --to 9
     """
     found = await session.client.diff(
-        **range_of("history diff", key, prefix=prefix),
+        **listed_range("history diff", key, prefix=prefix),
         **point("from_", from_, is_state=True),
         **point("to_", to),
         limit=limit,
@@ -218,7 +218,7 @@ async def history_follow(
 
     kvctl history follow config/ --prefix --from "10m ago" -w json
     """
-    range_ = range_of("history follow", key, prefix=prefix)
+    range_ = listed_range("history follow", key, prefix=prefix)
     begin = point("from_", from_)
     if not begin:
         begin = {"from_revision": (await session.client.state_at(**range_, keys_only=True, limit=1)).revision + 1}

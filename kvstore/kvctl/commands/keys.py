@@ -4,12 +4,15 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvstore.client.types import DeleteResult, KeyValue, WatchResponse
+from kvstore.auth.ranges import Ranges
+from kvstore.client.types import DeleteResult, GetResult, KeyValue, WatchResponse
+from kvstore.common.key_ranges import range_bounds
 from kvstore.kvctl import printers
 from kvstore.kvctl.arguments import (
     ORDERS,
@@ -122,6 +125,9 @@ async def get(
         ),
     ] = "0s",
     print_value_only: Annotated[bool, typer.Option("--print-value-only", help="Print only the values.")] = False,
+    only_readable: Annotated[
+        bool, typer.Option("--only-readable", help="Omit the keys that the user may not read, instead of failing.")
+    ] = False,
 ) -> None:
     """Read a key or a range of keys.
 
@@ -147,7 +153,9 @@ async def get(
     if print_value_only and session.write_out is not WriteOut.SIMPLE:
         raise usage("get: --print-value-only works with -w simple only")
     first, end = key_and_range("get", key, range_end, range_end_option, prefix, from_key)
-    result = await session.client.get(
+    if only_readable and (sort_by or order or not end):
+        raise usage("get: --only-readable needs a range of keys, and cannot be sorted")
+    result = await (partial(_get_readable, session.client) if only_readable else session.client.get)(
         first,
         end,
         revision=rev,
@@ -168,6 +176,21 @@ async def get(
             write(kv.value)
     else:
         write_result(result, session.write_out)
+
+
+async def _get_readable(
+    client: "Client", key: bytes, end: bytes, *, revision: int, limit: int, **options: Any
+) -> GetResult:
+    """Read the parts of a range that the user may read, all at one revision."""
+    readable = Ranges([range_bounds(*one) for one in (await client.auth.access()).readable])
+    parts = [(low, high or b"\0") for low, high in readable.within(*range_bounds(key, end))] or [(key, end)]
+    found = await client.get(*parts[0], revision=revision, limit=limit, **options)
+    for part in parts[1:]:
+        more = await client.get(*part, revision=revision or found.header.revision, limit=limit, **options)
+        kvs = found.kvs + more.kvs
+        is_cut = found.more or more.more or 0 < limit < len(kvs)
+        found = GetResult(found.header, kvs[:limit] if limit > 0 else kvs, is_cut, found.count + more.count)
+    return found
 
 
 async def del_(

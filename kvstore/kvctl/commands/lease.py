@@ -108,13 +108,13 @@ async def lease_timetolive(
 
 
 async def lease_list(session: NoTable) -> None:
-    """List the IDs of all leases known to the contacted member.
+    """List the IDs of the leases that the contacted member knows and the user may see.
 
     Example:
 
     kvctl lease list
     """
-    result = await session.client.leases()
+    result = await session.client.leases(only_readable=True)
     if session.is_json:
         write_flat(result.header, leases=[{"id": lease} for lease in result.ids])
     elif session.write_out is WriteOut.FIELDS:

@@ -23,7 +23,7 @@ TEXT_MAX: Final = 1024  # bytes of a key, or characters of a name
 
 _READS: Final = {
     "KV": "Range RangeStream",
-    "Keys": "TimeToLive FindTtl Topics",
+    "Keys": "TimeToLive FindTtl Topics Leases",
     "Watch": "Watch",
     "Lease": "LeaseTimeToLive LeaseLeases",
     "Election": "Leader Observe",
@@ -32,7 +32,7 @@ _READS: Final = {
     "Auth": "UserGet UserList RoleGet RoleList",
     "Quotas": "List",
     "Maintenance": "Hash HashKV",
-    "Peers": "Check",
+    "Peers": "Check Access",
 }
 _STATUS: Final = ("AuthStatus", "MemberList", "Maintenance/Status", "Peers/List", "Peers/Features", "Peers/Time")
 _DATA_SERVICES: Final = ("KV", "Keys", "Lease", "Lock", "Election", "Tasks")

@@ -4,13 +4,14 @@ The watch hub only signals new revisions. The changes and their authors are read
 """
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from typing import final
 
+from kvstore.common.key_ranges import range_bounds
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.errors import Code, KvError
-from kvstore.mvcc.history.changes import read_history
+from kvstore.mvcc.history.changes import Bounds, read_history
 from kvstore.mvcc.watch import WatchHub
 from kvstore.pb.history_pb2 import FollowRequest, FollowResponse, ReadHistoryRequest
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchResponse
@@ -18,13 +19,21 @@ from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchResponse
 Span = tuple[int, int]  # the first and the last revision
 
 
-async def follow(hub: WatchHub, request: FollowRequest) -> AsyncGenerator[FollowResponse, None]:
-    """Stream changes until cancelled. The request's time is ignored. Raises KvError for an empty range."""
-    caught_up = False
-    async with aclosing(new_spans(hub, request.key, request.range_end, request.from_revision)) as spans:
+async def follow(
+    hub: WatchHub, request: FollowRequest, parts: Sequence[Bounds] | None = None
+) -> AsyncGenerator[FollowResponse, None]:
+    """Stream changes until cancelled. The request's time is ignored. Raises KvError for an empty range.
+
+    parts: as for `read_history`.
+    """
+    caught_up, keys = False, (request.key, request.range_end)
+    if parts is not None and parts != [range_bounds(*keys)]:
+        # Progress reveals when a watched key has changed. For all keys together, that is no secret.
+        keys = (parts[0][0], parts[0][1] or b"\0") if len(parts) == 1 else (b"\0", b"\0")
+    async with aclosing(new_spans(hub, *keys, request.from_revision)) as spans:
         async for first, last in spans:
             if first <= last:
-                async for response in _changes(hub, request, first, last):
+                async for response in _changes(hub, request, parts, first, last):
                     yield response
             elif caught_up:
                 yield FollowResponse(revision=last)
@@ -51,7 +60,7 @@ async def new_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> 
 
 
 async def _changes(
-    hub: WatchHub, request: FollowRequest, first: int, last: int
+    hub: WatchHub, request: FollowRequest, parts: Sequence[Bounds] | None, first: int, last: int
 ) -> AsyncGenerator[FollowResponse, None]:
     """Yield the changes of these revisions. There is always at least one response, which reports the progress."""
     wanted = ReadHistoryRequest(
@@ -63,7 +72,7 @@ async def _changes(
         kind=request.kind,
     )
     waiting = FollowResponse()
-    async with aclosing(read_history(hub.store, wanted)) as lists:
+    async with aclosing(read_history(hub.store, wanted, parts)) as lists:
         async for changes in lists:
             if waiting.changes:
                 yield waiting

@@ -5,17 +5,18 @@ for consistency, because a past event changes only when its value is erased.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
-from functools import partial
+from functools import partial, wraps
 from itertools import starmap
 from typing import Any, Final, TypeVar
 
+from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.slots import Slots
 from kvstore.errors import FUTURE_REVISION, KEY_NOT_PROVIDED, Code, KvError
 from kvstore.mvcc.encoding import without_value
-from kvstore.mvcc.history.changes import read_history
+from kvstore.mvcc.history.changes import Bounds, read_history
 from kvstore.mvcc.history.digest import digest
 from kvstore.mvcc.history.erasing import preview, read_erasure
 from kvstore.mvcc.history.records import check_known, first_known, revision_at, revision_since, time_of
@@ -28,11 +29,12 @@ from kvstore.pb import history_pb2 as pb
 from kvstore.pb.history_pb2_grpc import HistoryServicer
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.rpc.server.generated import ContextCaller
+from kvstore.server.auth import Login
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.server.user_quotas import client_of
 from kvstore.services.history.follow import follow
-from kvstore.services.permissions import check, identify, may_read_range, while_allowed
+from kvstore.services.permissions import check, identify
 
 T = TypeVar("T")
 
@@ -41,15 +43,55 @@ DIGEST_SLOTS: Final = (16, 32)  # concurrent digests: per client, and in total
 ERASURES_MAX: Final = 100  # maximum number of erasures per response
 ERASE_KEY_BYTES_MAX: Final = 4096  # limited because erasure records are never deleted
 
+PERMISSIONS_CHANGED: Final = KvError(Code.UNAVAILABLE, "kvstore: the keys that the user may read have changed")
+
+
+def _of_readable_keys(method: Any) -> Any:
+    """Decorate a stream of keys. Instead of the context, it gets the parts of the request's range that it may send."""
+
+    @wraps(method)
+    async def stream(service: "HistoryService", request: Any, context: Any) -> AsyncGenerator[Any, None]:
+        server = service._server
+        login = Login(server.auth, ContextCaller(context))
+        if not request.key:
+            raise KEY_NOT_PROVIDED.fresh()
+        if getattr(request, "kind", pb.Change.ANY) not in pb.Change.Kind.values():
+            raise _bad(f"unknown kind of change {request.kind}")
+        if not getattr(request, "serializable", False):
+            await server.linearizable()
+        parts = _readable_parts(server.auth.table, identify(server, context), request)
+        async with aclosing(method(service, request, parts)) as responses:
+            async for response in responses:
+                if _readable_parts(server.auth.table, login.identity(), request) != parts:
+                    raise PERMISSIONS_CHANGED.fresh()
+                yield response
+
+    return stream
+
+
+def _readable_parts(table: AuthTable, who: Identity, request: Any) -> list[Bounds]:
+    bounds = range_bounds(request.key, request.range_end)
+    check(table.refuse_stale(who) if request.only_readable else table.refuse_read(who, request.key, request.range_end))
+    return table.readable(who.user, *bounds) if request.only_readable else [bounds]
+
+
+async def _chained(
+    read: Callable[..., AsyncGenerator[T, None]], parts: list[Bounds], *more: int
+) -> AsyncGenerator[T, None]:
+    for part in parts:
+        async with aclosing(read(*part, *more)) as items:
+            async for item in items:
+                yield item
+
 
 class HistoryService(HistoryServicer):
     def __init__(self, server: KvServer) -> None:
         self._server = server
         self._digests = Slots(*DIGEST_SLOTS)
 
-    @while_allowed(may_read_range)
-    async def Read(self, request: pb.ReadHistoryRequest, context: Any) -> AsyncIterator[pb.ReadHistoryResponse]:
-        store = await self._store(request, context, serializable=request.serializable)
+    @_of_readable_keys
+    async def Read(self, request: pb.ReadHistoryRequest, parts: list[Bounds]) -> AsyncIterator[pb.ReadHistoryResponse]:
+        store = self._server.store
         last = store.current_revision
         header = self._server.header_message(last)
         if request.to_revision > 0:
@@ -59,34 +101,34 @@ class HistoryService(HistoryServicer):
         if request.from_time:
             request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
         request.to_revision = last
-        async with aclosing(with_heartbeats(read_history(store, request))) as lists:
+        async with aclosing(with_heartbeats(read_history(store, request, parts))) as lists:
             async for changes in lists:
                 yield pb.ReadHistoryResponse(header=header, changes=changes or (), last_revision=last)
 
-    @while_allowed(may_read_range)
-    async def StateAt(self, request: pb.StateAtRequest, context: Any) -> AsyncIterator[pb.StateAtResponse]:
-        store = await self._store(request, context, serializable=request.serializable)
-        revision = _point(store, request, request.revision, request.time)
+    @_of_readable_keys
+    async def StateAt(self, request: pb.StateAtRequest, parts: list[Bounds]) -> AsyncIterator[pb.StateAtResponse]:
+        store = self._server.store
+        revision = _point(store, parts, request.revision, request.time)
         answer = partial(
             pb.StateAtResponse,
             header=self._server.header_message(store.current_revision),
             revision=revision,
             time=time_of(store, revision),
         )
-        found = metered(state_at(store, *range_bounds(request.key, request.range_end), revision), store.responses, len)
+        found = metered(_chained(partial(state_at, store), parts, revision), store.responses, len)
         yield answer()
         async with aclosing(limited(found, request.limit)) as pages:
             async for kvs, more in pages:
                 shown = map(without_value, kvs) if request.keys_only else kvs
                 yield answer(kvs=map(KeyValue.FromString, shown), more=more)
 
-    @while_allowed(may_read_range)
-    async def Diff(self, request: pb.DiffRequest, context: Any) -> AsyncIterator[pb.DiffResponse]:
+    @_of_readable_keys
+    async def Diff(self, request: pb.DiffRequest, parts: list[Bounds]) -> AsyncIterator[pb.DiffResponse]:
         if not request.from_revision and not request.from_time:
             raise _bad("a diff needs from_revision or from_time")
-        store = await self._store(request, context, serializable=request.serializable)
-        old = _point(store, request, request.from_revision, request.from_time)
-        new = _point(store, request, request.to_revision, request.to_time)
+        store = self._server.store
+        old = _point(store, parts, request.from_revision, request.from_time)
+        new = _point(store, parts, request.to_revision, request.to_time)
         answer = partial(
             pb.DiffResponse,
             header=self._server.header_message(store.current_revision),
@@ -105,21 +147,21 @@ class HistoryService(HistoryServicer):
                 after_ttl_ms=None if second is None else ttl_at(store, second, new, request.to_time),
             )
 
-        found = differences(store, *range_bounds(request.key, request.range_end), min(old, new), max(old, new))
+        found = _chained(partial(differences, store), parts, min(old, new), max(old, new))
         yield answer()
         async with aclosing(limited(found, request.limit)) as pages:
             async for pairs, more in pages:
                 sides = pairs if old <= new else [(after, before) for before, after in pairs]
                 yield answer(differences=starmap(difference, sides), more=more)
 
-    @while_allowed(may_read_range)
-    async def Follow(self, request: pb.FollowRequest, context: Any) -> AsyncIterator[pb.FollowResponse]:
-        store = await self._store(request, context)
+    @_of_readable_keys
+    async def Follow(self, request: pb.FollowRequest, parts: list[Bounds]) -> AsyncIterator[pb.FollowResponse]:
+        store = self._server.store
         if request.from_time:
             request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
         if request.range_end not in (b"", b"\0") and request.key >= request.range_end:
             raise _bad(EMPTY_RANGE)
-        async with aclosing(with_heartbeats(follow(self._server.hub, request))) as responses:
+        async with aclosing(with_heartbeats(follow(self._server.hub, request, parts))) as responses:
             async for news in responses:
                 response = news or pb.FollowResponse()
                 response.header.CopyFrom(self._server.header_message(store.current_revision))
@@ -192,18 +234,6 @@ class HistoryService(HistoryServicer):
             members=await server.eraser.progress_of_all(),
         )
 
-    async def _store(self, request: Any, context: Any, *, serializable: bool = False) -> MvccStore:
-        """Validate the request, check that the caller may read its keys, and return the store. Raises KvError."""
-        if not request.key:
-            raise KEY_NOT_PROVIDED.fresh()
-        if getattr(request, "kind", pb.Change.ANY) not in pb.Change.Kind.values():
-            raise _bad(f"unknown kind of change {request.kind}")
-        if not serializable:
-            await self._server.linearizable()
-        store = self._server.store
-        check(store.auth.refuse_read(identify(self._server, context), request.key, request.range_end))
-        return store
-
 
 def _bad(message: str) -> KvError:
     return KvError(Code.INVALID_ARGUMENT, message)
@@ -220,7 +250,7 @@ def _check_erase(request: pb.EraseRequest) -> None:
         raise _bad(f"there is no revision {request.revision}")
 
 
-def _point(store: MvccStore, request: pb.StateAtRequest | pb.DiffRequest, revision: int, time: int) -> int:
+def _point(store: MvccStore, parts: list[Bounds], revision: int, time: int) -> int:
     """Resolve a revision or a time to a revision. Raises KvError if the state at that revision is not available."""
     if revision and time:
         raise _bad("give a revision or a time, not both")
@@ -229,7 +259,8 @@ def _point(store: MvccStore, request: pb.StateAtRequest | pb.DiffRequest, revisi
     if revision > store.current_revision:
         raise FUTURE_REVISION.fresh()
     found = revision_at(store, time) if time else revision or store.current_revision
-    check_known(store, found, range_bounds(request.key, request.range_end))
+    for part in parts:
+        check_known(store, found, part)
     return found
 
 

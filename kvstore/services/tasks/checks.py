@@ -14,6 +14,7 @@ from kvstore.common.task_rules import (
     HEADERS_MAX,
     NAME_BYTES_MAX,
     STATUS_BYTES_MAX,
+    asked_id,
     handler_problem,
     is_record,
     new_id,
@@ -198,7 +199,7 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
     if schedule.every_ms > DURATION_MS_MAX:
         raise bad_request(f"every_ms is {schedule.every_ms}: it must be at most 100 years")
     schedule.next_ms, schedule.last_id, schedule.skipped, schedule.owner = 0, "", 0, ""  # only the cluster sets these
-    task = schedule.task
+    schedule.qualified_name, task = "", schedule.task
     if task.id or task.unique_key or task.waits_for or task.then or task.start_time_ms:
         raise bad_request("the task of a schedule cannot have an id, a unique key, a start time or a group")
     fill_in([task])
@@ -314,7 +315,8 @@ def check_set_queue(ledger: Ledger, request: TaskSetQueueRequest) -> None:
 
 
 def check_delete_schedule(request: TaskDeleteScheduleRequest) -> None:
-    check_size("the name of a schedule", request.name, NAME_BYTES_MAX)
+    check_size("the name of a schedule", asked_id(request.name), NAME_BYTES_MAX)
+    check_size("the qualified name of a schedule", request.name, ANY_ID_BYTES_MAX)
     check_size("the name of an app", request.owner, NAME_BYTES_MAX)
 
 

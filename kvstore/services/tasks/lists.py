@@ -1,40 +1,54 @@
-"""Tasks.List and Tasks.Names. Tasks that the caller may not see are left out."""
+"""The lists of tasks, of their names and of schedules. What the caller may not see is left out."""
 
 import asyncio
 import json
 import re
+import sys
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
-from functools import cache, partial
+from collections.abc import Callable, Iterable
+from functools import cache
 from typing import Final, final
 
-from kvstore.auth.table import AuthTable, Identity
+from kvstore.auth.table import Identity
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import GENERATED_ID, message_prefixes
-from kvstore.errors import AUTH_OLD_REVISION, CANNOT_USE, Code, KvError
+from kvstore.common.task_rules import GENERATED_ID, message_prefixes, qualified
+from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
-from kvstore.pb.tasks_pb2 import DONE, FAILED, Task, TaskListRequest, TaskListResponse, TaskNamesResponse, TaskStatus
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb.tasks_pb2 import (
+    DONE,
+    FAILED,
+    Task,
+    TaskListRequest,
+    TaskListResponse,
+    TaskNamesResponse,
+    TaskSchedule,
+    TaskSchedulesRequest,
+    TaskStatus,
+)
 from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
 from kvstore.server.tasks.indexing import POLL_SECONDS, has_index
-from kvstore.services.permissions import check
+from kvstore.services.permissions import check, check_unchanged
 from kvstore.services.tasks.checks import bad_request
 from kvstore.services.tasks.cursors import Cursors
 from kvstore.services.tasks.search import END, id_at, search
 from kvstore.state.tasks import index
 from kvstore.state.tasks.consumer_groups import is_subscription
+from kvstore.state.tasks.ids import id_to_read
 from kvstore.state.tasks.journals import read_head
 from kvstore.state.tasks.permissions import refuse_queue, refuse_task
 from kvstore.state.tasks.reads import PAGE_BYTES, list_tasks, queue_of, read_options, read_status
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.schedules import given_name, list_schedules, stored_name
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 LISTED_MAX: Final = 1000  # maximum number of tasks or names per response
 PAGE_TASKS: Final = 100  # tasks that are read in one step
 LOOKED_MAX: Final = 20_000  # maximum number of tasks examined per request
 LOOKED_BYTES_MAX: Final = 64 << 20
-SORTED_MAX: Final = 5000  # in id order, a queue with at most this many tasks is read from the index and sorted
+SORTED_MAX: Final = 5000  # in id order, up to this many tasks of a queue or a user are read from the index and sorted
 INDEX_POLLS: Final = 4  # how often a request looks whether the index is complete, since a small store's soon is
 
 _CURSOR: Final = re.compile(r"([0-9a-f]{16})/(.+)", re.DOTALL)
@@ -55,18 +69,10 @@ class Lists:
         is_newest_first = request.newest_first or request.text or any(filters)
         await self._server.linearizable()
         auth, who = self._store.auth, self._identify(call)
-        if request.queue:
-            check(refuse_queue(auth, who, request.queue))
-        elif not (request.prefix or is_newest_first):
-            check(auth.refuse_read(who, QUEUE_KEYS, schema.after(QUEUE_KEYS)))
+        check(refuse_queue(auth, who, request.queue) if request.queue else auth.refuse_stale(who))
         response = await (self._newest_first if is_newest_first else self._by_id)(call, request, who)
-        self._check_unchanged(auth)
+        check_unchanged(self._server, auth)
         return response
-
-    def _check_unchanged(self, auth: AuthTable) -> None:
-        if self._store.auth is not auth:
-            # The permissions have changed and may now hide tasks that were found. Clients retry on this error.
-            raise AUTH_OLD_REVISION.fresh()
 
     def _may_see(self, who: Identity, status: TaskStatus) -> bool:
         return not self._store.auth.enabled or refuse_task(self._store.auth, who, status.task, self._store) is None
@@ -88,6 +94,8 @@ class Lists:
     async def _newest_first(self, call: Call, request: TaskListRequest, who: Identity) -> TaskListResponse:
         may_read, wanted = await self._readable_queues(who), min(request.limit or 100, LISTED_MAX)
         low, high = _bounds(request, read_offset(self._store))
+        if request.parent:
+            request.parent = id_to_read(self._store, who, request.parent)
         parent = read_head(TaskRows(self._store), request.parent) if request.parent else None
         response, looked, looked_bytes, size = TaskListResponse(is_newest_first=True), 0, 0, 0
         async with search(self._server, request.queue, request.state) as found:
@@ -122,24 +130,35 @@ class Lists:
                     if len(names) > LISTED_MAX or call.cancelled:
                         break
                     await budget.pause_if_spent()
-        self._check_unchanged(auth)
+        check_unchanged(self._server, auth)
         return TaskNamesResponse(names=sorted(names)[:LISTED_MAX], more=len(names) > LISTED_MAX)
 
     # -- in id order ---------------------------------------------------------------------------------
 
-    async def _pages(self, request: TaskListRequest) -> Pages:
+    async def _pages(self, request: TaskListRequest, who: Identity) -> Pages:
         """Return the cheapest way to read all tasks that the request may ask for."""
-        prefixes: Sequence[str] = [request.prefix]
+        auth, ledger = self._store.auth, self._server.tasks.ledger
+        ids: list[str] | None = None
+        prefixes = [request.prefix]
         if is_subscription(request.queue) and not request.prefix:
-            prefixes = sorted(message_prefixes(request.queue.removeprefix(SUBSCRIPTION_QUEUE)))
-        elif request.queue and not request.prefix and has_index(self._server):
-            async with search(self._server, request.queue, request.state) as found:
-                if (ids := await found.ids(SORTED_MAX)) is not None:
-                    return partial(self._read_ids, ids)
+            prefixes = _message_prefixes([request.queue])
+        elif not request.prefix and has_index(self._server):
+            sees_all = not request.queue and auth.refuse_read(who, QUEUE_KEYS, schema.after(QUEUE_KEYS)) is None
+            may_read = cache(lambda queue: refuse_queue(auth, who, queue) is None)
+            if not sees_all:
+                async with search(self._server, request.queue, request.state) as found:
+                    ids = await found.ids(SORTED_MAX, lambda queue: may_read(queue) and not is_subscription(queue))
+            if ids is not None:  # the index lacks the messages of subscriptions, but their ids have known prefixes
+                prefixes = [] if request.queue else _message_prefixes(filter(may_read, ledger.queues))
 
         def scan(after: str, count: int) -> list[TaskStatus]:
             pages = (list_tasks(self._store, after, count, prefix, request.state) for prefix in prefixes)
-            return next(filter(None, pages), [])
+            sources = [
+                page for page in (next(filter(None, pages), []), self._read_ids(ids or [], after, count)) if page
+            ]
+            last = min([page[-1].task.id for page in sources], default="")  # either source may go on after its page
+            merged = {status.task.id: status for page in sources for status in page if status.task.id <= last}
+            return [merged[id_] for id_ in sorted(merged)]
 
         return scan
 
@@ -162,7 +181,7 @@ class Lists:
         # tasks.
         may_end_hidden = after is not None
         after, looked, size = after or seen, 0, 0
-        budget, is_full, following = self._store.budget(), False, await self._pages(request)
+        budget, is_full, following = self._store.budget(), False, await self._pages(request, who)
         page = following(after, PAGE_TASKS)
         while page and not is_full and not call.cancelled:
             for status in page:
@@ -181,9 +200,37 @@ class Lists:
             page = following(after, 1 if is_full else PAGE_TASKS)
             if page and not is_full:
                 await budget.pause_if_spent()
-            self._check_unchanged(auth)
+            check_unchanged(self._server, auth)
         cursor = self._cursors.make(seen, after) if page else seen
         return TaskListResponse(tasks=found, more=bool(page), after=cursor)
+
+
+async def visible_schedules(
+    store: MvccStore, who: Identity, request: TaskSchedulesRequest
+) -> tuple[list[TaskSchedule], bool]:
+    """Return a page of schedules under the names that their users gave, and whether more follow."""
+    found: list[TaskSchedule] = []
+    after, size, budget = request.after and stored_name(request.after, chr(sys.maxunicode)), 0, store.budget()
+    while page := list_schedules(store, after, PAGE_TASKS):
+        after = page[-1].name
+        for one in page:
+            one.name = given_name(one.name)
+            is_wanted = request.name in ("", one.name) and request.owner in ("", one.owner)
+            if is_wanted and refuse_queue(store.auth, who, one.task.queue) is None:
+                if found and found[-1].name == one.name:  # a name is the cursor, so a page must have all namesakes
+                    for each in (found[-1], one):
+                        each.qualified_name = qualified(each.task.queue, each.name)
+                elif size >= PAGE_BYTES:
+                    return found, True
+                found.append(one)
+                size += one.ByteSize()
+        await budget.pause_if_spent()
+    return found, False
+
+
+def _message_prefixes(queues: Iterable[str]) -> list[str]:
+    names = [queue.removeprefix(SUBSCRIPTION_QUEUE) for queue in queues if is_subscription(queue)]
+    return sorted([prefix for name in names for prefix in message_prefixes(name)])
 
 
 def _no_index(reason: str) -> KvError:

@@ -97,12 +97,14 @@ class Search:
                 heappop(heap)
             await self._budget.pause_if_spent()
 
-    async def ids(self, count_max: int) -> list[str] | None:
+    async def ids(self, count_max: int, may_read: Callable[[str], bool]) -> list[str] | None:
         """Return the ids of all tasks in id order, or None if there are more than `count_max`."""
-        found = await self._running_positions(index.ALL, lambda _: True)
-        for series, _, count in self._series(index.ALL):
-            rows = self._view.scan(series, series + END).keys(min(count, count_max + 1 - len(found)))
-            found += [row[len(series) :] for row in rows]
+        found = await self._running_positions(index.ALL, may_read)
+        for series, queue, count in self._series(index.ALL):
+            if may_read(queue) and len(found) <= count_max:
+                rows = self._view.scan(series, series + END).keys(min(count, count_max + 1 - len(found)))
+                found += [row[len(series) :] for row in rows]
+            await self._budget.pause_if_spent()
         return None if len(found) > count_max else sorted(map(id_at, found))
 
 

@@ -8,7 +8,6 @@ from typing import Any, Final, NamedTuple, final
 from google.protobuf.message import Message
 
 from kvstore.auth.table import NOBODY, Identity
-from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
@@ -24,7 +23,7 @@ from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.server.tasks.cron import first_time
 from kvstore.services.calls import fail_on_error, parsed
-from kvstore.services.permissions import check
+from kvstore.services.permissions import check, check_unchanged
 from kvstore.services.tasks.checks import (
     QUEUES_MAX,
     bad_request,
@@ -40,19 +39,20 @@ from kvstore.services.tasks.checks import (
     txns_of,
 )
 from kvstore.services.tasks.completions import Completions
-from kvstore.services.tasks.lists import PAGE_TASKS, Lists
+from kvstore.services.tasks.lists import Lists, visible_schedules
 from kvstore.services.tasks.space import admit
 from kvstore.services.tasks.workers import Workers
 from kvstore.services.writes import Writes, request_id_of
 from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import TaskEvents
+from kvstore.state.tasks.ids import id_to_read
 from kvstore.state.tasks.journals import NOT_A_RUN, read_entries, read_head
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.permissions import refuse_queue, refuse_task
 from kvstore.state.tasks.reads import NO_TASK, PAGE_BYTES, queue_of, read_options, read_status
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import list_schedules, read_schedule
+from kvstore.state.tasks.schedules import read_schedule, stored_name
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 WAITING_MAX: Final = 20_000  # calls that wait for a task to finish
@@ -118,7 +118,10 @@ class TaskService:
         fill_in_schedule(wanted)
         if request.owner:
             check_name("the name of an app", request.owner)
-        stored = read_schedule(TaskRows(self._server.store), wanted.name)
+        rows = TaskRows(self._server.store)
+        stored = read_schedule(rows, stored_name(wanted.name, wanted.task.queue)) or read_schedule(rows, wanted.name)
+        if stored is not None and stored.task.queue != wanted.task.queue and self._server.store.auth.enabled:
+            stored = None  # it may be another team's
         now, offset = self._server.log_time(), read_offset(self._server.store)
         wanted.next_ms = first_time(wanted, stored, now // MILLISECOND, offset // MILLISECOND)
 
@@ -196,12 +199,6 @@ class TaskService:
 
         rpc.add_calls(f"/kvstore.v1.Tasks/{method}", received)
 
-    def _may_list_all(self, call: Call) -> Identity:
-        """Raise KvError unless the caller may see all task queues. Subscriptions and built-in jobs are not covered."""
-        who = self.identify(call)
-        check(self._server.store.auth.refuse_read(who, QUEUE_KEYS, schema.after(QUEUE_KEYS)))
-        return who
-
     def _may_get(self, who: Identity, status: pb.TaskStatus) -> KvError | None:
         refused = refuse_task(self._server.store.auth, who, status.task, self._server.store)
         return refused or (PRUNED.fresh() if status.is_pruned else None)
@@ -211,10 +208,12 @@ class TaskService:
 
     async def _get(self, call: Call, request: pb.TaskGetRequest) -> None:
         await self._server.linearizable()
+        login = Login(self._server.auth, call)
+        if not request.is_exact:
+            request.id = id_to_read(self._server.store, login.identity(), request.id, request.HasField("is_exact"))
         status = read_status(self._server.store, request.id)
         if status is None:
             raise NO_TASK.fresh()
-        login = Login(self._server.auth, call)
         check(self._may_get(login.identity(), status))
         if status.state in _ENDED or not request.wait:
             self.reply(call, pb.TaskGetResponse(status=status))
@@ -227,7 +226,7 @@ class TaskService:
     async def _journal(self, call: Call, request: pb.TaskJournalRequest) -> None:
         await self._server.linearizable()
         store = self._server.store
-        rows = TaskRows(store)
+        rows, request.id = TaskRows(store), id_to_read(store, self.identify(call), request.id)
         head = read_head(rows, request.id)
         if head is None or store.auth.enabled:
             queue = queue_of(rows, request.id)
@@ -253,33 +252,21 @@ class TaskService:
 
     async def _schedules(self, call: Call, request: pb.TaskSchedulesRequest) -> None:
         await self._server.linearizable()
-        who = self.identify(call) if request.owner or request.name else self._may_list_all(call)
-        store = self._server.store
-        if store.auth.enabled:
-            check(store.auth.refuse_stale(who))
-        found: list[pb.TaskSchedule] = []
-        after, size, budget = request.after, 0, store.budget()
-        while (page := list_schedules(store, after, PAGE_TASKS)) and size < PAGE_BYTES:
-            owned = [one for one in page if request.owner in ("", one.owner) and request.name in ("", one.name)]
-            if request.name and owned:
-                check(refuse_queue(store.auth, who, owned[0].task.queue))
-            visible = [one for one in owned if refuse_queue(store.auth, who, one.task.queue) is None]
-            found += visible
-            size += sum([schedule.ByteSize() for schedule in visible])
-            after = page[-1].name
-            if request.owner or request.name:
-                await budget.pause_if_spent()
+        store, who = self._server.store, self.identify(call)
+        check((table := store.auth).refuse_stale(who))
+        found, more = await visible_schedules(store, who, request)
+        check_unchanged(self._server, table)
         offset_ms = read_offset(store) // MILLISECOND
         for schedule in found:
             schedule.next_ms = schedule.next_ms and schedule.next_ms - offset_ms
-        self.reply(call, pb.TaskSchedulesResponse(schedules=found, more=bool(page)))
+        self.reply(call, pb.TaskSchedulesResponse(schedules=found, more=more))
 
     async def _queues(self, call: Call, request: pb.TaskQueuesRequest) -> None:
         await self._server.linearizable()
         table, ledger = self._server.store.auth, self._server.tasks.ledger
         if len(request.names) > QUEUES_MAX:
             raise bad_request(f"{len(request.names)} names of queues; at most {QUEUES_MAX} are allowed")
-        who = self.identify(call) if request.names else self._may_list_all(call)
+        check(table.refuse_stale(who := self.identify(call)))
         for name in request.names:
             check(refuse_queue(table, who, name))
         known = ledger.queues.keys() | (ledger.usage.stored if request.with_finished else ())

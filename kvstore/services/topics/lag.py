@@ -5,7 +5,7 @@ continues where the previous one stopped. So a count may be too low for a while.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Final, final
@@ -46,13 +46,13 @@ class LagMeter:
         self._counts: dict[str, _Count] = {}  # by the name of the subscription
         self._measuring = asyncio.Lock()
 
-    async def measure(self, after: str = "", limit: int | None = None) -> list[Subscription]:
+    async def measure(self, is_listed: Callable[[str], bool] = bool, limit: int | None = None) -> list[Subscription]:
         """Return the subscriptions of both kinds in order of their names, with their offset, backlog and consumers."""
         store, ledger = self._server.store, self._server.tasks.ledger
         sources = {one.name: one for one in await unregistered(store, ledger)}
         sources.update({one.name: one for one in ledger.sources.values()})
         self._counts = {name: count for name, count in self._counts.items() if name in sources}
-        found = [self._copy(sources[name]) for name in sorted([name for name in sources if name > after])[:limit]]
+        found = [self._copy(sources[name]) for name in sorted(filter(is_listed, sources))[:limit]]
         budget = store.budget()
         for one in found:
             if one.is_ordered:

@@ -4,10 +4,9 @@ import asyncio
 from functools import partial
 from typing import Any, Final, final
 
-from kvstore.auth.table import Identity
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.key_ranges import range_bounds
-from kvstore.common.reserved import SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, NAME_BYTES_MAX, message_prefixes
 from kvstore.common.topics import foreign_syntax, pattern_prefix
 from kvstore.errors import FUTURE_REVISION, NO_SPACE, KvError
@@ -23,7 +22,7 @@ from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.members.features import CONSUMER_GROUPS
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.server import KvServer
-from kvstore.services.permissions import check
+from kvstore.services.permissions import check, check_unchanged
 from kvstore.services.tasks.checks import bad_request, check_early, check_name, check_size
 from kvstore.services.tasks.service import TaskService
 from kvstore.services.topics import dispatch
@@ -31,7 +30,7 @@ from kvstore.services.topics.lag import LagMeter
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
 from kvstore.state.tasks.consumer_groups import NO_SUBSCRIPTION, OPTIONS, updated
-from kvstore.state.tasks.permissions import refuse, refuse_change, refuse_work_guarded
+from kvstore.state.tasks.permissions import refuse, refuse_change, refuse_queue, refuse_work_guarded
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import SECOND
@@ -245,19 +244,17 @@ class SubscriptionService:
 
     async def _list(self, call: Call, request: pb.TaskSubscriptionsRequest) -> None:
         await self._server.linearizable()
-        self._may_list(call)
-        found = await self._lag.measure(request.after, PAGE + 1)
-        who, table = self._may_list(call), self._server.store.auth  # check again, since measuring takes time
+        table, who = self._server.store.auth, self._tasks.identify(call)
+        check(table.refuse_stale(who))
+        found = await self._lag.measure(
+            lambda name: name > request.after and refuse_queue(table, who, SUBSCRIPTION_QUEUE + name) is None, PAGE + 1
+        )
+        check_unchanged(self._server, table)
         for one in found:
             if table.refuse_read(who, one.key, one.range_end) is not None:
                 one.key, one.range_end, one.pattern, one.unread = b"", b"", "", 0
                 one.ClearField("deferred")  # this field holds digests of keys, from which the keys could be guessed
         self._tasks.reply(call, pb.TaskSubscriptionsResponse(subscriptions=found[:PAGE], more=len(found) > PAGE))
-
-    def _may_list(self, call: Call) -> Identity:
-        who = self._tasks.identify(call)
-        check(self._server.store.auth.refuse_read(who, SUBSCRIPTION_KEYS, schema.after(SUBSCRIPTION_KEYS)))
-        return who
 
 
 def fill_in(wanted: Subscription) -> None:

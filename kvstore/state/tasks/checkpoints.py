@@ -91,6 +91,8 @@ def append(
     tasks.journals.append(wanted.id, head, entry, now)
     response = TaskCompleteResponse(completed=True, number=entry.number, time_ms=entry.time_ms)
     if wanted.tasks:
+        if entry.kind == JournalEntry.CHILD and wanted.tasks[0].id.startswith(QUALIFIED_ID):
+            response.child_id = wanted.tasks[0].id
         response.duplicates.extend(create_following(tasks, wanted.tasks, now))
     if held.losses or held.excused != held.attempt - 1 or held.task.late:
         # The run has made progress, so its earlier failures and its start timeout no longer count.
@@ -105,7 +107,9 @@ def _adopt(tasks: Lifecycle, wanted: TaskCompleteRequest, head: JournalHead) -> 
     if depth > DEPTH_MAX:
         raise TOO_DEEP.fresh()
     for task in wanted.tasks:
-        # The worker knows its child by the id that it has chosen, so a qualified id would be of no use to it.
-        if tasks.is_known(task.id) or task.id.startswith(QUALIFIED_ID) or tasks.unique_key_owner(task):
+        is_qualified = task.id.startswith(QUALIFIED_ID)
+        if tasks.is_known(task.id) or (is_qualified and not tasks.has_index) or tasks.unique_key_owner(task):
             raise CHILD_EXISTS.fresh()
+        if is_qualified:
+            wanted.checkpoint.entry.data = task.id.encode()
         task.parent.CopyFrom(TaskParent(id=wanted.id, serial=head.serial, key=wanted.checkpoint.entry.key, depth=depth))

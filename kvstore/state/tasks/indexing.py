@@ -7,6 +7,7 @@ from typing import Final
 
 from kvstore.mvcc import schema
 from kvstore.pb.tasks_pb2 import BLOCKED, DELAYED, FAILED, WAITING, TaskSchedule, TasksIndex
+from kvstore.state.tasks.aliases import count_alias
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.index import TASK_BYTES, listing_of, write_rows
 from kvstore.state.tasks.lifecycle import Lifecycle
@@ -52,6 +53,7 @@ def _index_task(tasks: Lifecycle, id_: str, now: int) -> None:
         return
     task = read_task(tasks.rows, id_)
     size = task.ByteSize()
+    count_alias(tasks.rows, task, 1)
     task.submitted = (end.time if end is not None else delivery.since if delivery is not None else 0) or now
     definition = task.SerializeToString()
     tasks.rows.put_large(TASKS + id_.encode(), definition)

@@ -31,6 +31,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskState,
 )
 from kvstore.state import cluster_time
+from kvstore.state.tasks.aliases import count_alias
 from kvstore.state.tasks.consumer_groups import (
     KEEP_MESSAGE_MS,
     is_subscription,
@@ -154,6 +155,7 @@ class Lifecycle:
         is_indexed = self.has_index and not is_subscription(queue)
         if is_indexed:
             self.note_if_empty()
+            count_alias(self.rows, task, 1)
             task.submitted = totals.submitted = max(now, totals.submitted + 1)  # orders the tasks of one entry
         definition = task.SerializeToString()
         self.rows.put_large(TASKS + id_.encode(), definition)
@@ -415,6 +417,7 @@ class Lifecycle:
         size = self.rows.delete_large(TASKS + task.id.encode(), task.ByteSize())
         self.ledger.totals.bytes -= size + TASK_BYTES
         if task.submitted:
+            count_alias(self.rows, task, -1)
             self.ledger.usage.add(task.queue, -size - TASK_BYTES)
 
     def delete_journal(self, serial: str, now: int) -> None:

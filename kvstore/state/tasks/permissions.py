@@ -115,12 +115,15 @@ def refuse_guarded(
 
 
 def refuse_work_guarded(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
-    """Like `refuse_work`, but a consumer also needs write permission, since it takes messages from other consumers."""
+    """Like `refuse_work`, but a consumer also needs write permission, since it takes messages from other consumers.
+
+    With the setting `workers_need_write`, so does every worker.
+    """
     distinct = list(dict.fromkeys(queues))
     refused = refuse_work(table, distinct, who, ledger)
     for queue in distinct:
         refused = refused or _refuse_jobs(table, who, queue)
-        if is_subscription(queue):
+        if is_subscription(queue) or table.workers_need_write:
             refused = refused or table.refuse_write(who, permission_key(queue))
     return refused
 

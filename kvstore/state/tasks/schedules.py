@@ -1,6 +1,7 @@
 """Schedules: recurring tasks.
 
     s NAME                -> TaskSchedule
+    s NAME 0x01 QUEUE     -> TaskSchedule      another queue had a schedule with this name first (ids.py)
 
 Apply does not evaluate cron expressions, because members may have different time zone data. The member that proposes a
 schedule, or proposes that it is due, includes the next run time (server/tasks/cron.py).
@@ -21,11 +22,21 @@ from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row, timer_time
 NO_SCHEDULE: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such schedule")
 TIMER: Final = b"s"  # the timer kind of schedules
 SCHEDULES: Final = b"s"
+_SEPARATOR: Final = "\x01"  # names are printable, so none contains it
 _COUNT_MAX: Final = 2**64 - 1  # caps `skipped`, which earlier releases let a client set to any number
 
 
 def _row(name: str) -> bytes:
     return SCHEDULES + name.encode()
+
+
+def stored_name(name: str, queue: str) -> str:
+    """Return the name under which a schedule is stored if its own is taken. It sorts right after its own."""
+    return name + _SEPARATOR + queue
+
+
+def given_name(stored: str) -> str:
+    return stored.partition(_SEPARATOR)[0]
 
 
 def read_schedule(rows: TaskRows, name: str) -> TaskSchedule | None:
@@ -63,14 +74,17 @@ class Schedules:
         if found is not None and found.owner != owner:
             origin = f"belongs to the app {found.owner}" if found.owner else "was not declared by an app"
             raise KvError(
-                Code.FAILED_PRECONDITION, f"kvstore: the schedule {name} {origin}; delete it, or choose another name"
+                Code.FAILED_PRECONDITION,
+                f"kvstore: the schedule {given_name(name)} {origin}; delete it, or choose another name",
             )
         return found
 
     def check_unchanged(self, name: str, timer: int) -> None:
         found = self.get(name)
         if found is None or found.timer != timer:
-            raise KvError(Code.FAILED_PRECONDITION, f"kvstore: the schedule {name} has changed since it was read")
+            raise KvError(
+                Code.FAILED_PRECONDITION, f"kvstore: the schedule {given_name(name)} has changed since it was read"
+            )
 
     def set(self, wanted: TaskSchedule) -> None:
         """Create or replace a schedule."""
@@ -78,6 +92,8 @@ class Schedules:
         if before is not None:
             self._remove(before)
             wanted.last_id, wanted.skipped, wanted.owner = before.last_id, before.skipped, before.owner
+        if _SEPARATOR in wanted.name:  # the schedule may have moved to another queue
+            wanted.name = stored_name(given_name(wanted.name), wanted.task.queue)
         self._ledger.totals.schedules += 1
         self._write(wanted)
 
@@ -93,7 +109,7 @@ class Schedules:
         if schedule is None or timer != timer_row(schedule.next_ms * MILLISECOND, schedule.timer):
             return None
         at = datetime.fromtimestamp((timer_time(timer) - time_offset(self._rows)) // 1_000_000_000, UTC)
-        task = Task()
+        task, name = Task(), given_name(name)
         task.CopyFrom(schedule.task)
         task.id = f"{name}@{at:%Y-%m-%dT%H:%M:%SZ}"
         if not schedule.may_overlap:

@@ -8,6 +8,7 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import FAILED, JournalEntry, JournalHead, Task
+from kvstore.state.tasks.ids import id_to_change
 from kvstore.state.tasks.journals import NOT_A_RUN, SIGNAL_BYTES_MAX, SIGNALS_MAX
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.permissions import refuse_change
@@ -18,7 +19,10 @@ from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, queue_of, read_end
 def check(tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task], succeeded: bool, ops: list[AnyOp]) -> None:
     """Raise KvError unless all signals can be sent. `wanted` are the tasks that the request submits if it succeeds."""
     by_run: dict[str, list[SignalRequest]] = {}
+    submitted = {task.id for task in wanted}
     for signal in signals_in(ops):
+        if tasks.has_index and not signal.is_exact and signal.id not in submitted:
+            signal.id = id_to_change(tasks.rows, group.auth.table, group.user, signal.id)
         by_run.setdefault(signal.id, []).append(signal)
     if sum(map(len, by_run.values())) > TASKS_MAX:  # waking a run costs about as much as creating a task
         raise KvError(Code.INVALID_ARGUMENT, f"kvstore: a transaction can send at most {TASKS_MAX} signals")

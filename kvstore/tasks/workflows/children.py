@@ -64,6 +64,7 @@ class Child(Generic[R]):
     async def signal(self, name: str, value: object = None, *, kind: Any = None) -> None:
         """Send a signal to the child, exactly once. The arguments and errors are those of `Handle.signal`."""
         operation = txn.signal(self.id, name, value, kind=kind)
+        operation.is_exact = True
 
         async def send() -> None:
             current()._append(operation)

@@ -149,6 +149,8 @@ class Journal:
         response = await self.store.write(checkpoint, txn, tasks)
         if response.number == self.seen + 1:
             entry.number, entry.time_ms = response.number, response.time_ms
+            if response.child_id:
+                entry.data = response.child_id.encode()
             self._add(entry)
         elif response.completed:
             await self.refresh(response.number or None)

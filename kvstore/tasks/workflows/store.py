@@ -58,12 +58,12 @@ class Store:
 
     async def cancel_child(self, id_: str) -> None:
         with suppress(errors.NotFound, errors.PermissionDenied):
-            await self._retry(lambda: self._tasks.cancel(id_))
+            await self._retry(lambda: self._tasks.cancel(id_, exact=True))
 
     async def resume_child(self, id_: str) -> None:
         if (await self._retry(lambda: self._tasks.get(id_))).parent != self.id:
             raise errors.NotFound("another task has taken its id")
-        await self._retry(lambda: self._tasks.retry(id_, confirmed=True))
+        await self._retry(lambda: self._tasks.retry(id_, confirmed=True, exact=True))
 
     async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
         reason = ""

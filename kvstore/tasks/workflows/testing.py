@@ -186,7 +186,7 @@ class _Cluster:
         found = [KeyValue(value=self.keys[key], mod_revision=self._revision(key))] if key in self.keys else []
         return GetResult.of(RangeResponse(kvs=found))
 
-    async def cancel(self, id_: str) -> None:
+    async def cancel(self, id_: str, *, exact: bool) -> None:
         if self.journals[id_]:
             self._notify(id_, Kind(kind=Kind.CANCEL))
         elif id_ in self.due:

@@ -36,6 +36,7 @@ from kvstore.pb import tasks_pb2 as tasks
 from kvstore.pb import v3election_pb2 as election
 from kvstore.pb import v3lock_pb2 as lock
 from kvstore.pb.auth_pb2 import Permission
+from kvstore.pb.command_pb2 import AccessSettings
 
 END: Final = b"\xff" * 8  # sorts after all keys in use
 SECONDS: Final = 60.0  # the deadline of each call, which only a hanging call reaches
@@ -256,7 +257,6 @@ QUOTAS: Final = quota_pb2_grpc.QuotasStub
 TASKS: Final = tasks_pb2_grpc.TasksStub
 QUEUE: Final = b"kvstore/tasks/q"  # permissions for this key govern the queue q
 SUBSCRIPTION: Final = b"kvstore/subscriptions/s"  # permissions for this key govern the subscription s
-EVERY_QUEUE: Final = (b"kvstore/tasks/", b"kvstore/tasks0")
 NEW_TASK: Final = tasks.Task(queue="q")
 NEW_RUN: Final = tasks.Task(queue="q", is_workflow=True)
 
@@ -357,7 +357,9 @@ def keys_cases() -> list[Case]:
     find = _unary(keys_pb2_grpc.KeysStub, "FindTtl", keys_pb2.FindTtlRequest(key=b"k2", range_end=b"k8"))
     cases = [Case("/kvstore.v1.Keys/FindTtl", "range", (("r", b"k2", b"k8"),), find)]
     topics = _unary(keys_pb2_grpc.KeysStub, "Topics", keys_pb2.TopicsRequest())
-    cases.append(Case("/kvstore.v1.Keys/Topics", "all", (("r", b"kvstore/topics/", b"kvstore/topics0"),), topics))
+    cases.append(Case("/kvstore.v1.Keys/Topics", "all", (), topics))
+    leases = _unary(keys_pb2_grpc.KeysStub, "Leases", pb.LeaseLeasesRequest())
+    cases.append(Case("/kvstore.v1.Keys/Leases", "", (), leases))
     cases.append(Case("/kvstore.v1.Keys/PutMany", "one put", (write,), _put_many))
     cases.append(Case("/kvstore.v1.Keys/Txn", "signal", (point("w", QUEUE),), _signal))
     for number, (rpc, name, request, needs) in enumerate(ops):
@@ -472,6 +474,8 @@ def admin_cases() -> list[Case]:
         Case("/kvstore.v1.Quotas/Set", "", ROOT, _unary(QUOTAS, "Set", SET_QUOTA)),
         Case("/kvstore.v1.Quotas/Remove", "", ROOT, _unary(QUOTAS, "Remove", REMOVE_QUOTA)),
         Case("/kvstore.v1.Peers/Time", "", ANY, _unary(PEERS, "Time", peer_pb2.TimeRequest())),
+        Case("/kvstore.v1.Peers/Access", "", ANY, _unary(PEERS, "Access", peer_pb2.AccessRequest())),
+        Case("/kvstore.v1.Peers/SetAccess", "", ROOT, _unary(PEERS, "SetAccess", AccessSettings())),
         Case("/kvstore.v1.Peers/List", "", ANY, _unary(PEERS, "List", peer_pb2.ListPeersRequest())),
         Case("/kvstore.v1.History/Budget", "", ANY, _unary(HISTORY, "Budget", history_pb2.HistoryBudgetRequest())),
         Case("/kvstore.v1.History/Digest", "", ALL_KEYS, _unary(HISTORY, "Digest", DIGEST)),
@@ -578,7 +582,7 @@ def task_cases() -> list[Case]:
 
         return Case(f"/kvstore.v1.Tasks/{rpc}", "of a task", needs, call)
 
-    write, read, read_all = point("w", QUEUE), point("r", QUEUE), ("r", *EVERY_QUEUE)
+    write, read = point("w", QUEUE), point("r", QUEUE)
     put = pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(key=b"k1"))])
     schedule = tasks.TaskSchedule(name="s", every_ms=3_600_000, task=tasks.Task(queue="q"))
 
@@ -602,7 +606,7 @@ def task_cases() -> list[Case]:
         request = tasks.TaskWorkRequest(worker=lease.ID, queues=[queue])
         return await _asked(TASKS, "Work", request)(channel, metadata, side)
 
-    move, every_place = point("w", SUBSCRIPTION), ("r", b"kvstore/subscriptions/", b"kvstore/subscriptions0")
+    move = point("w", SUBSCRIPTION)
     put_foreign = pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(key=b"zz"))])
     return [
         case("Submit", "plain", (write,), tasks.TaskSubmitRequest(tasks=[NEW_TASK])),
@@ -622,15 +626,15 @@ def task_cases() -> list[Case]:
         of_a_task("Get", (read,), tasks.TaskGetRequest),
         of_a_task("Journal", (read,), tasks.TaskJournalRequest, NEW_RUN),
         case("List", "one queue", (read,), tasks.TaskListRequest(queue="q")),
-        case("List", "all", (read_all,), tasks.TaskListRequest()),
+        case("List", "all", (), tasks.TaskListRequest()),
         case("List", "newest first", (), tasks.TaskListRequest(newest_first=True)),
         case("Names", "", (), tasks.TaskNamesRequest()),
-        case("Queues", "", (read_all,), tasks.TaskQueuesRequest()),
+        case("Queues", "", (), tasks.TaskQueuesRequest()),
         case("SetQueue", "", ROOT, tasks.TaskSetQueueRequest(name="q")),
-        case("Schedules", "", (read_all,), tasks.TaskSchedulesRequest()),
+        case("Schedules", "", (), tasks.TaskSchedulesRequest()),
         case("SetSchedule", "", (write,), tasks.TaskSetScheduleRequest(schedule=schedule)),
         Case("/kvstore.v1.Tasks/DeleteSchedule", "", (write,), delete_schedule),
-        case("Subscriptions", "", (every_place,), tasks.TaskSubscriptionsRequest()),
+        case("Subscriptions", "", (), tasks.TaskSubscriptionsRequest()),
         case("SetSubscription", "of own keys", (move, point("r", b"k1")), of_keys(b"k1")),
         case("SetSubscription", "of foreign keys", (move, point("r", b"zz")), of_keys(b"zz")),
         Case("/kvstore.v1.Tasks/DeleteSubscription", "", (move,), delete_subscription),

@@ -3,8 +3,8 @@
 from typing import Any, Final
 
 from kvstore.client import txn as ops
+from kvstore.pb import history_pb2, keys_pb2, peer_pb2
 from kvstore.pb import history_pb2 as history
-from kvstore.pb import keys_pb2
 from kvstore.pb import rpc_pb2 as rpc
 from kvstore.pb import v3election_pb2 as election
 from kvstore.pb import v3lock_pb2 as lock
@@ -118,7 +118,19 @@ def find_ttl(world: World, user: User) -> Request:
 
 
 def topics(world: World, user: User) -> Request:
-    return Request("Keys/Topics", keys_pb2.TopicsRequest(), user.may_read(b"kvstore/topics/", b"kvstore/topics0"))
+    return Request("Keys/Topics", keys_pb2.TopicsRequest(), user.exists)
+
+
+def list_readable(world: World, user: User) -> Request:
+    keys: Any = {"key": b"\0", "range_end": b"\0", "only_readable": True}
+    messages = {
+        "Keys/Leases": rpc.LeaseLeasesRequest(),
+        "Peers/Access": peer_pb2.AccessRequest(),
+        "History/Read": history_pb2.ReadHistoryRequest(**keys),
+        "History/StateAt": history_pb2.StateAtRequest(**keys),
+        "History/Diff": history_pb2.DiffRequest(**keys, from_revision=1),
+    }
+    return Request(*world.rng.choice(list(messages.items())), user.exists)
 
 
 def grant_lease(world: World, user: User) -> Request:
@@ -195,6 +207,7 @@ WEIGHTS: Final = {
     txn: 3,
     use_ttl: 3,
     find_ttl: 0.5,
+    list_readable: 3,
     topics: 0.2,
     grant_lease: 4,
     revoke_lease: 1.5,

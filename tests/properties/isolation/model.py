@@ -83,6 +83,9 @@ class User:
     def may_write_queue(self, queue: str) -> bool:
         return self.is_root if is_cluster_queue(queue) else self.may_write(queue_key(queue))
 
+    def may_use_queue(self, queue: str) -> bool:
+        return self.may_read_queue(queue) or self.may_write_queue(queue)
+
     def may_see(self, task: Task) -> bool:
         """Return whether the user may see the task. For a message, they must also be able to read the changed key."""
         return self.may_read_queue(task.queue) and (not is_subscription(task.queue) or self.may_read(task.payload))

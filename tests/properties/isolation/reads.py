@@ -5,7 +5,7 @@ from typing import Any
 
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.kv_pb2 import KeyValue
-from tests.properties.isolation.model import User
+from tests.properties.isolation.model import User, is_subscription
 from tests.properties.isolation.world import MARKER, Call, Finding, World
 
 
@@ -29,6 +29,34 @@ def check_response(world: World, call: Call, response: Any) -> None:
             raise Finding(f"{call} received a {type(part).__name__} after its user or permission was gone")
     if isinstance(response, pb.TaskListResponse):
         _check_listing(world, call, response)
+    _check_list(world, call, response)
+
+
+def _check_list(world: World, call: Call, response: Any) -> None:
+    """Check that a list has exactly what the user may see."""
+    state, user, request = world.state, call.user, call.request.message
+    listed: list[Any]
+    expected: list[Any]
+    match call.request.method:
+        case "Tasks/Schedules":
+            listed = [(one.name, one.task.queue) for one in response.schedules]
+            wanted = [key for key, one in state.schedules.items() if request.owner in ("", one.owner)]
+            expected = [key for key in wanted if request.name in ("", key[0]) and user.may_read_queue(key[1])]
+        case "Tasks/Subscriptions":
+            listed = [one.name for one in response.subscriptions]
+            expected = [one.name for queue, one in state.subscriptions.items() if user.may_read_queue(queue)]
+        case "Keys/Topics":
+            listed = list(response.names)
+            paths = [key.split(b"/") for key in state.keys if key.startswith(b"kvstore/topics/") and user.may_read(key)]
+            expected = list({path[2] for path in paths})
+        case "Keys/Leases":
+            listed = [one.ID for one in response.leases if state.keys_of(one.ID) and one.ID not in world.owners]
+            leased = [lease for lease in state.leases if state.keys_of(lease) and lease not in world.owners]
+            expected = [lease for lease in leased if all(map(user.may_read, state.keys_of(lease)))]
+        case _:
+            return
+    if sorted(listed) != sorted(expected) or getattr(response, "more", False):
+        raise Finding(f"{call} listed {listed} instead of {expected}")
 
 
 def one_line(message: Any) -> str:
@@ -66,7 +94,8 @@ def _check_listing(world: World, call: Call, response: pb.TaskListResponse) -> N
     """
     request = call.request.message
     visible = [id_ for id_, status in world.state.tasks.items() if call.user.may_see(status.task)]
-    if response.after and response.after not in visible:
+    cursor = response.after.partition("/")[2] if request.newest_first else response.after
+    if cursor and cursor not in visible:
         raise Finding(f"{call} received the cursor {response.after}, a task that the user may not see")
     expected = [
         id_
@@ -74,5 +103,20 @@ def _check_listing(world: World, call: Call, response: pb.TaskListResponse) -> N
         if id_.startswith(request.prefix) and request.queue in ("", world.state.tasks[id_].task.queue)
     ]
     listed = [status.task.id for status in response.tasks]
+    if request.newest_first:  # such a list has only those messages that are dead letters
+        tasks = world.state.tasks
+        expected = [
+            id_ for id_ in expected if not is_subscription(tasks[id_].task.queue) or tasks[id_].state == pb.FAILED
+        ]
+        if not set(listed) <= set(expected) or len(listed) != len(expected[: request.limit]):
+            raise Finding(f"{call} listed {listed} of {expected}")
+        return
+    # A list of all of a user's tasks may omit the cancelled messages of a deleted subscription.
+    left_over = {
+        id_
+        for id_ in expected
+        if is_subscription(queue := world.state.tasks[id_].task.queue) and queue not in world.state.subscriptions
+    }
+    expected = [id_ for id_ in expected if id_ in listed or id_ not in left_over]
     if listed != expected[: request.limit]:
         raise Finding(f"{call} listed {listed} instead of {expected[: request.limit]}")

@@ -7,9 +7,7 @@ from kvstore.client import txn
 from kvstore.pb import tasks_pb2 as pb
 from tests.properties.isolation import key_requests
 from tests.properties.isolation.model import (
-    QUEUE_KEYS,
     RESERVED_IDS,
-    SUBSCRIPTION_KEYS,
     SUBSCRIPTION_QUEUES,
     User,
     is_subscription,
@@ -224,7 +222,12 @@ def cancel_or_retry(world: World, user: User) -> Request:
             method, message = "Tasks/Cancel", pb.TaskCancelRequest(id=task.id, dismiss=True)
     allowed = user.may_write_queue(task.queue)
     is_open_question = allowed and is_subscription(task.queue) and not user.may_see(task)
-    return Request(method, message, None if is_open_question else allowed)
+    return Request(method, message, None if is_open_question or has_namesake(world, task) else allowed)
+
+
+def has_namesake(world: World, task: pb.Task) -> bool:
+    """Return whether the task's id may find another task. Then only the effects and the response are checked."""
+    return any(id_.startswith(RESERVED_IDS) and id_.split("/", 3)[-1] == task.id for id_ in world.state.tasks)
 
 
 def get(world: World, user: User) -> Request:
@@ -232,6 +235,8 @@ def get(world: World, user: User) -> Request:
         return submit(world, user)
     task = world.pick(world.state.tasks.values(), lambda status: user.may_read_queue(status.task.queue)).task
     message = pb.TaskGetRequest(id=task.id, wait=world.chance(0.5))
+    if has_namesake(world, task):
+        return Request("Tasks/Get", pb.TaskGetRequest(id=task.id), None)
     if not message.wait and len(world.state.tasks) % 2:
         return Request("Tasks/Journal", pb.TaskJournalRequest(id=task.id), user.may_read_queue(task.queue))
     return Request("Tasks/Get", message, user.may_see(task), lambda: user.may_see(task))
@@ -246,7 +251,7 @@ def list_tasks(world: World, user: User) -> Request:
         message.prefix = world.rng.choice(["one/", "two/", "t", "group", "audit/", "mail/", RESERVED_IDS])
         return Request("Tasks/List", message, user.exists)
     if kind == "all":
-        return Request("Tasks/List", message, user.may_read(*prefix(QUEUE_KEYS)))
+        return Request("Tasks/List", message, user.exists)
     message.queue = world.pick([*QUEUES, *CONSUMED, *_cluster_queues(world)], user.may_read_queue)
     allowed = user.may_read_queue(message.queue)
     source = world.state.subscriptions.get(message.queue)
@@ -255,35 +260,34 @@ def list_tasks(world: World, user: User) -> Request:
 
 
 def list_others(world: World, user: User) -> Request:
-    method, message, keys = world.rng.choice(
+    method, message = world.rng.choice(
         [
-            ("Tasks/Queues", pb.TaskQueuesRequest(), QUEUE_KEYS),
-            ("Tasks/Schedules", pb.TaskSchedulesRequest(), QUEUE_KEYS),
-            ("Tasks/Subscriptions", pb.TaskSubscriptionsRequest(), SUBSCRIPTION_KEYS),
+            ("Tasks/Queues", pb.TaskQueuesRequest()),
+            ("Tasks/Names", pb.TaskNamesRequest()),
+            ("Tasks/Schedules", pb.TaskSchedulesRequest()),
+            ("Tasks/Subscriptions", pb.TaskSubscriptionsRequest()),
         ]
     )
-    return Request(method, message, user.may_read(*prefix(keys)))
+    return Request(method, message, user.exists)
 
 
 def find_schedules(world: World, user: User) -> Request:
     if world.chance(0.5):
         return Request("Tasks/Schedules", pb.TaskSchedulesRequest(owner=world.rng.choice(OWNERS)), user.exists)
-    name = world.rng.choice(SCHEDULES)
-    found = world.state.schedules.get(name)
-    allowed = user.exists if found is None else user.may_read_queue(found.task.queue)
-    return Request("Tasks/Schedules", pb.TaskSchedulesRequest(name=name), allowed)
+    return Request("Tasks/Schedules", pb.TaskSchedulesRequest(name=world.rng.choice(SCHEDULES)), user.exists)
 
 
 def change_schedule(world: World, user: User) -> Request:
     name, owner = world.rng.choice(SCHEDULES), world.rng.choice(["", *OWNERS])
-    old = world.state.schedules.get(name)
-    may_remove = None if old is None else user.may_write_queue(old.task.queue)
     if world.chance(0.3):
+        queues = [queue for one, queue in world.state.schedules if one == name and user.may_use_queue(queue)]
+        may_remove = user.may_write_queue(queues[0]) if len(queues) == 1 else None if queues else False
         return Request("Tasks/DeleteSchedule", pb.TaskDeleteScheduleRequest(name=name, owner=owner), may_remove)
     task = _new_task(world, user, keep_ms=1000, start_timeout_ms=2000)
     schedule = pb.TaskSchedule(name=name, every_ms=3000, task=task, may_overlap=world.chance(0.8))
-    allowed = may_remove is not False and user.may_submit(task)
-    return Request("Tasks/SetSchedule", pb.TaskSetScheduleRequest(schedule=schedule, owner=owner), allowed)
+    return Request(
+        "Tasks/SetSchedule", pb.TaskSetScheduleRequest(schedule=schedule, owner=owner), user.may_submit(task)
+    )
 
 
 def change_subscription(world: World, user: User) -> Request:

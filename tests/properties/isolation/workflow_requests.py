@@ -12,12 +12,18 @@ def signal(world: World, user: User) -> Request:
     message = KeysTxnRequest()
     wanted = SignalRequest(id=task.id, name="go", data=task_requests._text_about(world, task))
     message.success.add(request_signal=wanted)
-    return Request("Keys/Txn", message, user.may_write_queue(task.queue))
+    return Request(
+        "Keys/Txn", message, None if task_requests.has_namesake(world, task) else user.may_write_queue(task.queue)
+    )
 
 
 def journal(world: World, user: User) -> Request:
     task = world.pick(world.state.tasks.values(), lambda status: user.may_read_queue(status.task.queue)).task
-    return Request("Tasks/Journal", pb.TaskJournalRequest(id=task.id), user.may_read_queue(task.queue))
+    return Request(
+        "Tasks/Journal",
+        pb.TaskJournalRequest(id=task.id),
+        None if task_requests.has_namesake(world, task) else user.may_read_queue(task.queue),
+    )
 
 
 def checkpoint(world: World, user: User) -> Request:

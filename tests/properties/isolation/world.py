@@ -32,7 +32,7 @@ class State:
     keys: dict[bytes, KeyValue] = field(default_factory=dict)
     leases: list[int] = field(default_factory=list)
     tasks: dict[str, pb.TaskStatus] = field(default_factory=dict)
-    schedules: dict[str, pb.TaskSchedule] = field(default_factory=dict)
+    schedules: dict[tuple[str, str], pb.TaskSchedule] = field(default_factory=dict)  # by name and queue
     subscriptions: dict[str, pb.Subscription] = field(default_factory=dict)  # by queue
     paused: list[str] = field(default_factory=list)
     revision: int = 0
@@ -44,6 +44,8 @@ class State:
         leases = await member.call("Lease/LeaseLeases", rpc.LeaseLeasesRequest())
         tasks = await member.call("Tasks/List", pb.TaskListRequest(limit=1000))
         schedules = await member.call("Tasks/Schedules", pb.TaskSchedulesRequest())
+        for schedule in schedules.schedules:
+            schedule.qualified_name = ""  # it changes when a namesake comes or goes
         subscriptions = await member.call("Tasks/Subscriptions", pb.TaskSubscriptionsRequest())
         queues = await member.call("Tasks/Queues", pb.TaskQueuesRequest())
         assert not tasks.more, "the run has made more tasks than fit on a page"
@@ -51,7 +53,7 @@ class State:
             {kv.key: kv for kv in keys.kvs},
             sorted(lease.ID for lease in leases.leases),
             {status.task.id: status for status in tasks.tasks},
-            {schedule.name: schedule for schedule in schedules.schedules},
+            {(schedule.name, schedule.task.queue): schedule for schedule in schedules.schedules},
             {SUBSCRIPTION_QUEUES + one.name: one for one in subscriptions.subscriptions},
             [queue.name for queue in queues.queues if queue.paused],
             keys.header.revision,

@@ -89,7 +89,7 @@ async def task_retry(
     if compensated and not yes:
         _confirm_resume(compensated)
     step = int(from_step) if from_step.isdecimal() else from_step or None
-    retry = partial(session.client.tasks.retry, from_step=step, confirmed=yes or bool(compensated))
+    retry = partial(session.client.tasks.retry, exact=every, from_step=step, confirmed=yes or bool(compensated))
     await _handle_dead_letters(session, retry, "retried", ids, every)
 
 
@@ -117,7 +117,9 @@ async def task_dismiss(
     kvctl task dismiss --queue images --all
     """
     ids, _ = await _dead_letters(session, "dismiss", id_, queue, every)
-    dismiss = partial(session.client.tasks.dismiss, if_state=await dead_letter_check(session.client) if every else "")
+    dismiss = partial(
+        session.client.tasks.dismiss, exact=every, if_state=await dead_letter_check(session.client) if every else ""
+    )
     await _handle_dead_letters(session, dismiss, "dismissed", ids, every)
 
 

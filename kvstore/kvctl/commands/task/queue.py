@@ -104,7 +104,13 @@ async def task_schedule(
     time_zone: Annotated[
         str, typer.Option(help="The time zone of --cron, such as Europe/Berlin.", show_default="UTC")
     ] = "",
-    queue: Annotated[str, typer.Option(help="The queue to submit the tasks to.", show_default="default")] = "",
+    queue: Annotated[
+        str,
+        typer.Option(
+            help="The queue to submit the tasks to. It also selects among schedules with the same name.",
+            show_default="default",
+        ),
+    ] = "",
     overlap: Annotated[
         bool, typer.Option("--overlap", help="Submit a task even if the previous one has not finished.")
     ] = False,
@@ -129,7 +135,7 @@ async def task_schedule(
 
     kvctl task schedule nightly --delete
     """
-    if not task and (cron or every or time_zone or queue or overlap or workflow):
+    if not task and (cron or every or time_zone or (queue and not (paused or resume or delete)) or overlap or workflow):
         raise usage("task schedule: name the task to schedule")
     if paused + resume + delete > 1 or (delete and task):
         raise usage("task schedule: give only one of --pause, --resume and --delete, and no task with --delete")
@@ -137,7 +143,7 @@ async def task_schedule(
         raise usage("task schedule: name the schedule")
     client = session.client
     if delete:
-        await client.tasks.delete_schedule(name)
+        await client.tasks.delete_schedule(name, queue=queue)
         return
     if task:
         from kvstore.tasks.function import make_task
@@ -154,7 +160,7 @@ async def task_schedule(
             may_overlap=overlap,
         )
     elif paused or resume:
-        await client.tasks.pause_schedule(name, paused)
+        await client.tasks.pause_schedule(name, paused, queue=queue)
     found = await client.tasks.schedules(name=name)
     for schedule in found:
         show_record(session, schedule, "\t".join(_schedule_row(schedule)))

@@ -132,7 +132,7 @@ async def test_child_is_refused_if_its_queue_has_the_id_in_qualified_form(runs):
     runs.user = "root"
     await runs.submit(Task(id="c", queue="other"))
     await runs.submit(Task(id="c", queue="q"))
-    await runs.cancel("c")
-    await runs.cancel("c", dismiss=True)
+    await runs.cancel("c", is_exact=True)
+    await runs.cancel("c", is_exact=True, dismiss=True)
     with pytest.raises(KvError, match="id or unique key of the child"):
         await runs.child(run("c"))

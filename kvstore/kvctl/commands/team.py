@@ -1,0 +1,94 @@
+"""`kvctl team`: a role that owns all that begins with a team's name, and its quotas."""
+
+import re
+from typing import Annotated, Final
+
+import typer
+
+from kvstore.client.types import prefix_end
+from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
+from kvstore.kvctl.commands.quota import BYTES_MAX, COUNT_MAX, byte_limit
+from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.formats import escaped, quote
+from kvstore.kvctl.session import Session, SimpleOrJson
+
+_NAME: Final = re.compile(r"[\w-]{1,64}", re.ASCII)  # with a dot or a slash, one team's prefix could cover another's
+
+
+async def team_set(
+    session: SimpleOrJson,
+    name: Annotated[str, typer.Argument(help="The team, which is also the name of its role.")],
+    users: Annotated[
+        list[str] | None, typer.Argument(help="Existing users who get the role.", show_default=False)
+    ] = None,
+    max_bytes: Annotated[
+        str | None, typer.Option(help="Size of its keys, of its tasks, of its topics and of its subscriptions, each.")
+    ] = None,
+    max_keys: Annotated[int | None, typer.Option(min=0, max=BYTES_MAX, help="Number of its keys.")] = None,
+    max_rate: Annotated[
+        int | None, typer.Option(min=0, max=COUNT_MAX, help="Requests a second of each of USERS, on each member.")
+    ] = None,
+    max_watches: Annotated[
+        int | None,
+        typer.Option(min=0, max=COUNT_MAX, help="Open watches and streams of each of USERS, on each member."),
+    ] = None,
+) -> None:
+    """Give a team the keys under NAME/, and the queues, topics and subscriptions whose names begin with NAME and a dot.
+
+    Prints each change, and is safe to repeat. It revokes nothing, and limits that are not given stay unchanged. 0 means
+    no limit. Requires root.
+
+    Example:
+
+    kvctl team set shop ann --max-bytes 500MB --max-rate 2000
+    """
+    if not _NAME.fullmatch(name) or name in ("root", "kvstore"):
+        raise usage(f"team set: a name has 1 to 64 letters, digits, - and _, and is not root or kvstore: {name!r}")
+    has_user_limits, users = max_rate is not None or max_watches is not None, list(dict.fromkeys(users or ()))
+    if has_user_limits and not users:
+        raise usage("team set: --max-rate and --max-watches apply to users; name them after the team")
+    limit, client = None if max_bytes is None else byte_limit("team set", max_bytes), session.client
+    if missing := sorted(set(users) - set((await client.auth.user_list()).names)):
+        raise Failure(f"there is no user {escaped(missing[0])}, so nothing was changed; see `kvctl user add`")
+    prefixes = [
+        f"{name}/".encode(),
+        *[keys + f"{name}.".encode() for keys in (QUEUE_KEYS, TOPIC_KEYS, SUBSCRIPTION_KEYS)],
+    ]
+    changes: list[str] = []
+    try:
+        # Quotas come first, so that the team never has its permissions without its limits.
+        before = await client.quotas()
+        limits = {one.prefix: (one.max_bytes, one.max_keys) for one in before.prefixes}
+        for prefix in prefixes:
+            keys = max_keys if prefix == prefixes[0] else None
+            if limit is not None or keys is not None:
+                quota = await client.set_prefix_quota(prefix, max_bytes=limit, max_keys=keys)
+                if limits.get(prefix) != (quota.max_bytes, quota.max_keys):
+                    changes.append(f"set the quota of the prefix {quote(prefix)}")
+        rates = {one.user: (one.max_requests_per_second, one.max_watches) for one in before.users}
+        for user in users if has_user_limits else ():
+            own = await client.set_user_quota(user, max_requests_per_second=max_rate, max_watches=max_watches)
+            if rates.get(user) != (own.max_requests_per_second, own.max_watches):
+                changes.append(f"set the quota of the user {escaped(user)}")
+        await _grant(session, name, prefixes, users, changes)
+    except BaseException:
+        session.show({"changes": changes}, *changes)
+        raise
+    session.show({"changes": changes}, *changes or [f"the team {name} is up to date"])
+
+
+async def _grant(session: Session, role: str, prefixes: list[bytes], users: list[str], changes: list[str]) -> None:
+    """Grant only what is missing, because every change of a role makes all clients log in again."""
+    auth = session.client.auth
+    if role not in (await auth.role_list()).names:
+        await auth.role_add(role)
+        changes.append(f"added the role {role}")
+    granted = {(one.key, one.range_end) for one in (await auth.role_get(role)).permissions if one.kind == "readwrite"}
+    for prefix in prefixes:
+        if (prefix, prefix_end(prefix)) not in granted:
+            await auth.role_grant_permission(role, "readwrite", prefix, prefix=True)
+            changes.append(f"granted readwrite on the prefix {quote(prefix)}")
+    for user in users:
+        if role not in (await auth.user_get(user)).names:
+            await auth.user_grant_role(user, role)
+            changes.append(f"granted the role {role} to the user {escaped(user)}")

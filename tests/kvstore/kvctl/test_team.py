@@ -1,0 +1,190 @@
+"""Two teams on one member: each sees its own things, and both use the same ids and names."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import ExitStack, aclosing
+from pathlib import Path
+
+import pytest
+
+from kvstore.client import CaughtUp, Client, SyncClient, errors, txn
+from kvstore.common.task_rules import qualified
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks import App, Worker
+from kvstore.tasks.workflows import child, wait_for
+from tests.kvstore.client.clusters import Cluster
+from tests.kvstore.kvctl.processes import kvctl
+from tests.support import cluster, waiting
+
+pytestmark = pytest.mark.slow
+
+Clients = dict[str, SyncClient]
+ROOT = "--user=root:pw"
+
+
+class OneMember(Cluster):
+    def __init__(self, folder: Path) -> None:
+        cluster.Cluster.__init__(self, 1, folder, flags=["--bcrypt-cost=4"])
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with OneMember(tmp_path_factory.mktemp("teams")) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def users(alone: Cluster) -> Iterator[Clients]:
+    names = ("root", "a", "b", "viewer")
+    with SyncClient(alone.endpoints) as client:
+        for name in names:
+            client.auth.user_add(name, "pw")
+    for team in "ab":
+        kvctl(alone, "team", "set", team, team, "--max-bytes=10MB").ok()
+    kvctl(alone, "auth", "enable").ok()
+    with ExitStack() as stack:
+        yield {name: stack.enter_context(SyncClient(alone.endpoints, user=name, password="pw")) for name in names}
+
+
+def test_team_set_prints_only_what_it_changes(alone: Cluster, users: Clients) -> None:
+    revision = users["root"].auth.status().revision
+    assert kvctl(alone, ROOT, "team", "set", "a", "a", "--max-bytes=10MB").ok() == b"the team a is up to date\n"
+    assert kvctl(alone, ROOT, "team", "set", "a", "--max-keys=999").ok() == b'set the quota of the prefix "a/"\n'
+    kvctl(alone, ROOT, "team", "set", "c", "nobody").failed(1, "no user nobody")
+    assert "1 to 64 letters" in kvctl(alone, ROOT, "team", "set", "a.b").error
+    assert users["root"].auth.status().revision == revision
+    assert [one.max_bytes for one in users["a"].quotas().prefixes] == [10**7] * 4
+
+
+def test_lists_of_keys_changes_and_leases_omit_the_other_team(alone: Cluster, users: Clients) -> None:
+    a, leases = users["a"], {}
+    for number in range(2):
+        for team in "ab":
+            leases[team] = users[team].lease_grant(600).id
+            users[team].put(f"{team}/{number}", "v", lease=leases[team])
+            users[team].publish(f"{team}.news", "m", key=str(number))
+    keys = [b"a/0", b"kvstore/topics/a.news/0", b"a/1", b"kvstore/topics/a.news/1"]
+    assert [one.event.kv.key for one in a.history(only_readable=True)] == keys
+    assert [one.event.kv.key for one in a.history(only_readable=True, backwards=True, limit=3)] == keys[:0:-1]
+    with pytest.raises(errors.PermissionDenied):
+        list(a.history())
+    for words in (["get", "", "--prefix", "--only-readable"], ["history", "state"]):
+        assert kvctl(alone, "--user=a:pw", *words, "--keys-only", "--limit=3").ok().split() == sorted(keys)[:3]
+    listed = kvctl(alone, "--user=a:pw", "lease", "list").ok().decode()
+    assert [f"{lease:016x}" in listed for lease in leases.values()] == [True, False]
+    changes = iter(a.follow(only_readable=True, from_revision=a.get("a/0").header.revision + 1))
+    assert isinstance(next(changes), CaughtUp)
+    for team in "ba":
+        users[team].put(f"{team}/live", "v")
+    assert next(changes).event.kv.key == b"a/live"
+
+
+def test_history_of_many_permissions_omits_the_keys_between_them(users: Clients) -> None:
+    root = users["root"]
+    root.auth.role_add("even")
+    root.auth.user_grant_role("viewer", "even")
+    keys = [b"n/%02d" % number for number in range(40)]
+    for key in keys[::2]:
+        root.auth.role_grant_permission("even", "read", key)
+    root.txn(then=[txn.put(key, "v") for key in reversed(keys)])
+    assert [one.event.kv.key for one in users["viewer"].history("n/", prefix=True, only_readable=True)] == keys[-2::-2]
+
+
+def test_id_is_looked_up_in_the_queues_of_its_user(users: Clients) -> None:
+    root, a, b = users["root"], users["a"], users["b"]
+    for team in "ab":
+        users[team].tasks.submit([Task(id="order-7", queue=f"{team}.ids", is_workflow=True)])
+    assert b.tasks.find() == ([b.tasks.get("order-7")], "")
+    b.txn(then=[txn.signal("order-7", "paid")])
+    assert (len(a.tasks.journal("order-7")), len(b.tasks.journal("order-7"))) == (0, 1)
+    for act in (
+        root.tasks.cancel,
+        root.tasks.retry,
+        root.tasks.delete,
+        lambda id_: root.txn(then=[txn.signal(id_, "s")]),
+    ):
+        with pytest.raises(errors.PreconditionFailed, match=f"several queues .* {qualified('a.ids', 'order-7')}"):
+            act("order-7")
+    assert b.tasks.cancel("order-7") == "cancelled"
+    b.tasks.retry("order-7")
+    assert root.tasks.cancel(qualified("a.ids", "order-7")) == "cancelled"
+    assert (a.tasks.get("order-7").state, b.tasks.get("order-7").state) == ("cancelled", "waiting")
+    b.tasks.cancel("order-7", force=True)
+    b.tasks.delete("order-7")
+    root.tasks.delete("order-7")
+
+
+async def test_teams_give_their_children_the_same_id(alone: Cluster, users: Clients) -> None:
+    async def run_as(team: str, user: str) -> None:
+        async with App(alone.endpoints, user=user, password="pw", task_defaults={"queue": f"{team}.runs"}) as app:
+
+            @app.workflow(name="inner")
+            async def inner() -> str:
+                return await wait_for("go", str)
+
+            @app.workflow(name="outer")
+            async def outer() -> str:
+                started = await child(inner.using(id="child"))
+                await started.signal("go", team)
+                return await started.result()
+
+            worker = Worker(app, [f"{team}.runs"])
+            running = asyncio.create_task(worker.run())
+            try:
+                assert await (await app.submit(outer.using(id="parent"))).result(30) == team
+            finally:
+                worker.stop()
+                await running
+        assert [one.queue for one in users[team].tasks.find(parent="parent")[0]] == [f"{team}.runs"]
+
+    await run_as("a", "a")
+    await run_as("b", "root")  # for root, both ids are ambiguous
+
+
+def test_teams_have_schedules_with_the_same_name(alone: Cluster, users: Clients) -> None:
+    root = users["root"].tasks
+    for team in "abab":
+        users[team].tasks.set_schedule("nightly", Task(queue=f"{team}.old"), every=3600, owner="app")
+    users["b"].tasks.set_schedule("nightly", Task(queue="b.new"), every=1, owner="app")
+    assert [(one.name, one.queue) for one in users["b"].tasks.schedules(owner="app")] == [("nightly", "b.new")]
+    last_id = waiting.wait_for(lambda: users["b"].tasks.schedules()[0].last_id, "a run of the schedule")
+    assert last_id.startswith("nightly@")
+    for act in (root.delete_schedule, root.pause_schedule, lambda name: root.set_schedule(name, Task(), every=9)):
+        with pytest.raises(errors.PreconditionFailed, match="several queues"):
+            act("nightly")
+    root.pause_schedule("nightly", queue="b.new")
+    assert [(one.queue, one.paused) for one in root.schedules()] == [("a.old", False), ("b.new", True)]
+    kvctl(alone, ROOT, "task", "schedule", "nightly", "--delete", "--queue=a.old").ok()
+    users["b"].tasks.delete_schedule("nightly", owner="app")
+    assert root.schedules() == []
+
+
+def test_reader_cannot_work_once_workers_need_write(alone: Cluster, users: Clients) -> None:
+    async def register(user: str) -> None:
+        async with (
+            Client(alone.endpoints, user=user, password="pw") as client,
+            client.session(60) as session,
+            aclosing(aiter(client.tasks.work(session.lease, ["a.work"], 1))) as responses,
+        ):
+            await anext(responses)
+
+    users["root"].auth.role_add("look")
+    users["root"].auth.role_grant_permission("look", "read", "kvstore/tasks/", prefix=True)
+    assert "may only read: viewer." in kvctl(alone, ROOT, "user", "grant-role", "viewer", "look").error
+    asyncio.run(register("viewer"))
+    assert "warning" not in kvctl(alone, ROOT, "auth", "workers", "readwrite").error
+    with pytest.raises(errors.PermissionDenied):
+        asyncio.run(register("viewer"))
+    asyncio.run(register("a"))
+    assert users["a"].auth.access().queue_readers == ()
+
+
+def test_backup_role_takes_backups_and_nothing_else(alone: Cluster, users: Clients, tmp_path: Path) -> None:
+    save = ("--user=viewer:pw", "snapshot", "save", str(tmp_path / "snapshot.db"))
+    assert "permission denied" in kvctl(alone, *save).error
+    users["root"].auth.role_add("kvstore/backup")
+    users["root"].auth.user_grant_role("viewer", "kvstore/backup")
+    kvctl(alone, *save).ok()
+    kvctl(alone, "--user=viewer:pw", "backup", "create", str(tmp_path / "backup")).ok()
+    with pytest.raises(errors.PermissionDenied):
+        users["viewer"].auth.user_list()
