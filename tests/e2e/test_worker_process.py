@@ -185,7 +185,7 @@ async def test_worker_survives_misbehaving_tasks_and_stops_gracefully(app: App, 
     assert not any(map(is_alive, everyone + processes))
 
     lines = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
-    assert [line["msg"] for line in lines if line.get("task") == ping.id] == ["task started", "task completed"]
+    assert [line["msg"] for line in lines if line.get("task") == ping.id] == ["task started", "task succeeded"]
     assert all(list(line)[:4] == ["level", "ts", "logger", "msg"] for line in lines)
     assert any("time.sleep(3600)" in line.get("exception", "") for line in lines), "the log shows what blocked"
 
@@ -223,7 +223,7 @@ async def test_log_lines_name_their_task_in_any_format(app: App, start: Start, t
     for fields in ('"msg": "bound", "user": "ann"}', '"msg": "rendered", "order": 8}'):
         assert fields in log
     assert '"msg": "odd", "cells": "{(0, 0): 1}"}' in log
-    assert f"0 task completed task='{tasks[0].id}'" in log
+    assert f"0 task succeeded task='{tasks[0].id}'" in log
 
 
 async def test_output_of_an_isolated_task_is_kept_when_its_process_dies(

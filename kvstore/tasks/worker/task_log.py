@@ -32,7 +32,7 @@ class TaskLog:
 
     def completed(self, job: Job) -> None:
         if self._is_enabled(logging.INFO):
-            self._routine.info("task completed", **_fields(job))
+            self._routine.info("task succeeded", **_fields(job))
 
     def failed(self, job: Job, failure: Failure) -> None:
         summary = failure.error.rstrip().rpartition("\n")[2]
