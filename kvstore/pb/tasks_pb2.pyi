@@ -1351,8 +1351,8 @@ class TaskCancelRequest(_message.Message):
     """The task's id."""
     dismiss: _builtins.bool
     """Delete a finished task instead, with its payload, result and journal. Its id can then be used again. Needs feature
-    level 4, or 7 for a task that is DONE. While the task's group is unfinished, a task that is DONE is refused, and a
-    dead letter is only marked as cancelled.
+    level 4, and `if_state` for a task that is DONE. While the task's group is unfinished, a task that is DONE is
+    refused, and a dead letter is only marked as cancelled.
     """
     force: _builtins.bool
     """Cancel a workflow run like any other task. It cannot compensate, and its children continue."""

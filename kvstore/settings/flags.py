@@ -249,8 +249,9 @@ _CLUSTERING: Final = [
         "hold-feature-level",
         "bool",
         "false",
-        "Keep an upgraded cluster at its feature level, so that all members can be rolled back. While any member has "
-        "this setting, requests that need a higher level are refused. A new cluster still starts at the newest level.",
+        "Keep an upgraded or restored cluster at its feature level, so that all members can be rolled back. While any "
+        "member has this setting, requests that need a higher level are refused. A new cluster still starts at the "
+        "newest level.",
     ),
 ]
 

@@ -35,7 +35,7 @@ from kvstore.state.receipts import Receipts
 from kvstore.state.tasks import attempts, checkpoints
 from kvstore.state.tasks.ids import id_in_queue
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.tasks.quotas import full_prefix, growing_queues, queues_of
+from kvstore.state.tasks.quotas import full_prefix, growing_queues, prefix_without_room
 from kvstore.state.txn import AppliedResult
 
 # The general path for one request. It gets the request's position in the entry, and whether a caller waits here.
@@ -235,10 +235,11 @@ def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity |
     wanted = command.submit if kind == "submit" else command.complete
     if wanted.HasField("txn") or wanted.HasField("keys_txn") or len(wanted.tasks) != (1 if kind == "submit" else 0):
         return None
-    if group.quotas is not None:
-        queues = queues_of(wanted.tasks) + growing_queues(lifecycle, command)
-        if full_prefix(lifecycle, group, queues) is not None:
-            return None
+    if group.quotas is not None and (
+        prefix_without_room(lifecycle, group, wanted.tasks)
+        or full_prefix(lifecycle, group, growing_queues(lifecycle, command))
+    ):
+        return None
     if who is not None:
         tasks.check(group, command, who)
     if isinstance(wanted, TaskSubmitRequest):

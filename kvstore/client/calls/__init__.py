@@ -59,6 +59,10 @@ class Calls:
         """The member's limits on a transaction. They are unknown until the client's first write."""
         return self._keys.limits
 
+    def is_at_level(self, level: int) -> bool:
+        """Whether the client has seen the cluster at this feature level or a higher one."""
+        return self._keys.level >= level
+
     async def require_level(self, level: int, feature: str, timeout: float | None) -> None:
         """Raise `UpgradeRequired` unless the cluster has this feature level, or the next request can raise it.
 

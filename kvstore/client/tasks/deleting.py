@@ -32,7 +32,12 @@ class DeletingCalls(FindingCalls):
         request = pb.TaskCancelRequest(id=id_, dismiss=True, is_exact=exact, if_state=wire_state("if_state", if_state))
         level, feature = (levels.TASK_INDEX, "if_state") if request.if_state else (levels.TRANSACTIONS, "dismiss")
         await self._calls.require_level(level, feature, timeout)
-        await self._write(lambda e: e.tasks.Cancel, request, timeout)
+        try:
+            await self._write(lambda e: e.tasks.Cancel, request, timeout)
+        except PreconditionFailed:
+            if if_state or not self._calls.is_at_level(levels.TASK_INDEX):
+                raise
+            await self.dismiss(id_, if_state="done", timeout=timeout)  # the cluster wants that state named
 
     async def delete(
         self, id_: str, *, dry_run: bool = False, exact: bool = False, timeout: float | None = None
@@ -80,7 +85,7 @@ class DeletingCalls(FindingCalls):
         return deletion.result()
 
     async def _begin(self, dry_run: bool, among: Collection[str] | None, timeout: float | None) -> "_Deletion":
-        if not dry_run:  # the check may raise the cluster's level, which a dry run must not do
+        if not dry_run:
             await self._calls.require_level(levels.TASK_INDEX, "the deletion of tasks", timeout)
         return _Deletion(self, dry_run, None if among is None else frozenset(among), timeout)
 

@@ -27,6 +27,7 @@ from kvstore.errors import CANNOT_USE, NO_LEADER, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, Request
 from kvstore.pb.peer_pb2 import MemberView
+from kvstore.server.audit.record import recording
 from kvstore.server.background import Background
 from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls, query
 from kvstore.server.members.level_needs import needed_level, refuse_raising
@@ -184,7 +185,9 @@ class FeatureGate:
             return
         await self.check_raising(name)
         if not self.has_level:
-            await self._replica.propose_one(Op.FEATURE_LEVEL, _NEWEST)
+            details = {"level": schema.LEVEL_NEWEST, "needed_for": name}
+            with recording("RaiseFeatureLevel", request=details, **({"user": user} if user else {})):
+                await self._replica.propose_one(Op.FEATURE_LEVEL, _NEWEST)
             log.info("raised the feature level", feature_level=schema.LEVEL_NEWEST, user=user, needed_for=name)
 
     def hold_back(self, proposals: list[Proposal]) -> list[Proposal]:
@@ -197,7 +200,7 @@ class FeatureGate:
                 one.idempotency_tag and store.feature_level < schema.LEVEL_WRITES
             ):
                 with suppress(DecodeError):  # apply reports a malformed request
-                    level, name = needed_level(store, _request_of(one), bool(one.idempotency_tag))
+                    level, name = needed_level(_request_of(one), bool(one.idempotency_tag))
             if level <= store.feature_level:
                 allowed.append(one)
             else:
@@ -280,7 +283,9 @@ class FeatureGate:
             if self._bootstrap_term == term and (older or (has_quorum and not expects_more)):
                 if older:
                     log.warning("bootstrapping at feature level 0 because members run an older release", members=older)
-                self._bootstrap_level = b"" if older else _NEWEST
+                is_held = replica.config.hold_feature_level or any(one and one.held_level for one in views.values())
+                is_restored = replica.store.feature_level > 0
+                self._bootstrap_level = b"" if older or (is_held and is_restored) else _NEWEST
                 replica.node.wake()
                 return
             await asyncio.sleep(BOOTSTRAP_RETRY_SECONDS)

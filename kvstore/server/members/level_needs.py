@@ -13,23 +13,24 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.keys_pb2 import KeysTxnRequest
-from kvstore.pb.tasks_pb2 import DONE
+from kvstore.pb.tasks_pb2 import TaskCommand
 from kvstore.state.auth import refuse_at_once
+from kvstore.state.tasks.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.permissions import refuse_guarded
-from kvstore.state.tasks.reads import read_end
+from kvstore.state.tasks.reads import NO_TASK, queue_of
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.schedules import NO_SCHEDULE, has_schedule
 
 
-def needed_level(store: MvccStore, request: Request, is_tagged: bool) -> tuple[int, str]:
+def needed_level(request: Request, is_tagged: bool) -> tuple[int, str]:
     """Return the level that the request needs and the name of the feature that needs it, or (0, "")."""
-    return max(_needs(store, request, is_tagged))
+    return max(_needs(request, is_tagged))
 
 
-def _needs(store: MvccStore, request: Request, is_tagged: bool) -> Iterator[tuple[int, str]]:
+def _needs(request: Request, is_tagged: bool) -> Iterator[tuple[int, str]]:
     command, txn = request.task, _txn_of(request)
     yield newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
-    end = read_end(TaskRows(store), command.cancel.id) if command.cancel.dismiss else None
     for level, name, is_used in (
         (levels.DELIVERY, "ordered subscriptions", command.HasField("add_dead_letter")),
         (levels.WRITES, "idempotency keys", is_tagged),
@@ -50,11 +51,7 @@ def _needs(store: MvccStore, request: Request, is_tagged: bool) -> Iterator[tupl
         (levels.WORKFLOWS, "workflows", command.complete.HasField("checkpoint")),
         (levels.RUN_STATUS, "the status of a run", command.complete.checkpoint.is_status),
         (levels.RUN_STATUS, "from_entry", command.retry.from_entry),
-        (
-            levels.TASK_INDEX,
-            "the deletion of tasks",
-            command.cancel.if_state or (end is not None and end.state == DONE),
-        ),
+        (levels.TASK_INDEX, "the deletion of tasks", command.cancel.if_state),
     ):
         if is_used:
             yield level, name
@@ -74,9 +71,21 @@ def refuse_raising(store: MvccStore, ledger: Ledger, request: Request) -> KvErro
             refused = refused or refuse_guarded(table, request.task, who, TaskRows(store), ledger)
         if refused is not None:
             return refused
+    if refused := _refuse_target(TaskRows(store), ledger, request.task):
+        return refused
     if store.feature_level < levels.WORKFLOWS:  # no run exists yet, so a signal can only be for one of this request
         runs = {task.id for task in [*request.task.submit.tasks, *request.task.complete.tasks] if task.is_workflow}
         for signal in signals_in(all_ops(txn)):
             if signal.id not in runs:
                 return KvError(Code.NOT_FOUND, f"kvstore: there is no such workflow run: {signal.id[:256]}")
     return None
+
+
+def _refuse_target(rows: TaskRows, ledger: Ledger, command: TaskCommand) -> KvError | None:
+    """Check that what the command names exists. Otherwise it has no queue, and no permission has been checked."""
+    kind = command.WhichOneof("command")
+    if kind in ("cancel", "retry") and queue_of(rows, getattr(command, kind).id) is None:
+        return NO_TASK
+    if kind == "delete_schedule" and not has_schedule(rows, command.delete_schedule.name):
+        return NO_SCHEDULE
+    return STALE_ATTEMPT if kind == "complete" and command.complete.token not in ledger.held else None

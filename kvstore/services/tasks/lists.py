@@ -104,15 +104,14 @@ class Lists:
                 if len(response.tasks) == wanted or size >= PAGE_BYTES or has_looked:
                     response.more = True
                     break
-                id_, looked = id_at(position), looked + 1
-                response.after = f"{position[: index.TIME.size].hex()}/{id_}"
                 # The status is newer than the index. The task may have changed its state, or have been deleted.
-                status = read_status(self._store, id_) if id_.startswith(request.prefix) else None
-                if status is None:
+                status = read_status(self._store, id_at(position))
+                if status is None or not self._may_see(who, status):
                     continue
-                looked_bytes += status.ByteSize()
+                response.after = f"{position[: index.TIME.size].hex()}/{status.task.id}"
+                looked, looked_bytes = looked + 1, looked_bytes + status.ByteSize()
                 is_own = parent is None or status.task.parent.serial == parent.serial  # not of an earlier run
-                if is_own and _matches(request, status) and self._may_see(who, status):
+                if is_own and status.task.id.startswith(request.prefix) and _matches(request, status):
                     response.tasks.append(status)
                     size += status.ByteSize()
         return response

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, final
 from google.protobuf.message import Message
 
 from kvstore.auth.table import NOBODY, Identity
-from kvstore.errors import TOO_MANY_REQUESTS, Code, KvError
+from kvstore.errors import TOO_MANY_REQUESTS, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb import tasks_pb2 as pb
@@ -47,10 +47,10 @@ from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import TaskEvents
 from kvstore.state.tasks.ids import id_to_read
-from kvstore.state.tasks.journals import NOT_A_RUN, read_entries, read_head
+from kvstore.state.tasks.journals import read_entries, read_head
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.permissions import refuse_queue, refuse_task
-from kvstore.state.tasks.reads import NO_TASK, PAGE_BYTES, queue_of, read_options, read_status
+from kvstore.state.tasks.reads import NO_TASK, PAGE_BYTES, PRUNED, no_journal, queue_of, read_status
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import read_schedule, stored_name
 from kvstore.state.tasks.timer_rows import MILLISECOND
@@ -59,10 +59,6 @@ WAITING_MAX: Final = 20_000  # calls that wait for a task to finish
 WAIT_SECONDS: Final = 10.0  # after this time a waiting call gets the current status, and the client calls again
 TICK_SECONDS: Final = 0.5
 
-PRUNED: Final = KvError(
-    Code.NOT_FOUND,
-    "kvstore: the task has completed, but its result was deleted early because a quota was nearly reached",
-)
 
 _ENDED: Final = frozenset((TaskState.DONE, TaskState.FAILED, TaskState.CANCELLED))
 
@@ -232,7 +228,7 @@ class TaskService:
             queue = queue_of(rows, request.id)
             check(NO_TASK if queue is None else refuse_queue(store.auth, self.identify(call), queue))
         if head is None:
-            raise (PRUNED if read_options(rows, request.id).is_workflow else NOT_A_RUN).fresh()
+            raise no_journal(rows, request.id).fresh()
         entries = read_entries(rows, head.serial, request.after, PAGE_BYTES) if request.after < head.last else []
         response = pb.TaskJournalResponse(
             entries=entries,

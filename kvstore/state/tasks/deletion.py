@@ -32,7 +32,8 @@ def dismiss(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> "TaskState
     id_, end = wanted.id, read_end(tasks.rows, wanted.id)
     if not tasks.is_known(id_):
         raise NO_TASK.fresh()
-    if not tasks.has_index and (end is None or end.state == DONE):
+    # Programs that dismiss dead letters rely on this refusal if one has been retried meanwhile.
+    if not (tasks.has_index and wanted.if_state) and (end is None or end.state == DONE):
         raise NOT_DISMISSIBLE.fresh()
     if end is None:
         raise _refusal("it has not finished; cancel it first")

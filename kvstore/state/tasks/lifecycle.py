@@ -42,7 +42,16 @@ from kvstore.state.tasks.journals import RECORD_BYTES_MAX, Journals, journal_byt
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.limits import has_room_later
 from kvstore.state.tasks.options import keep_ms
-from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_end, read_options, read_task
+from kvstore.state.tasks.reads import (
+    ENDS,
+    TASKS,
+    UNSUCCESSFUL,
+    definition_bytes,
+    queue_of,
+    read_end,
+    read_options,
+    read_task,
+)
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import Schedules
 from kvstore.state.tasks.timer_rows import DEADLINE, DELETE, GROUP_FAILED, JOURNAL, LATE, MILLISECOND, timer_row
@@ -183,6 +192,8 @@ class Lifecycle:
 
     def offer(self, task: Task, now: int, at: int) -> None:
         delivery = new_delivery(task)
+        if delivery.listing and not task.payload:  # `read_options` may have left out a large one
+            delivery.listing = listing_of(task, definition_bytes(self.rows, task.id), task.submitted)
         if task.waits_for:
             self.index_blocked(task, None)
         if task.start_timeout_ms:
@@ -384,7 +395,8 @@ class Lifecycle:
         if self.is_guarded and not (failed.then == then and self._is_same_group(id_, then)):
             return  # another task has reused one of the two ids since the timer was set
         if not self._cancel_if_no_room(last, now):
-            error = f"the task {id_} of its group is dead; retry that one, and this one follows"
+            state = "was dead-lettered or cancelled" if self.has_index else "is dead"
+            error = f"the task {id_} of its group {state}; retry that one, and this one follows"
             self.end(new_delivery(last), FAILED, now, error=error)
 
     def _cancel_if_no_room(self, last: Task, now: int) -> bool:

@@ -8,7 +8,7 @@ from kvstore.pb.tasks_pb2 import Delivery, Task, TaskEnd, TaskState, TaskStatus
 from kvstore.state.cluster_time import time_offset
 from kvstore.state.tasks.groups import GROUPS, Groups
 from kvstore.state.tasks.index import is_run
-from kvstore.state.tasks.journals import read_head, read_run_status
+from kvstore.state.tasks.journals import NOT_A_RUN, read_head, read_run_status
 from kvstore.state.tasks.ledger.assignment import DELIVERIES, HELD, Ledger
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER
@@ -20,6 +20,10 @@ UNSUCCESSFUL: Final = b"x"  # dead-lettered or cancelled
 PAGE_BYTES: Final = 1 << 20  # a page of tasks or schedules ends once it reaches this size
 
 NO_TASK: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such task")
+PRUNED: Final = KvError(
+    Code.NOT_FOUND,
+    "kvstore: the task has completed, but its result was deleted early because a quota was nearly reached",
+)
 
 _ID, _QUEUE, _NAME, _PAYLOAD = 0x0A, 0x12, 0x1A, 0x22  # the tags of the first fields of a Task
 _FIELD_HEAD_BYTES: Final = 6  # a tag and a length
@@ -56,6 +60,21 @@ def read_options(rows: TaskRows, id_: str) -> Task:
             kept += rows.get_part(row, at, start + size)
         at += start + size
     return Task.FromString(kept + rows.get_part(row, at))
+
+
+def definition_bytes(rows: TaskRows, id_: str) -> int:
+    """Return about the size of an existing task's definition, at a bounded cost."""
+    row, at = TASKS + id_.encode(), 0
+    if len(first := rows.get(row) or b"") < PIECE_BYTES:
+        return len(first)
+    while (head := rows.get_part(row, at, _FIELD_HEAD_BYTES)) and head[0] in (_ID, _QUEUE, _NAME, _PAYLOAD):
+        at += sum(varint_at(head, 1))
+    return max(at, PIECE_BYTES)
+
+
+def no_journal(rows: TaskRows, id_: str) -> KvError:
+    """Return the error that says why an existing task has no journal."""
+    return PRUNED if read_options(rows, id_).is_workflow else NOT_A_RUN
 
 
 def queue_of(rows: TaskRows, id_: str) -> str | None:

@@ -12,8 +12,8 @@ from kvstore.state.tasks.ids import id_to_change
 from kvstore.state.tasks.journals import NOT_A_RUN, SIGNAL_BYTES_MAX, SIGNALS_MAX
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.permissions import refuse_change
-from kvstore.state.tasks.quotas import check_new, hold_back
-from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, queue_of, read_end
+from kvstore.state.tasks.quotas import RESERVE_SHARE, check_new, hold_back
+from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, no_journal, queue_of, read_end
 
 
 def check(tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task], succeeded: bool, ops: list[AnyOp]) -> None:
@@ -49,7 +49,7 @@ def _open_journal(tasks: Lifecycle, group: WriteGroup, id_: str) -> JournalHead:
     refused = refuse_change(table, Identity(group.user, table.revision), queue) if table.enabled else None
     head = tasks.journals.head(id_)
     if refused is not None or head is None:
-        raise (refused or NOT_A_RUN).fresh()
+        raise (refused or no_journal(tasks.rows, id_)).fresh()
     if tasks.rows.get(ENDS + id_.encode()) is not None:
         # Only the end of an unsuccessful task is read, because a result may be large.
         end = None if tasks.rows.get(UNSUCCESSFUL + id_.encode()) is None else read_end(tasks.rows, id_)
@@ -58,7 +58,7 @@ def _open_journal(tasks: Lifecycle, group: WriteGroup, id_: str) -> JournalHead:
     # A backlog of suspended runs may need signals to drain, so its quota refuses only the signals to other runs.
     if group.quotas is not None and not ((delivery := tasks.ledger.find(id_)) and delivery.task.is_suspended):
         check_new(tasks, group, [Task(queue=queue)])
-    hold_back(tasks, group, [queue])
+    hold_back(tasks, group, [queue], RESERVE_SHARE)
     return head
 
 

@@ -33,10 +33,9 @@ from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.deletion import dismiss
 from kvstore.state.tasks.groups import GROUP_TAKEN
 from kvstore.state.tasks.ids import isolate
-from kvstore.state.tasks.journals import NOT_A_RUN
 from kvstore.state.tasks.lifecycle import Lifecycle, first_by_unique_key, new_delivery, unique_row, unknown_tasks
 from kvstore.state.tasks.quotas import hold_back, queues_of
-from kvstore.state.tasks.reads import NO_TASK, TASKS, read_end, read_options, read_task
+from kvstore.state.tasks.reads import NO_TASK, TASKS, no_journal, read_end, read_options, read_task
 from kvstore.state.tasks.rows import PIECE_BYTES
 from kvstore.state.tasks.staging import PART_LOST, submit_part
 from kvstore.state.tasks.timer_rows import MILLISECOND, RECEIPT
@@ -228,7 +227,7 @@ def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int, user: str) -> by
     task, end = read_options(tasks.rows, id_), read_end(tasks.rows, id_)
     head = tasks.journals.head(id_) if task.is_workflow else None
     if rerun:
-        _check_rerun(task, end, head, wanted.from_entry)
+        _check_rerun(tasks, task, end, head, wanted.from_entry)
     if end is None:
         return b""  # the task has already been retried
     if end.state == DONE and not rerun:
@@ -255,9 +254,9 @@ def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int, user: str) -> by
     return response.SerializeToString()
 
 
-def _check_rerun(task: Task, end: TaskEnd | None, head: JournalHead | None, number: int) -> None:
+def _check_rerun(tasks: Lifecycle, task: Task, end: TaskEnd | None, head: JournalHead | None, number: int) -> None:
     if head is None:
-        raise NOT_A_RUN.fresh()
+        raise no_journal(tasks.rows, task.id).fresh()
     if end is None:
         problem = "has not finished; cancel it first"
     elif number > head.last:

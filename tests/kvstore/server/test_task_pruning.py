@@ -70,3 +70,21 @@ async def test_a_result_waits_above_twice_the_quota_until_older_results_are_prun
             monkeypatch.setattr(task_pruning, "TASK_AGE_MS_MIN", 0)
             assert (await completing).completed
             await attempts.aclose()
+
+
+async def test_the_oldest_attempt_of_a_worker_goes_on_when_the_others_are_held_back():
+    with Member() as member:
+        async with Client(member.address) as client, client.session(60) as session:
+            await client.set_prefix_quota("kvstore/tasks/", max_bytes=10_000)
+            with pytest.raises(errors.QuotaExceeded):
+                await client.tasks.submit([Task(payload=bytes(8000)) for _ in range(3)])
+            await client.tasks.submit([Task(id=id_) for id_ in "abc"])
+            stream = client.tasks.work(session.lease, ["default"], 3)
+            attempts = (one.token async for response in stream for one in response.attempts)
+            a, b, c = [await anext(attempts) for _ in range(3)]
+            await client.tasks.complete("a", a, bytes(21_000))
+            with pytest.raises(errors.RateLimited):
+                await client.tasks.complete("c", c, bytes(1000), timeout=0.5)
+            await client.tasks.complete("b", b, bytes(1000), timeout=0.5)
+            await client.tasks.complete("c", c, bytes(1000), timeout=0.5)
+            await attempts.aclose()

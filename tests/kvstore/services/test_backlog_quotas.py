@@ -121,7 +121,7 @@ async def test_backlog_meter_rereads_only_the_tasks_that_changed_while_there_is_
     await client.tasks.submit([Task(queue="other") for _ in range(100)])
     await submit("a")
     member.server.tasks.ledger.totals.is_indexed = False
-    await client.set_prefix_quota("kvstore/tasks/mail", max_bytes=5000)
+    await client.set_prefix_quota("kvstore/tasks/mail", max_bytes=9000)
     assert 10_000 < await backlog() < 11_000
     monkeypatch.setattr(quota_backlog, "queue_of", reads := Mock(wraps=quota_backlog.queue_of))
     await client.tasks.cancel("a")
@@ -144,7 +144,7 @@ async def test_tasks_count_towards_the_quota_until_they_are_deleted(client: Clie
     async def submit(id_: str, queue: str = "mail") -> Any:
         return await client.tasks.submit([Task(id=id_, queue=queue, name="send", payload=bytes(10_000))])
 
-    await client.set_prefix_quota("kvstore/tasks/mail", max_bytes=5000)
+    await client.set_prefix_quota("kvstore/tasks/mail", max_bytes=9000)
     await submit("a")
     await submit("b", "other")
     assert 10_000 < await backlog() < 11_000

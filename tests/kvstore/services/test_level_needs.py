@@ -46,10 +46,11 @@ async def test_a_denied_request_leaves_the_level_and_a_permitted_one_raises_it(m
     assert [(one["user"], one["needed_for"]) for one in logs if "needed_for" in one] == [("a", feature)]
 
 
-async def test_neither_a_signal_to_no_run_nor_a_query_raises_the_level(member):
+async def test_neither_a_request_for_an_unknown_task_nor_a_query_raises_the_level(member):
     async with Client(member.url, user="a", password="pw") as client:
-        with pytest.raises(errors.NotFound):
-            await client.txn(then=[txn.signal("order-7", "paid")])
+        for call in (client.txn(then=[txn.signal("order-7", "paid")]), client.tasks.dismiss("no", if_state="done")):
+            with pytest.raises(errors.NotFound):
+                await call
         found = await client._calls.read(lambda e: e.peers.Features, FeaturesRequest(needed_level=7), None)
         assert (found.level, found.usable_level) == (2, schema.LEVEL_NEWEST)
 

@@ -5,12 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.auth.table import NOBODY
 from kvstore.common import levels
 from kvstore.errors import KvError
-from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
-from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task, TaskCommand, TaskFailure
-from kvstore.services.tasks.checks import check_early, fill_in
+from kvstore.mvcc import schema
+from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke, Request
+from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task, TaskFailure
+from kvstore.server.members.level_needs import needed_level
+from kvstore.services.tasks.checks import fill_in
 from kvstore.state.tasks.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.deletion import NOT_DISMISSIBLE
 from kvstore.state.tasks.reads import NO_TASK, list_tasks, read_status
@@ -145,8 +146,7 @@ async def test_new_failure_options_have_no_effect_below_their_feature_level(clus
         {"set_schedule": {"owner": "a"}},
         {"submit": {"tasks": [{"deadline_ms": 1}]}},
     ):
-        with pytest.raises(KvError, match="needs feature level 4"):
-            check_early(cluster.state.store, cluster.state.applier.tasks.ledger, TaskCommand(**new), NOBODY)
+        assert needed_level(Request(task=new), False)[0] == schema.LEVEL_TRANSACTIONS
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,9 @@ def steps(cluster: Cluster, rng):  # noqa: F811
     ledger = cluster.state.applier.tasks.ledger
     changes = [{"place": {"revision": rng.choice([2, 3])}, "order": b"k"}]
     yield lambda: cluster.ask(submit={"tasks": some_tasks(rng)})
-    yield lambda: cluster.ask(cancel={"id": rng.choice(IDS), "dismiss": rng.random() < 0.3})
+    yield lambda: cluster.ask(
+        cancel={"id": rng.choice(IDS), "dismiss": rng.random() < 0.3, "if_state": rng.choice([0, 4])}
+    )
     yield lambda: cluster.ask(retry={"id": rng.choice(IDS)})
     yield lambda: cluster.ask(feed={"queue": MAIL, "id": 1, "after": ledger.sources[MAIL].place, "changes": changes})
     yield lambda: cluster.wait(rng.choice([0.1, 2, 1e6]))

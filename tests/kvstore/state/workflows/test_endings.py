@@ -125,5 +125,20 @@ async def test_pruning_frees_a_short_journal_at_once(runs):
     assert entry_rows(runs) == 0
     assert runs.store.task_bytes < 400
     assert runs.status("r").is_pruned
+    for call in (runs.send(signal()), runs.must(TaskCommand(retry={"id": "r", "from_entry": 1}))):
+        with pytest.raises(KvError, match="deleted early"):
+            await call
     await runs.wait(DAY + 1)
     assert (runs.row_kinds(), runs.store.task_bytes) == (LEDGER_ROWS, 0)
+
+
+async def test_a_large_task_is_prunable_after_a_retry_and_is_deleted_only_if_its_state_is_named(runs):
+    await runs.start(payload=bytes(50_000))
+    await runs.dead_letter()
+    await runs.retry()
+    await runs.finish()
+    assert runs.ledger.usage.prunable["q"] > 50_000
+    with pytest.raises(KvError, match="only a task that has failed"):
+        await runs.cancel(dismiss=True)
+    await runs.cancel(dismiss=True, if_state="DONE")
+    assert "q" not in runs.ledger.usage.stored
