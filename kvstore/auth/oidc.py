@@ -16,6 +16,7 @@ from kvstore.errors import TOKEN_EXPIRED, KvError, token_refused
 
 ALGORITHMS: Final = tuple(name for name in SIGN_METHODS if not name.startswith("HS"))
 TOKEN_BYTES_MAX: Final = 16 << 10
+REFUSED_MAX: Final = 512  # cached refusals; few, because anybody can fill this cache with large tokens
 KEYS_MAX: Final = 100
 RSA_BITS_MIN: Final = 2048
 UNKNOWN_KEY: Final = token_refused("its signing key is not among the issuer's keys")
@@ -68,7 +69,7 @@ class OidcTokens:
             return self._refused[token]
         found = self._verify(token)
         cache: dict[str, Any] = self._verified if isinstance(found, Verified) else self._refused
-        if len(cache) >= KNOWN_MAX:
+        if len(cache) >= (KNOWN_MAX if cache is self._verified else REFUSED_MAX):
             del cache[next(iter(cache))]
         cache[token] = found
         return found

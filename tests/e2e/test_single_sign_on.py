@@ -3,6 +3,8 @@
 import asyncio
 import json
 import shutil
+import subprocess
+import sys
 import time
 import urllib.error
 import urllib.request
@@ -28,6 +30,7 @@ from tests.support.kubernetes_issuer import KubernetesIssuer
 from tests.support.waiting import WAIT_SECONDS, until
 
 MakeCluster = Callable[..., Cluster]
+KVCTL = [str(Path(sys.executable).with_name("kvctl"))]
 USER = f"oidc:{SUBJECT}"
 
 
@@ -229,4 +232,7 @@ async def test_signing_key_rotates_and_users_change_their_password(make_cluster:
         await ann.auth.user_change_password("ann", "nächstes %41", current_password=ANN)
         await ann.auth.user_change_password("ann", "third", current_password="nächstes %41")
         await ann.put("a/k", "3")
+    change = ["user", "passwd", "ann", "--interactive=false", f"--endpoints=kvstore://ann:third@{member.target}"]
+    done = subprocess.run([*KVCTL, *change], input="fourth\n", capture_output=True, text=True, check=False)
+    assert done.stdout == "Password updated\n", done.stderr
     assert ANN not in member.log()
