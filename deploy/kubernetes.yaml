@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ df009a97f550a638
+# Written by `make manifests` from chart/ b64c28582c9ff0a2
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.
