@@ -3,7 +3,7 @@
     TOKEN  =  random text . log index
 
 The member that has checked the password writes the SHA-256 of the random text into the log, and every member knows the
-token once it has applied that entry. So nobody can find a token in a log or a snapshot. Tokens are looked up by digest,
+token once it has applied that entry. So nobody can find a token in a log or a snapshot. Tokens are looked up by a hash,
 so the time of a look-up reveals nothing about them. The log index tells a member that is behind how far it must apply
 before it can know the token.
 
@@ -18,6 +18,7 @@ from hashlib import sha256
 from typing import Final, final
 
 from kvstore.auth.changes import TokenChange
+from kvstore.auth.table import Identity
 
 RANDOM_BYTES: Final = 18  # 144 bits, 24 characters
 
@@ -40,10 +41,10 @@ def split(token: str) -> tuple[str, int] | None:
 
 
 class _Token:
-    __slots__ = ("expires", "log_expires", "user")
+    __slots__ = ("expires", "log_expires", "who")
 
     def __init__(self, user: str, expires: float, log_expires: int) -> None:
-        self.user = user
+        self.who = Identity(user)
         self.expires = expires  # in seconds of the member's clock
         self.log_expires = log_expires  # in nanoseconds of log time
 
@@ -56,6 +57,7 @@ class SimpleTokens:
         self._ttl = ttl
         self._ttl_ns = int(ttl * 1e9)
         self._tokens: dict[bytes, _Token] = {}  # by digest, ordered from the least to the most recently used
+        self.remembered: dict[str, bytes] = {}  # the digests of tokens that were valid, by their whole text
 
     def __len__(self) -> int:
         return len(self._tokens)
@@ -72,17 +74,34 @@ class SimpleTokens:
                 self._drop_expired(now)
                 self._tokens[change.token] = _Token(change.user, now + self._ttl, change.time + self._ttl_ns)
             else:
-                self._tokens = {key: token for key, token in self._tokens.items() if token.user != change.user}
+                self._tokens = {key: token for key, token in self._tokens.items() if token.who.user != change.user}
 
     def user_of(self, random_part: str, now: float, log_time: int) -> str | None:
         """Return the token's user and restart its TTL, or return None if the token is not valid."""
-        key = digest(random_part)
+        token = self._use(digest(random_part), now, log_time)
+        return None if token is None else token.who.user
+
+    def remember(self, text: str, random_part: str) -> None:
+        """Keep the digest of a valid token for `recall`, since parsing and hashing it cost as much as a read."""
+        if len(self.remembered) > 2 * len(self._tokens):
+            self.remembered.clear()
+        self.remembered[text] = digest(random_part)
+
+    def recall(self, text: str, now: float, log_time: int, revision: int) -> Identity | None:
+        """Like `user_of` for the whole text of a token. Also returns None if the token is not remembered."""
+        key = self.remembered.get(text)
+        token = None if key is None else self._use(key, now, log_time)
+        if token is not None and token.who.revision != revision:
+            token.who = Identity(token.who.user, revision)
+        return None if token is None else token.who
+
+    def _use(self, key: bytes, now: float, log_time: int) -> _Token | None:
         token = self._tokens.pop(key, None)
         if token is None or token.expires <= now or token.log_expires <= log_time:
             return None
         token.expires, token.log_expires = now + self._ttl, log_time + self._ttl_ns
         self._tokens[key] = token
-        return token.user
+        return token
 
     def clear(self) -> None:
         self._tokens.clear()

@@ -118,12 +118,14 @@ class Auth:
 
         Raises KvError if the token is invalid.
         """
-        table = self.table
+        store = self._store
+        table = store.auth
         if not table.enabled:
             return NOBODY
         token = _token(caller)
         if token:
-            who = self._of_token(token, table)
+            who = self._simple.recall(token, self._replica.now(), store.last_entry_time, table.revision)
+            who = who or self._of_token(token, table)
             if who is None:
                 raise INVALID_AUTH_TOKEN.fresh()
             return who
@@ -162,6 +164,8 @@ class Auth:
         if parts is None:
             return None
         user = self._simple.user_of(parts[0], self._replica.now(), self._store.last_entry_time)
+        if user is not None and parts[1] <= self._store.applied_index:
+            self._simple.remember(token, parts[0])
         return None if user is None else Identity(user, table.revision)
 
     def _of_issuer(self, token: str) -> "Verified | None":
@@ -177,7 +181,10 @@ class Auth:
 
     def is_ahead(self, caller: Caller) -> bool:
         """Whether the caller's token comes from a log entry or an OIDC key that this member does not have yet."""
-        if self._issuer is not None and self._issuer.lacks_key(_token(caller)):
+        token = _token(caller)
+        if not token or token in self._simple.remembered:
+            return False
+        if self._issuer is not None and self._issuer.lacks_key(token):
             return True
         return self._index_of(caller) > self._store.applied_index
 

@@ -3,7 +3,19 @@
 A shortcut takes only a request that succeeds. It leaves every other request, such as one that its user may not make, to
 the general path and changes nothing. So each error has one source. The general path never calls a shortcut.
 
+A shortcut stays only if it saves at least 3 % of the members' CPU time on its workload. The table has the CPU time of
+apply for one request in the compiled build, and three times the difference as a share of what three members need in all
+without the shortcut.
 
+    shortcut            workload                                without    with   gain
+    try_runs            puts, 50 connections                      12 us    8 us    5 %
+    try_runs            Kubernetes' updates                       24 us   15 us    3 %
+    _put                puts, of which a tenth have an option     25 us   16 us    7 %
+    _compare_and_set    puts of keys that must not exist          47 us   22 us   18 %
+    _try_single_key     increments                                30 us   16 us   14 %
+    _try_submit         submissions, 20 at a time                 91 us   46 us   20 %
+    _try_complete       completions, 20 at a time                 59 us   37 us    9 %
+    _try_complete       steps of 20 workflow runs                 59 us   36 us   11 %
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -22,7 +34,7 @@ from kvstore.pb.command_pb2 import Request
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
-from kvstore.pb.tasks_pb2 import TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest
+from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest
 from kvstore.state import txn
 from kvstore.state.checks import check_op, written_key
 from kvstore.state.compares import compares, holds_for_none
@@ -233,17 +245,18 @@ def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity |
     if kind not in ("submit", "complete") or request.idempotency_tag:
         return None
     wanted = command.submit if kind == "submit" else command.complete
-    if wanted.HasField("txn") or wanted.HasField("keys_txn") or len(wanted.tasks) != (1 if kind == "submit" else 0):
+    listed = wanted.tasks
+    if wanted.HasField("txn") or wanted.HasField("keys_txn") or len(listed) != (1 if kind == "submit" else 0):
         return None
     if group.quotas is not None and (
-        prefix_without_room(lifecycle, group, wanted.tasks)
+        prefix_without_room(lifecycle, group, listed)
         or full_prefix(lifecycle, group, growing_queues(lifecycle, command))
     ):
         return None
     if who is not None:
         tasks.check(group, command, who)
     if isinstance(wanted, TaskSubmitRequest):
-        response = _try_submit(group, lifecycle, wanted)
+        response = None if wanted.HasField("part") else _try_submit(group, lifecycle, listed[0])
     else:
         response = _try_complete(lifecycle, wanted, group.entry_time)
     if response is None:
@@ -252,14 +265,13 @@ def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity |
     return AppliedResult(group.current_revision, response)
 
 
-def _try_submit(group: WriteGroup, tasks: Lifecycle, wanted: TaskSubmitRequest) -> bytes | None:
-    task = wanted.tasks[0]
+def _try_submit(group: WriteGroup, tasks: Lifecycle, task: Task) -> bytes | None:
     if (
-        wanted.HasField("part")
-        or task.then
+        task.then
         or task.waits_for
         or task.unique_key
         or task.queue not in tasks.ledger.queues  # the general path checks the limit on queues
+        or (tasks.has_index and task.HasField("on_failure"))  # likewise for the queue of the handler
         or tasks.is_known(task.id)
         or (tasks.isolates(group) and id_in_queue(tasks.rows, task.queue, task.id) != task.id)
     ):

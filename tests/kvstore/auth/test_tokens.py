@@ -30,6 +30,17 @@ def issued(table: SimpleTokens, user: str, now: float = 0.0, time: int = 0) -> s
     return random_part
 
 
+def test_remembered_token_has_the_current_revision_and_still_expires_or_is_revoked() -> None:
+    table = SimpleTokens(300)
+    for user in ("ann", "bob"):
+        table.remember(f"text of {user}", issued(table, user))
+    assert [table.recall("text of ann", 299, 0, revision) for revision in (2, 3)] == [("ann", 2), ("ann", 3)]
+    assert table.recall("text of bob", 300, 0, 3) is None
+    assert table.recall("text of ann", 300, 0, 3) == ("ann", 3)
+    table.changed([TokenChange("ann")], 300)
+    assert table.recall("text of ann", 300, 0, 3) is None
+
+
 def test_a_token_lives_for_the_ttl_after_its_last_use() -> None:
     table = SimpleTokens(300)
     token = issued(table, "ann")
