@@ -13,6 +13,7 @@ from kvstore.client.client import Client
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import NotFound
 from kvstore.client.task_ids import is_chosen, is_generated
+from kvstore.client.tasks.group_ids import enroll, group_task_id
 from kvstore.client.tasks.groups import PART_TASKS
 from kvstore.common.client_urls import default_endpoints
 from kvstore.pb.tasks_pb2 import Task
@@ -20,7 +21,6 @@ from kvstore.tasks.change import Transaction
 from kvstore.tasks.connections import Connections
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given, given_function
-from kvstore.tasks.group_ids import enroll, group_task_id
 from kvstore.tasks.handle import Handle
 from kvstore.tasks.hooks import Hook, Hooks, is_async
 from kvstore.tasks.options import TaskOptions, task_template

@@ -132,5 +132,5 @@ class Handle(Generic[R]):
         await self._client.tasks.dismiss(self.id, exact=self._is_exact)
 
     async def delete(self) -> Deleted:
-        """Delete the task, which must have finished, and its finished descendants. See `TaskCalls.delete`."""
+        """Delete the task, which must have finished, and its descendants. See `TaskCalls.delete`."""
         return await self._client.tasks.delete(self.id, exact=self._is_exact)

@@ -5,6 +5,7 @@ token.
 """
 
 from kvstore.client.task_ids import new_id
+from kvstore.client.tasks.deleting import DeletionFilters
 from kvstore.client.tasks.finding import TaskFilters
 from kvstore.client.tasks.records import (
     Completed,
@@ -23,6 +24,7 @@ from kvstore.client.tasks.work import WorkStream
 __all__ = [
     "Completed",
     "Deleted",
+    "DeletionFilters",
     "JournalEntry",
     "QueueInfo",
     "ScheduleInfo",

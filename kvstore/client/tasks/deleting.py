@@ -3,18 +3,27 @@
 import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import suppress
-from typing import Final, Unpack, final
+from datetime import datetime
+from typing import Final, Unpack, cast, final
 
-from kvstore.client.durations import InvalidOption
+from kvstore.client.durations import InvalidOption, time_ms
 from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
 from kvstore.client.task_states import FINISHED, state_word
 from kvstore.client.tasks.finding import FindingCalls, TaskFilters, wire_state
+from kvstore.client.tasks.group_ids import chosen_ids, member_ids
 from kvstore.client.tasks.records import Deleted, TaskInfo
 from kvstore.common import levels
+from kvstore.common.task_rules import qualified
 from kvstore.pb import tasks_pb2 as pb
 
 CONCURRENCY: Final = 64  # the most tasks that one deletion works on at a time
 PRUNED: Final = "kvstore: the task has completed"  # how the error begins for a task that exists but cannot be read
+
+
+class DeletionFilters(TaskFilters, total=False):
+    """The arguments of `TaskCalls.delete_all` that select tasks."""
+
+    finished_before: datetime | float
 
 
 class DeletingCalls(FindingCalls):
@@ -37,15 +46,16 @@ class DeletingCalls(FindingCalls):
         except PreconditionFailed:
             if if_state or not self._calls.is_at_level(levels.TASK_INDEX):
                 raise
-            await self.dismiss(id_, if_state="done", timeout=timeout)  # the cluster wants that state named
+            await self.dismiss(id_, if_state="done", exact=exact, timeout=timeout)  # the cluster wants that state named
 
     async def delete(
         self, id_: str, *, dry_run: bool = False, exact: bool = False, timeout: float | None = None
     ) -> Deleted:
-        """Delete a finished task with its arguments, result and journal, and a workflow run's finished descendants.
+        """Delete a finished task with its arguments, result and journal. Its id can then be used again.
 
-        Their ids can then be used again. Raises `PreconditionFailed` if the task is unfinished or its group still needs
-        it, and `NotFound` if it does not exist. Needs feature level 7.
+        A workflow run takes its descendants with it, and the final task of a group takes the group's other tasks. If
+        one of those is refused, the task stays too, and the result has the reasons. Raises `PreconditionFailed` if the
+        task is unfinished or its group still needs it, and `NotFound` if it does not exist. Needs feature level 7.
 
         dry_run: only report what would be deleted.
         exact: as for `cancel`.
@@ -53,6 +63,7 @@ class DeletingCalls(FindingCalls):
         """
         deletion = await self._begin(dry_run, None, timeout)
         await deletion.delete_id(id_, exact)
+        await deletion.delete_postponed()
         return deletion.result()
 
     async def delete_all(
@@ -62,13 +73,14 @@ class DeletingCalls(FindingCalls):
         among: Collection[str] | None = None,
         dry_run: bool = False,
         timeout: float | None = None,
-        **filters: Unpack[TaskFilters],
+        **filters: Unpack[DeletionFilters],
     ) -> Deleted:
         """Delete the tasks that match the filters of `find`, each as `delete` does. An empty filter is an error.
 
         A task is refused if it is unfinished, if its state changes meanwhile, if its group still needs it, or if the
         user may not change its queue. The deletion is not atomic: after an error, repeat the call.
 
+        finished_before: select only tasks that finished before this time, which is given as `until` is.
         everything: allow a call without filters, which deletes all finished tasks.
         among: refuse the tasks with other ids. Pass the `ids` of a dry run to delete no more than it reported.
         dry_run, timeout: as for `delete`.
@@ -77,10 +89,17 @@ class DeletingCalls(FindingCalls):
             if value in ("", None):  # probably an unset variable, which must not widen the selection
                 raise InvalidOption(f"the filter {option} is empty; give it a value or leave it out")
         has_state = wire_state("state", filters.get("state", ""))
-        if not (everything or has_state) and all(value is False or name == "state" for name, value in filters.items()):
+        if not (everything or has_state) and not any(value for name, value in filters.items() if name != "state"):
             raise InvalidOption("give a filter, or everything=True to delete all finished tasks")
+        bound, selection = filters.pop("finished_before", None), cast(TaskFilters, filters)
+        if bound is not None:
+            bound_ms = time_ms("finished_before", bound)
+            selection.setdefault("until", bound)  # a task is submitted before it finishes, and the index has that time
+        tasks: AsyncIterator[TaskInfo] = self.find_all(newest_first=True, timeout=timeout, **selection)
+        if bound is not None:
+            tasks = (task async for task in tasks if task.state in FINISHED and task.time_ms < bound_ms)
         deletion = await self._begin(dry_run, among, timeout)
-        await deletion.delete_each(self.find_all(newest_first=True, timeout=timeout, **filters))
+        await deletion.delete_each(tasks)
         await deletion.delete_postponed()
         return deletion.result()
 
@@ -92,7 +111,11 @@ class DeletingCalls(FindingCalls):
 
 @final
 class _Deletion:
-    """One call of `delete` or `delete_all`. Descendants go before their run, so that a repeated call finds them."""
+    """One call of `delete` or `delete_all`.
+
+    The *parts* of a task are a run's children and the other tasks of a final task's group. They go first, and the task
+    stays while one of them does, so that a repeated call finds them.
+    """
 
     def __init__(
         self, calls: DeletingCalls, dry_run: bool, among: frozenset[str] | None, timeout: float | None
@@ -103,26 +126,26 @@ class _Deletion:
         self._timeout = timeout
         self._deleted: dict[str, None] = {}  # an ordered set
         self._reasons: dict[str, str] = {}
-        self._runs: set[str] = set()  # a filter may match a run and its parent, and reused ids may form a cycle
-        self._postponed: list[TaskInfo] = []  # the tasks of groups whose final task may yet be deleted
+        self._seen: set[str] = set()  # a filter may match a task and its parts, and reused ids may form a cycle
+        self._missing: set[str] = set()  # the tasks that someone else has deleted meanwhile
+        self._postponed: dict[str, TaskInfo] = {}  # the tasks of groups whose final task may yet be deleted
+        self._kept: dict[str, tuple[TaskInfo, list[str]]] = {}  # the tasks that stay for their parts, with those ids
 
     def result(self) -> Deleted:
         return Deleted(tuple(self._deleted), self._reasons)
 
     async def delete_id(self, id_: str, exact: bool) -> None:
         try:
-            task = await self._calls.get(id_, exact=exact, timeout=self._timeout)
+            task, exact = await self._calls.get(id_, exact=exact, timeout=self._timeout), True
         except NotFound as error:
             if not error.message.startswith(PRUNED):
                 raise
-            await self._delete_children(id_)
-            await self._dismiss(id_, "done", exact)
-        else:
-            if reason := await self._obstacle(task):
-                raise PreconditionFailed(f"cannot delete the task: {reason}")
-            if task.is_workflow:
-                await self._delete_children(task.id)
-            await self._dismiss(task.id, task.state)
+            status = pb.TaskStatus(task=pb.Task(id=id_, is_workflow=True), state=pb.DONE, is_pruned=True)
+            task = TaskInfo.of(status)  # it may have been a run
+        if reason := await self._obstacle(task):
+            raise PreconditionFailed(f"cannot delete the task: {reason}")
+        self._seen.add(task.id)
+        await self._delete_with_parts(task, CONCURRENCY, exact)
 
     async def delete_each(self, tasks: AsyncIterator[TaskInfo], concurrency: int = CONCURRENCY) -> None:
         batch: list[TaskInfo] = []
@@ -134,14 +157,82 @@ class _Deletion:
         await self._delete_batch(batch)
 
     async def delete_postponed(self) -> None:
-        while ready := [task for task in self._postponed if task.then in self._deleted]:
-            self._postponed = [task for task in self._postponed if task.then not in self._deleted]
+        while True:
+            ready = [task for task in self._postponed.values() if task.then in self._deleted]
+            ready += [task for task, parts in self._kept.values() if not self._staying(task, parts)]
+            if not ready:
+                return
+            for task in ready:
+                self._seen.remove(task.id)
+                self._postponed.pop(task.id, None)
+                self._kept.pop(task.id, None)
             for at in range(0, len(ready), CONCURRENCY):
                 await self._delete_batch(ready[at : at + CONCURRENCY])
 
-    async def _delete_children(self, id_: str, concurrency: int = CONCURRENCY) -> None:
-        self._runs.add(id_)
-        await self.delete_each(self._calls.find_all(parent=id_, timeout=self._timeout), concurrency)
+    async def _delete_with_parts(self, task: TaskInfo, concurrency: int, exact: bool = True) -> None:
+        parts: list[str] = []
+        if task.is_workflow or task.group_size:
+            await self.delete_each(self._parts(task, parts, exact), concurrency)
+        if staying := self._staying(task, parts):
+            self._reasons[task.id] = f"its {'group member' if task.group_size else 'child'} {staying} stays"
+            self._kept[task.id] = task, parts
+            return
+        if not self._dry_run:
+            await self._calls.dismiss(task.id, if_state=task.state, exact=exact, timeout=self._timeout)
+        self._deleted[task.id] = None
+        self._reasons.pop(task.id, None)
+
+    def _staying(self, task: TaskInfo, parts: list[str]) -> str:
+        """Return a part that keeps the task, or "". A part that can only go after its final task does not."""
+        for id_ in parts:
+            follows = id_ in self._postponed and self._postponed[id_].then == task.id
+            if not (follows or id_ in self._deleted or id_ in self._missing):
+                return id_
+        return ""
+
+    async def _parts(self, task: TaskInfo, ids: list[str], exact: bool) -> AsyncIterator[TaskInfo]:
+        """Yield the parts that the user may read, and refuse the others. The ids of both are appended to `ids`."""
+        is_checked = self._dry_run
+        async for part in self._find_parts(task):
+            ids.append(part if isinstance(part, str) else part.id)
+            if isinstance(part, str):
+                self._reasons[part] = "the user may not read its queue"
+                continue
+            if not is_checked:
+                # This raises `PermissionDenied` before any part is gone. No finished task has the state, so it stays.
+                with suppress(PreconditionFailed):
+                    await self._calls.dismiss(task.id, if_state="blocked", exact=exact, timeout=self._timeout)
+                is_checked = True
+            yield part
+
+    async def _find_parts(self, task: TaskInfo) -> AsyncIterator[TaskInfo | str]:
+        """Yield each part, or its id if the user may not read it."""
+        final = pb.Task(id=task.id, payload=task.payload, waits_for=task.group_size)
+        named = dict.fromkeys(member_ids(final, chosen_ids(final)))
+        if task.is_workflow:
+            journal = [] if task.is_pruned else await self._calls.journal(task.id, timeout=self._timeout)
+            named |= {entry.data.decode(): None for entry in journal if entry.kind == "child" and not entry.error}
+            async for child in self._calls.find_all(parent=task.id, timeout=self._timeout):
+                named.pop(child.id, None)
+                yield child
+        for id_ in named:
+            if id_ not in self._deleted and (part := await self._read_part(task, id_)):
+                yield part
+
+    async def _read_part(self, task: TaskInfo, id_: str) -> TaskInfo | str:
+        """Return the part with this id, the id if the user may not read it, or "" if there is no such part."""
+        found = ""
+        for stored in (id_, qualified(task.queue, id_)):  # the plain id may belong to a task of another queue
+            try:
+                part = await self._calls.get(stored, timeout=self._timeout)
+            except NotFound:
+                break
+            except PermissionDenied:
+                found = id_
+            else:
+                if part.then == task.id:  # a child that can be read has been listed
+                    return part
+        return found
 
     async def _delete_batch(self, tasks: Sequence[TaskInfo]) -> None:
         # Wait for all, so that nothing is deleted after the call has raised an error.
@@ -150,16 +241,16 @@ class _Deletion:
                 raise error
 
     async def _delete_listed(self, task: TaskInfo) -> None:
+        if task.id in self._seen:
+            return
+        self._seen.add(task.id)
         try:
             if reason := await self._obstacle(task):
                 self._reasons[task.id] = reason
-                self._postponed += [task] * bool(task.then)
-            elif task.id not in self._runs:
-                if task.is_workflow:
-                    await self._delete_children(task.id, concurrency=1)  # this run is already one of a batch
-                await self._dismiss(task.id, task.state)
+            else:
+                await self._delete_with_parts(task, concurrency=1)  # this task is already one of a batch
         except NotFound:
-            pass  # the task has been deleted meanwhile
+            self._missing.add(task.id)
         except UpgradeRequired:
             raise
         except (PreconditionFailed, PermissionDenied) as error:
@@ -175,11 +266,6 @@ class _Deletion:
         if task.then and task.then not in self._deleted:
             with suppress(NotFound):
                 if (await self._calls.get(task.then, timeout=self._timeout)).state != "done":
+                    self._postponed[task.id] = task
                     return f"the final task of its group, {task.then}, still needs it"
         return ""
-
-    async def _dismiss(self, id_: str, state: str, exact: bool = True) -> None:
-        if not self._dry_run:
-            await self._calls.dismiss(id_, if_state=state, exact=exact, timeout=self._timeout)
-        self._deleted[id_] = None
-        self._reasons.pop(id_, None)

@@ -87,7 +87,8 @@ class FindingCalls(TaskCallsBase):
         only_workflows: return only workflow runs.
         since, until: return only tasks that were submitted at or after `since`, and before `until`. Each is a
             `datetime` with a time zone, or Unix time in seconds.
-        text: return only tasks whose id or JSON arguments contain this text. No index serves this filter.
+        text: return only tasks whose id or JSON arguments contain this text with no letter or digit right before or
+            after it. No index serves this filter.
         """
         only_suspended = (state or "").lower() == "suspended"
         request = pb.TaskListRequest(name=name, parent=parent, text=text, only_workflows=only_workflows)

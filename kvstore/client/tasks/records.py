@@ -55,6 +55,7 @@ class TaskInfo:
     submitted_ms: int = 0  # Unix time; 0 below feature level 7
     started_ms: int = 0  # Unix time at which the last attempt began, or a workflow run's first; 0 if none is known
     is_pruned: bool = False  # the payload, result and journal were deleted early for lack of space
+    group_size: int = 0  # for the final task of a group, the number of the other tasks
 
     @property
     def duration(self) -> float | None:
@@ -88,6 +89,7 @@ class TaskInfo:
             submitted_ms=message.submitted_ms,
             started_ms=message.started_ms,
             is_pruned=message.is_pruned,
+            group_size=task.waits_for,
         )
 
 
@@ -95,7 +97,7 @@ class TaskInfo:
 class Deleted:
     """The result of `TaskCalls.delete` and `TaskCalls.delete_all`."""
 
-    ids: tuple[str, ...]  # the deleted tasks, including the descendants of workflow runs
+    ids: tuple[str, ...]  # the deleted tasks, including the descendants of workflow runs and the tasks of groups
     reasons: dict[str, str]  # for the id of each task that was refused, why it stays
 
     @property

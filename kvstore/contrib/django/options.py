@@ -15,7 +15,7 @@ from kvstore.tasks.options import TaskOptions, task_template
 
 CLIENT_OPTIONS: Final = tuple(ClientOptions.__annotations__)
 TASK_OPTIONS: Final = ("retries", "backoff", "backoff_max", "run_timeout", "start_timeout", "keep")
-OPTIONS: Final = ("endpoints", *CLIENT_OPTIONS, "prefix", *TASK_OPTIONS)
+OPTIONS: Final = ("endpoints", *CLIENT_OPTIONS, "prefix", "hooks", *TASK_OPTIONS)
 FAILED_KEEP_SECONDS: Final = 7 * 86400  # how long the cluster keeps a dead-lettered task by default
 
 _APPS: Final[dict[str, App]] = {}  # the shared apps, by their endpoints and client options
@@ -32,6 +32,7 @@ class Options:
         given = {name: value for name, value in options.items() if value is not None}
         endpoints = given.get("endpoints", os.environ.get("KVSTORE_ENDPOINTS") or default_endpoints())
         self.prefix = str(given.get("prefix", "django/tasks/"))
+        self.hooks = str(given.get("hooks", ""))  # a function's path, which only the worker imports
         self.task = cast(TaskOptions, {name: given[name] for name in TASK_OPTIONS if name in given})
         self._client = {name: given[name] for name in CLIENT_OPTIONS if name in given}
         try:

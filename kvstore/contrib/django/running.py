@@ -12,6 +12,9 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any, Final, cast, final
 
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
 from kvstore.client import txn
 from kvstore.client.blocking import loop_thread
 from kvstore.client.errors import ClientError
@@ -36,6 +39,12 @@ def worker_app(backend: KvstoreBackend) -> App:
     """Return an app with which a `Worker` runs the backend's tasks."""
     app = backend.settings.new_app()
     app.functions = _Functions(backend)
+    if backend.settings.hooks:
+        try:
+            register = import_string(backend.settings.hooks)
+        except ImportError as error:
+            raise ImproperlyConfigured(f"TASKS[{backend.alias!r}]['OPTIONS']['hooks']: {error}") from None
+        register(app)
     return app
 
 

@@ -6,12 +6,13 @@ import re
 import sys
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import cache
 from typing import Final, final
 
 from kvstore.auth.table import Identity
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import GENERATED_ID, message_prefixes, qualified
+from kvstore.common.task_rules import asked_id, call_arguments, message_prefixes, qualified
 from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
@@ -49,9 +50,11 @@ PAGE_TASKS: Final = 100  # tasks that are read in one step
 LOOKED_MAX: Final = 20_000  # maximum number of tasks examined per request
 LOOKED_BYTES_MAX: Final = 64 << 20
 SORTED_MAX: Final = 5000  # in id order, up to this many tasks of a queue or a user are read from the index and sorted
+TEXT_LENGTH_MAX: Final = 1000  # characters of the text to search for
 INDEX_POLLS: Final = 4  # how often a request looks whether the index is complete, since a small store's soon is
 
 _CURSOR: Final = re.compile(r"([0-9a-f]{16})/(.+)", re.DOTALL)
+_ESCAPE: Final = re.compile(r"\\(?:u....|.)")  # in JSON
 
 Pages = Callable[[str, int], list[TaskStatus]]  # given an id and a count, returns the next tasks in id order
 
@@ -67,6 +70,8 @@ class Lists:
     async def tasks(self, call: Call, request: TaskListRequest) -> TaskListResponse:
         filters = (request.name, request.parent, request.only_workflows, request.since_ms, request.until_ms)
         is_newest_first = request.newest_first or request.text or any(filters)
+        if len(request.text) > TEXT_LENGTH_MAX:
+            raise bad_request(f"the text to search for can have at most {TEXT_LENGTH_MAX} characters")
         await self._server.linearizable()
         auth, who = self._store.auth, self._identify(call)
         check(refuse_queue(auth, who, request.queue) if request.queue else auth.refuse_stale(who))
@@ -84,7 +89,8 @@ class Lists:
         auth = self._store.auth
         check(auth.refuse_stale(who) if auth.enabled else None)
         if self._store.feature_level < schema.LEVEL_TASK_INDEX:
-            raise _no_index(f"they need feature level {schema.LEVEL_TASK_INDEX}; see `kvctl feature-level`")
+            remedy = "once all members are upgraded, run `kvctl feature-level --raise`"
+            raise _no_index(f"they need feature level {schema.LEVEL_TASK_INDEX}; {remedy}")
         for _ in range(INDEX_POLLS):
             if has_index(self._server):
                 return cache(lambda queue: refuse_queue(auth, who, queue) is None)
@@ -256,9 +262,25 @@ def _bounds(request: TaskListRequest, offset: int) -> tuple[bytes, bytes]:
 
 
 def _contains(task: Task, text: str) -> bool:
-    # A number such as 1042 occurs by chance in the random part of many ids.
-    is_in_id = task.id.startswith(text) or text in GENERATED_ID.sub("", task.id)
-    return is_in_id or any(one.encode() in task.payload for one in (text, json.dumps(text)[1:-1]))
+    """Whether the text is in the id or the arguments as whole words. A deletion of 1042 must not select 10420."""
+    if text == task.id or _has_words(asked_id(task.id), text):
+        return True
+    if not any(one.encode() in task.payload for one in (text, json.dumps(text)[1:-1])):
+        return False  # this spares most payloads the parsing
+    if (arguments := call_arguments(task.payload)) is not None:
+        with suppress(RecursionError):
+            searched = _plain_json(arguments)
+            return _has_words(searched, text) or _has_words(searched, _plain_json(text)[1:-1])
+    return _has_words(task.payload.decode(errors="replace"), text)
+
+
+def _plain_json(value: object) -> str:
+    """Return JSON in which a NUL stands for each escape sequence, whose letters would join the next word."""
+    return _ESCAPE.sub("\0", json.dumps(value, ensure_ascii=False, separators=(",", ":")))
+
+
+def _has_words(searched: str, text: str) -> bool:
+    return text in searched and re.search(rf"(?<![^\W_]){re.escape(text)}(?![^\W_])", searched) is not None
 
 
 def _matches(request: TaskListRequest, status: TaskStatus) -> bool:

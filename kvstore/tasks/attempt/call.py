@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 from contextlib import nullcontext
+from contextvars import Context, copy_context
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,6 +26,7 @@ class Call:
     attempt: Attempt
     payload: bytes
     results: Sequence[GroupResult]
+    context: Context | None = None  # the context variables inside the task hooks, for the outcome hooks
 
     def run(self) -> Outcome:
         """Call an ordinary function."""
@@ -33,6 +35,7 @@ class Call:
         hooks = self.app.hooks.task
         try:
             with fresh_connections(), around(hooks, self.function, self.attempt) if hooks else nullcontext():
+                self.context = copy_context() if hooks else None
                 args, kwargs = self._decode()
                 result = self.function.function(*args, **kwargs)
                 if asyncio.iscoroutine(result):  # a decorator has hidden that the function is asynchronous
@@ -51,6 +54,7 @@ class Call:
         try:
             check_async_connections()
             async with around_async(hooks, self.function, self.attempt) if hooks else nullcontext():
+                self.context = copy_context() if hooks else None
                 args, kwargs = self._decode()
                 encoded = self.function.encode_result(await self.function.function(*args, **kwargs))
             return attempt._failure or Success(encoded, attempt.request(), attempt.tasks, attempt._received_signals)

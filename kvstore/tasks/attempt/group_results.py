@@ -6,11 +6,11 @@ from typing import Final, TypeAlias
 
 from kvstore.client.errors import NotFound, PermissionDenied
 from kvstore.client.tasks import TaskCalls, TaskInfo
+from kvstore.client.tasks.group_ids import chosen_ids, member_ids
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import asked_id
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
-from kvstore.tasks.group_ids import chosen_ids, member_ids
 
 GroupResult: TypeAlias = tuple[str, bytes] | TaskFailed | TaskCancelled  # (task name, encoded result), or an error
 

@@ -9,6 +9,7 @@ from typing import Final, final
 
 from kvstore.client.tracing import Span
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
+from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.outcome import STOPPED, Failure
 
 NOT_STARTED: Final = Failure(STOPPED.error, is_released=True)
@@ -56,6 +57,7 @@ class Job:
     linger: ReportLinger | None = None
     runs_in: "asyncio.Task[None] | None" = None  # the asyncio task that `stop` cancels; None while reporting
     seconds: float = 0.0  # how long the function has run, once it has ended
+    call: Call | None = None
     span: Span = None
     failure: Failure | None = LEASE_LOST  # what was reported; None if the task has completed
     state: str = ""  # the task's state after the report, if it is known

@@ -3,8 +3,10 @@
 from collections.abc import Sequence
 
 from kvstore.client import tracing
+from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import STOPPED, Failure
+from kvstore.tasks.change import running
 from kvstore.tasks.hooks import AttemptOutcome, Hook, OutcomeKind
 from kvstore.tasks.worker.job import LEASE_LOST, NOT_STARTED, Job
 
@@ -39,6 +41,10 @@ def notify(hooks: Sequence[Hook], job: Job) -> None:
         error="" if failure is None else failure.error,
         exception=None if failure is None else failure.exception,
     )
+    if job.call is not None and job.call.context is not None:
+        for variable, value in job.call.context.items():  # this changes only the job's asyncio task, which ends here
+            if variable not in (running, on_rate_limit):  # the attempt is over, so `current()` must fail
+                variable.set(value)
     for hook in hooks:
         try:
             hook(outcome)
@@ -62,4 +68,6 @@ def _kind(job: Job, failure: Failure) -> OutcomeKind:
         return failure.kind
     if job.started_at + job.seconds > job.deadline:  # the function blocked the event loop, and was interrupted
         return "timed_out"
-    return "lost" if failure.error == STOPPED.error else "retry" if failure.is_requested else "raised"
+    if failure.error == STOPPED.error:
+        return "lost"
+    return "retry" if failure.is_requested and job.state != "failed" else "raised"

@@ -99,7 +99,7 @@ class Runner:
         attempt.name, attempt._on_checkpoint = function.name, job.on_checkpoint
         attempt._is_stopping, attempt._run_cache = self._stopping.is_set, self._run_cache
         attempt._task, attempt.failure = task, FailedTask.of(task)
-        call = Call(self._app, function, attempt, task.payload, ())
+        call = job.call = Call(self._app, function, attempt, task.payload, ())
         if task.waits_for:
             try:
                 call.results = await session.retry(lambda: group_results(self._app.client.tasks, task))

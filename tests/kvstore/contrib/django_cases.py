@@ -255,3 +255,16 @@ def test_errors_name_the_invalid_setting_or_flag(configure):
     configure(queues=["x" * 200])
     with override_settings(INSTALLED_APPS=[]):
         assert [one.id for one in task_backends["default"].check()] == ["kvstore.E001", "kvstore.E003"]
+
+
+def register_hooks(app):
+    app.on_outcome(lambda outcome: seen.append(outcome.kind))
+
+
+def test_hooks_option_registers_an_outcome_hook(configure):
+    configure(hooks=f"{__name__}.register_hooks")
+    work(note.enqueue(1))
+    assert seen == [1, "completed"]
+    configure(hooks="missing.function")
+    with pytest.raises(CommandError, match=r"hooks.*No module named"):
+        work()

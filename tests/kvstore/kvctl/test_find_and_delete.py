@@ -12,7 +12,7 @@ import typer
 
 from kvstore.client import Client, SyncClient
 from kvstore.client.durations import InvalidOption
-from kvstore.client.errors import NotFound, PreconditionFailed, Unimplemented, UpgradeRequired
+from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, Unimplemented, UpgradeRequired
 from kvstore.client.tasks import TaskInfo, deleting
 from kvstore.kvctl.commands.task.output import call
 from kvstore.kvctl.main import build
@@ -160,12 +160,18 @@ async def test_run_is_deleted_with_its_finished_descendants_and_erased_from_the_
     await run_family(app, secret)
     with pytest.raises(PreconditionFailed, match="it is suspended"):
         await app.client.tasks.delete("waiter")
-    assert (await kvctl("task", "delete", "top", "--dry-run")).out == "leaf\nmiddle\ntop\n"
+    assert (await kvctl("task", "delete", "top", "--dry-run")).out == "leaf\nmiddle\n"
     assert len(traces()) == 3
-    done = await kvctl("task", "delete", "top", "middle", "--erase", "--yes")
-    assert (done.code, "refused: waiter: it is suspended\n" in done.err) == (1, True)
-    assert "\n3\nNo file of any member holds the deleted tasks" in f"\n{done.out}"
-    assert (await ids(app.client), traces()) == (["waiter"], set())
+    done = await kvctl("task", "delete", "waiter", "--erase", "--yes")
+    assert (done.code, done.out, "nothing was erased" in done.err) == (1, "0\n", True)
+    done = await kvctl("task", "delete", "top", "middle", "--yes")
+    assert (done.code, await ids(app.client)) == (1, ["top", "waiter"])
+    assert "refused: waiter: it is suspended\nrefused: top: its child waiter stays\n" in done.err
+    await app.client.tasks.cancel("waiter", force=True)
+    assert (await app.client.tasks.delete_all(only_workflows=True, dry_run=True)).ids == ("waiter", "top")
+    done = await kvctl("task", "delete", "top", "--erase", "--yes")
+    assert "\n2\nNo file of any member holds the deleted tasks" in f"\n{done.out}"
+    assert (done.code, "django/tasks/ID/" in done.err, await ids(app.client), traces()) == (0, True, [], set())
     with pytest.raises(NotFound):
         await app.handle("top").delete()
 
@@ -176,11 +182,14 @@ async def test_deletion_by_filter_is_explicit_and_takes_only_what_was_confirmed(
     tasks, loop = app.client.tasks, asyncio.get_running_loop()
     monkeypatch.setattr(deleting, "CONCURRENCY", 2)
     await cancelled(app.client, "a", "b", "c", "d")
-    for filters in ({}, {"only_workflows": False}, {"queue": "", "state": "cancelled"}, {"state": "unknown"}):
+    for filters in ({}, {"only_workflows": 0}, {"queue": "", "state": "cancelled"}, {"state": "unknown"}):
         with pytest.raises(InvalidOption):
             await tasks.delete_all(**filters)
     for words in (["--yes"], ["--all"], ["a", "--name=fa", "--yes"], ["--queue=", "--state=cancelled", "--yes"]):
         assert (await kvctl("task", "delete", *words)).code == 2
+    for words in (["list"], ["delete", "--yes"]):
+        done = await kvctl("task", *words, "--queue=other", "--queue=default")
+        assert (done.code, "--queue can be given only once" in done.err) == (2, True)
     assert (await tasks.delete_all(name="fa")).ids == ("a",)
 
     def confirm(*_: object, **__: object) -> None:
@@ -190,6 +199,68 @@ async def test_deletion_by_filter_is_explicit_and_takes_only_what_was_confirmed(
     monkeypatch.setattr(typer, "confirm", confirm)
     done = await kvctl("task", "delete", "--all", "-w", "json")
     assert (done.code, done.documents, await ids(app.client)) == (1, [{"deleted": 3, "refused": 1}], ["late"])
+
+
+async def test_finished_before_spares_an_old_task_that_has_just_finished(app: App, kvctl: Kvctl) -> None:
+    tasks = app.client.tasks
+    await tasks.submit([Task(id="long", name="f"), Task(id="unfinished", name="f")])
+    await cancelled(app.client, "short")
+    bound = ((await tasks.get("short")).time_ms + 2) / 1000
+    await until(lambda: time.time() > bound + 0.01)
+    await tasks.cancel("long")
+    done = await tasks.delete_all(finished_before=bound)
+    assert (done.ids, done.refused) == (("short",), 0)
+    assert (await kvctl("task", "delete", "--finished-before=1h ago", "--yes")).out == "0\n"
+
+
+async def test_run_and_its_child_stay_unless_the_user_may_delete_both(app: App) -> None:
+    bill = app.task(name="bill", queue="billing")(lambda: None)
+
+    @app.workflow(name="order")
+    async def order() -> None:
+        await (await wf.child(bill.using(id="bill"))).result()
+
+    async with working(app, queues=["default", "billing"]):
+        await (await app.submit(order.using(id="run"))).result(SECONDS)
+    grants: dict[str, Any] = {
+        "root": {},
+        "shop": {"default": "readwrite"},
+        "clerk": {"default": "read", "billing": "readwrite"},
+    }
+    auth = app.client.auth
+    for user, queues in grants.items():
+        await auth.user_add(user, "secret")
+        await auth.role_add(user)
+        await auth.user_grant_role(user, user)
+        for queue, access in queues.items():
+            await auth.role_grant_permission(user, access, f"kvstore/tasks/{queue}")
+    await auth.enable()
+    async with (
+        Client(app.endpoints, user="shop", password="secret") as shop,
+        Client(app.endpoints, user="clerk", password="secret") as clerk,
+    ):
+        done = await shop.tasks.delete("run")
+        assert (done.ids, list(done.reasons)) == ((), ["bill", "run"])
+        with pytest.raises(PermissionDenied):
+            await clerk.tasks.delete("run")
+        assert (await clerk.tasks.delete("bill")).ids == ("bill",)
+        assert (await shop.tasks.delete("run")).ids == ("run",)
+
+
+async def test_final_task_is_deleted_with_its_group(app: App) -> None:
+    tasks, part = app.client.tasks, app.task(name="part")(lambda *_: None)
+    await app.submit_group([part.task(), part.using(id="chosen").task()], part.using(id="last"))
+    await tasks.cancel("chosen")
+    await tasks.get("last", wait=True)
+    done = await tasks.delete("last")
+    assert (done.ids, done.reasons["last"]) == ((), "its group member last/000000 stays")
+    await tasks.cancel("last/000000")
+    for dry_run in (True, False):
+        done = await tasks.delete("last", dry_run=dry_run)
+        assert (sorted(done.ids), done.refused) == (["chosen", "last", "last/000000"], 0)
+    async with working(app):
+        await (await app.submit_group([part.task()], part.using(id="last"))).result(SECONDS)
+    assert ((await tasks.delete("last")).ids, await ids(app.client)) == (("last/000000", "last"), [])
 
 
 async def test_task_of_a_group_is_deleted_only_with_its_final_task(app: App) -> None:
@@ -250,7 +321,12 @@ def test_client_recognises_the_error_for_a_pruned_task() -> None:
 
 @pytest.mark.parametrize(
     ("payload", "text"),
-    [(b"", "f()"), (b'[[null],{"a":[1]},{}]', "f(None, a=[1])"), (b"[1]", "f [1]"), (b"[" * 5000, "f " + "[" * 5000)],
+    [
+        (b"", "f()"),
+        (b'[[null],{"a":[1],"django.tasks":{}},{}]', "f(None, a=[1])"),
+        (b"[1]", "f [1]"),
+        (b"[" * 5000, "f " + "[" * 5000),
+    ],
     ids=["empty", "group", "foreign", "deep"],
 )
 def test_any_payload_is_shown_as_a_call_or_as_text(payload: bytes, text: str) -> None:

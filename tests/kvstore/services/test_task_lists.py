@@ -66,6 +66,28 @@ async def fill(member, client):
     return ids[::-1]
 
 
+@pytest.mark.parametrize(
+    ("text", "id_", "payload", "matches"),
+    [
+        ("order-1042", "order-1042", b"", True),
+        ("order-1042", "order-10420", b"", False),
+        ("1042", "order_1042/000001", b"", True),
+        ("18", "18f6074623eb2f45abed264569af4431", b"", False),
+        ("1042", "a", b'[[21042,"1042a"],{}]', False),
+        ("1042", "a", b'[[21042],{"order":1042}]', True),
+        ("1042", "a", rb'[["order\n1042"],{}]', True),
+        ("nick", "a", rb'[["\nick"],{}]', False),
+        ('Mü "x"', "a", rb'[["M\u00fc \"x\""],{}]', True),
+        ("M", "a", rb'[["M\u00fcller"],{}]', False),
+        ("default", "a", b'[[],{"django.tasks":{"backend":"default"}}]', False),
+        ("orders/7", "a", b"\xff/orders/7", True),
+    ],
+)
+def test_text_matches_whole_words_of_the_id_and_the_arguments(text, id_, payload, matches):
+    status = pb.TaskStatus(task=Task(id=id_, payload=payload))
+    assert lists._matches(pb.TaskListRequest(text=text), status) == matches
+
+
 async def test_each_filter_returns_the_same_tasks_as_a_scan(member, client):
     ids = await fill(member, client)
     tasks = {one.task.id: one for one in list_tasks(member.server.store, "", 1000)}
@@ -79,8 +101,10 @@ async def test_each_filter_returns_the_same_tasks_as_a_scan(member, client):
             assert await listed(client, **filters) == sorted(expected)
     since, until = tasks[ids[20]].submitted_ms, tasks[ids[10]].submitted_ms
     assert await listed(client, since_ms=since, until_ms=until, limit=3) == ids[11:21]
-    assert await listed(client, text="-17") == [ids[-18]]
+    assert await listed(client, text="17") == [ids[-18]]
     assert (await client._calls.read(lambda e: e.tasks.Names, pb.TaskNamesRequest(), None)).names == ["f", "g"]
+    with pytest.raises(errors.InvalidRequest, match="at most 1000 characters"):
+        await page(client, text="x" * 1001)
     with pytest.raises(errors.InvalidRequest, match="previous page"):
         await page(client, newest_first=True, after=ids[0])
 
@@ -125,7 +149,7 @@ async def test_tasks_from_before_the_upgrade_are_indexed_in_steps(member, client
     await client.tasks.set_schedule("s", Task(queue="c"), every=10**6)
     ids += (await client.tasks.submit([Task(trace_context=[{"name": "traceparent", "value": "1"}])])).ids
     assert not (await client.tasks._definition(ids[-1])).trace_context
-    with pytest.raises(errors.UpgradeRequired, match="feature level 7"):
+    with pytest.raises(errors.UpgradeRequired, match=r"feature level 7.* run `kvctl feature-level --raise`"):
         await page(client, newest_first=True)
     await raise_to(schema.LEVEL_TASK_INDEX)
     with pytest.raises(errors.UpgradeRequired, match="still indexing"):

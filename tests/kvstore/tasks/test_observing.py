@@ -5,6 +5,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from kvstore.client import SyncClient, txn
 from kvstore.common.task_rules import HANDLER_BYTES_MAX
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import AttemptOutcome, InvalidOption, SyncApp, TaskCancelled, TaskFailed, Worker
+from kvstore.tasks.change import running
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.traced_app import accept, app, killed, misbehave, where
 from tests.kvstore.tasks.workers import working
@@ -180,6 +182,25 @@ async def test_blocking_consumer_has_a_span_for_each_message(
     assert [one.status.description for one in spans.get_finished_spans() if not one.status.is_ok] == ["KeyError"]
 
 
+async def test_outcome_hook_sees_the_context_of_the_task_hooks(
+    member: RunningMember, outcomes: list[AttemptOutcome], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scope, seen = ContextVar("scope", default=""), {}
+
+    def own_scope(_: object, attempt: Any) -> Iterator[None]:
+        token = scope.set(attempt.id)
+        yield
+        scope.reset(token)
+
+    monkeypatch.setattr(app.hooks, "task", [own_scope])
+    app.on_outcome(lambda outcome: seen.update({outcome.id: (scope.get(), running.get(None))}))
+    await app.submit(where.using(id="thread"))
+    await app.submit(misbehave.using(id="loop"), "raised")
+    async with working(app):
+        await until(lambda: len(seen) == 2)
+    assert seen == {"thread": ("thread", None), "loop": ("loop", None)}
+
+
 def test_opentelemetry_and_prometheus_are_not_imported() -> None:
     code = "import sys, kvstore.tasks as t; t.Worker(t.App()); print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
@@ -193,32 +214,30 @@ def test_invalid_headers_are_refused(headers: Any) -> None:
 
 
 async def test_hook_and_metrics_get_every_outcome(member: RunningMember, outcomes: list[AttemptOutcome]) -> None:
-    kinds, address = ["completed", "raised", "retry", "refused", "cancelled"], f"127.0.0.1:{free_ports(1)[0]}"
+    kinds, address = ["completed", "raised", "refused", "cancelled"], f"127.0.0.1:{free_ports(1)[0]}"
     handles = [await app.submit(misbehave.using(id=kind), kind) for kind in kinds]
     handles += [await app.submit(misbehave.using(id="timed_out", run_timeout=0.05), "timed_out")]
     handles += [await app.submit(killed.using(id="crashed"))]
+    handles += [await app.submit(misbehave.using(id="raised/last retry"), "retry")]
+    await app.submit(misbehave.using(id="retry", retries=1, backoff=600), "retry")
     await app.client.tasks.submit([Task(id="released", name="unknown")])
     async with working(app, metrics_address=address), httpx.AsyncClient(base_url=f"http://{address}") as http:
         await until(lambda: any(one.id == "timed_out" for one in outcomes))
-        await handles[4].cancel()
+        await handles[3].cancel()
         for handle in handles:
             with suppress(TaskFailed, TaskCancelled):
                 await handle.result(60)
-        await until(lambda: len({one.id for one in outcomes}) == 8)
+        await until(lambda: len({one.id for one in outcomes}) == 9)
         metrics = (await http.get("/metrics")).text
         assert (await http.get("/livez")).text == "ok\n"
+        assert (await http.head("/livez")).status_code == 200
         with pytest.raises(InvalidOption, match="already in use"):
             await Worker(app, metrics_address=address).run()
-    assert all(one.kind == one.id for one in outcomes), outcomes
+    assert all(one.kind == one.id.partition("/")[0] for one in outcomes), outcomes
     by_id = {one.id: one for one in outcomes}
-    assert {one.id for one in outcomes if one.is_failure} == {"raised", "refused", "timed_out", "crashed"}
-    assert {one.id for one in outcomes if one.state == "failed"} == {
-        "raised",
-        "retry",
-        "refused",
-        "timed_out",
-        "crashed",
-    }
+    failed = {"raised", "raised/last retry", "refused", "timed_out", "crashed"}
+    assert {one.id for one in outcomes if one.is_failure} == failed
+    assert {one.id for one in outcomes if one.state == "failed"} == failed
     assert isinstance(by_id["raised"].exception, ValueError)
     assert 'kvstore_worker_attempts_total{name="killed",outcome="crashed",queue="default"} 1.0' in metrics
     assert 'kvstore_worker_attempts_total{name="",outcome="released",queue="default"}' in metrics

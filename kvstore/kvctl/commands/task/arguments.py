@@ -14,7 +14,7 @@ from kvstore.kvctl.failures import usage
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from kvstore.client.tasks import TaskFilters
+    from kvstore.client.tasks import DeletionFilters
 
 POLL_SECONDS: Final = 1.0  # workers report progress at most this often
 _TIMES: Final = '"2026-12-18 18:00", "yesterday 18:00 UTC" or "2h ago"'
@@ -23,27 +23,43 @@ TaskId = Annotated[str, typer.Argument(metavar="ID", help="The task ID.")]
 OptionalId = Annotated[str, typer.Argument(metavar="[ID]", help="The task ID.", show_default=False)]
 Workflow = Annotated[bool, typer.Option("--workflow", help="The function is a workflow, and the task is a run of it.")]
 
-Queue = Annotated[str | None, typer.Option(help="Only tasks of this queue.")]
+# The filters are lists so that a repeated one can be refused. Otherwise the last one would win.
+Queue = Annotated[list[str] | None, typer.Option(metavar="NAME", help="Only tasks of this queue.")]
 State = Annotated[
-    str | None, typer.Option(help=f"Only tasks in this state: {', '.join(WORDS)}.", autocompletion=lambda: list(WORDS))
+    list[str] | None,
+    typer.Option(
+        metavar="WORD", help=f"Only tasks in this state: {', '.join(WORDS)}.", autocompletion=lambda: list(WORDS)
+    ),
 ]
-Name = Annotated[str | None, typer.Option(help="Only tasks of the function with this name.")]
-Parent = Annotated[str | None, typer.Option(metavar="ID", help="Only the children of this workflow run.")]
+Name = Annotated[list[str] | None, typer.Option(metavar="FUNCTION", help="Only tasks of the function with this name.")]
+Parent = Annotated[list[str] | None, typer.Option(metavar="ID", help="Only the children of this workflow run.")]
 Workflows = Annotated[bool, typer.Option("--workflows", help="Only workflow runs.")]
-Since = Annotated[str | None, typer.Option(metavar="TIME", help=f"Only tasks submitted since a time such as {_TIMES}.")]
-Until = Annotated[str | None, typer.Option(metavar="TIME", help="Only tasks submitted before this time.")]
-Text = Annotated[str | None, typer.Option(help="Only tasks whose ID or JSON arguments contain this text.")]
+Since = Annotated[
+    list[str] | None, typer.Option(metavar="TIME", help=f"Only tasks submitted since a time such as {_TIMES}.")
+]
+Until = Annotated[list[str] | None, typer.Option(metavar="TIME", help="Only tasks submitted before this time.")]
+FinishedBefore = Annotated[
+    list[str] | None, typer.Option(metavar="TIME", help="Only tasks that finished before this time.")
+]
+Text = Annotated[
+    list[str] | None,
+    typer.Option(metavar="WORDS", help="Only tasks whose ID or JSON arguments contain this text as whole words."),
+]
 
 
-def parse_filters(subcommand: str, workflows: bool, **options: str | None) -> "TaskFilters":
+def parse_filters(subcommand: str, workflows: bool, **options: list[str] | None) -> "DeletionFilters":
     """Return the client's filters for the options that are given."""
     filters: dict[str, object] = {"only_workflows": True} if workflows else {}
-    for name, text in options.items():
-        if name == "state" and text is not None and api_state(text) is None:
-            raise usage(f"{subcommand}: --state must be one of {', '.join(WORDS)}, not {text!r}")
-        if text is not None:
-            filters[name] = _time(f"{subcommand}: --{name}", text) if name in ("since", "until") else text
-    return cast("TaskFilters", filters)
+    for name, texts in options.items():
+        if not texts:
+            continue
+        option, text = f"{subcommand}: --{name.replace('_', '-')}", texts[0]
+        if len(texts) > 1:
+            raise usage(f"{option} can be given only once")
+        if name == "state" and api_state(text) is None:
+            raise usage(f"{option} must be one of {', '.join(WORDS)}, not {text!r}")
+        filters[name] = _time(option, text) if name in ("since", "until", "finished_before") else text
+    return cast("DeletionFilters", filters)
 
 
 def _time(option: str, text: str) -> datetime:

@@ -17,11 +17,19 @@ from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
-    from kvstore.client.tasks import Deleted, TaskFilters
+    from kvstore.client.tasks import Deleted, DeletionFilters
 
 SHOWN_MAX: Final = 10  # the most tasks that a prompt or a list of refusals names
 _CLAIM: Final = "No file of any member holds the deleted tasks, except for earlier backups"
-_COPIES: Final = "Keys, messages and other tasks may hold copies, such as a child's result in its parent's journal."
+_COPIES: Final = (
+    "Keys, messages and other tasks may hold copies, such as a child's result in its parent's journal.\n"
+    "The errors of a failed Django task stay in the keys under django/tasks/ID/. Remove them with `kvctl del --prefix` "
+    "and `kvctl history erase --prefix`."
+)
+_NOT_ERASED: Final = (
+    "no task was deleted, so nothing was erased; "
+    f"to erase tasks that were deleted earlier, run `kvctl history erase {QUEUE_KEYS.decode()}`"
+)
 
 
 async def task_delete(
@@ -36,6 +44,7 @@ async def task_delete(
     workflows: arguments.Workflows = False,
     since: arguments.Since = None,
     until: arguments.Until = None,
+    finished_before: arguments.FinishedBefore = None,
     text: arguments.Text = None,
     every: Annotated[bool, typer.Option("--all", help="Select all tasks, if no filter is given.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the IDs of what would be deleted.")] = False,
@@ -47,8 +56,9 @@ async def task_delete(
 ) -> None:
     """Delete finished tasks and workflow runs, with their arguments, results, journals and finished descendants.
 
-    Prompts for confirmation, and prints the number of deleted tasks. Their IDs can then be used again. The exit code is
-    1 if a selected task stays, for example because it is unfinished.
+    The final task of a group takes the group's other tasks with it. Prompts for confirmation, and prints the number of
+    deleted tasks. Their IDs can then be used again. The exit code is 1 if a selected task stays, for example because it
+    or a descendant is unfinished, or if --erase finds nothing to delete.
 
     --erase rewrites the files of all members, as `kvctl history erase` does. A member that ships its log to a
     --backup-dir loses all earlier points in time there.
@@ -57,7 +67,7 @@ async def task_delete(
 
     kvctl task delete order-1042 --erase
 
-    kvctl task delete --queue images --state completed --until "2d ago" --dry-run
+    kvctl task delete --queue images --state completed --finished-before "2d ago" --dry-run
     """
     filters = arguments.parse_filters(
         "task delete",
@@ -68,6 +78,7 @@ async def task_delete(
         parent=parent,
         since=since,
         until=until,
+        finished_before=finished_before,
         text=text,
     )
     wait_seconds, ids = seconds(wait, "--wait"), ids or []
@@ -93,7 +104,7 @@ async def task_delete(
 async def _delete(
     session: Session,
     ids: list[str],
-    filters: "TaskFilters",
+    filters: "DeletionFilters",
     *,
     dry_run: bool = False,
     among: Collection[str] | None = None,
@@ -114,7 +125,7 @@ async def _delete(
                 one = Deleted((), {id_: error.message})
             deleted |= dict.fromkeys(one.ids)
             reasons |= one.reasons
-    return Deleted(tuple(deleted), reasons)
+    return Deleted(tuple(deleted), {id_: reason for id_, reason in reasons.items() if id_ not in deleted})
 
 
 def _confirm(plan: "Deleted", erase: bool) -> None:
@@ -135,6 +146,10 @@ async def _finish(session: Session, result: "Deleted", erasure_seconds: float | 
     _say_refusals(result)
     if erasure_seconds is None:
         session.show(counts, str(result.deleted))
+    elif not result.deleted:
+        session.show(counts, "0")
+        flush()
+        raise Failure(_NOT_ERASED)
     else:
         say(f"Deleted {counted(result.deleted, 'task')}.")
         # An erasure rewrites all files, whatever its key. This key has no values of its own.

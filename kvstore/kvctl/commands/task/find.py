@@ -61,7 +61,7 @@ async def task_list(
     filters = arguments.parse_filters(
         "task list", workflows, queue=queue, state=state, name=name, parent=parent, since=since, until=until, text=text
     )
-    if filters.keys() - {"queue", "state"} or state == "suspended":
+    if filters.keys() - {"queue", "state"} or state == ["suspended"]:
         if order is Order.ID:
             raise usage("task list: --order id works only with --queue and with a --state other than suspended")
         order = Order.NEWEST

@@ -8,6 +8,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client.task_states import FINISHED, state_word
+from kvstore.common.task_rules import call_arguments
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.formats import base64_text, escaped, present, write, write_fields, write_table
@@ -21,7 +22,7 @@ TASK_TITLES: Final = ("ID", "CALL", "STATE", "QUEUE", "ATTEMPT", "STARTED", "DUR
 CALL_LENGTH: Final = 60  # a list shortens longer calls
 _OPTIONAL_FIELDS: Final = (
     *("is_workflow", "parent", "status", "unread_signals", "has_compensated", "is_suspended", "headers"),
-    *("submitted_ms", "started_ms", "is_pruned", "stored_bytes"),
+    *("submitted_ms", "started_ms", "is_pruned", "group_size", "stored_bytes"),
 )
 
 
@@ -56,11 +57,11 @@ def call(task: "TaskInfo") -> str:
     """Return the task as a Python call, such as `order(1042, rush=True)`. It is not escaped."""
     if task.is_pruned:
         return f"{task.name}(...)"
-    with suppress(ValueError, RecursionError):
-        match json.loads(task.payload or b"[[],{}]"):
-            case [list(positional), dict(named), *_]:
-                words = [*map(repr, positional), *(f"{name}={value!r}" for name, value in named.items())]
-                return f"{task.name}({', '.join(words)})"
+    if (arguments := call_arguments(task.payload)) is not None:
+        positional, named = arguments
+        with suppress(RecursionError):
+            words = [*map(repr, positional), *(f"{name}={value!r}" for name, value in named.items())]
+            return f"{task.name}({', '.join(words)})"
     return f"{task.name} {task.payload.decode(errors='surrogateescape')}".strip()  # a message's payload is its key
 
 
