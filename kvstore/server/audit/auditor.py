@@ -28,9 +28,9 @@ from kvstore.server.auth import Auth
 
 log = structlog.get_logger(__name__)
 
-FLUSH_SECONDS: Final = 0.05
+FLUSH_SECONDS: Final = 0.1
 FLUSH_EVENTS: Final = 256  # describing this many events at once delays other requests by about a millisecond
-ABANDONED_SECONDS: Final = 10.0  # how long the outcome of a call is awaited, at least, after its client has gone
+ABANDONED_SECONDS: Final = 10  # how long the outcome of a call is awaited, at least, after its client has gone
 HEAD_BYTES: Final = 64  # enough for a response's header and a transaction's `succeeded`
 SEEN_MAX: Final = 10_000  # the distinct requests that a stream remembers
 # A request of these methods is administrative if it names the queue of backup jobs.
@@ -71,13 +71,13 @@ class Auditor:
             self.stream.add(lines)
 
     async def run(self) -> None:
-        """Pass the events to the stream until cancelled. A service need not respond to a client that has gone."""
+        """End the events that get no response, since a service need not respond to a client that has gone."""
         abandoned: set[Event] = set()
         try:
             while self.stream is not None:
-                for _ in range(int(ABANDONED_SECONDS / FLUSH_SECONDS)):
-                    await asyncio.sleep(FLUSH_SECONDS)
-                    self.flush()
+                for _ in range(ABANDONED_SECONDS):
+                    await asyncio.sleep(1)
+                    self.flush()  # even an idle stream must report the events that it has dropped
                 for event in abandoned:
                     event.end(REQUEST_CANCELED)
                 abandoned = {event for event in self.open if isinstance(event, _AuditedCall) and event.cancelled}
@@ -192,6 +192,8 @@ class Event:
             auditor.ended.append(self)
             if method.kind == "admin" or auditor.stream is None or len(auditor.ended) >= FLUSH_EVENTS:
                 auditor.flush()
+            elif len(auditor.ended) == 1:
+                asyncio.get_running_loop().call_later(FLUSH_SECONDS, auditor.flush)
 
     def started(self) -> None:
         """Log the start of a streamed response, which may go on for days."""

@@ -19,7 +19,7 @@ from kvstore.settings.audit import AuditSettings
 log = structlog.get_logger(__name__)
 
 BUFFER_BYTES: Final = 32 << 20
-WRITE_SECONDS: Final = 0.05  # the interval between writes, and between attempts after an error
+RETRY_SECONDS: Final = 0.1
 CLOSE_SECONDS: Final = 2.0
 
 encode: Final = json.JSONEncoder(separators=(",", ":")).encode  # escapes everything but printable ASCII
@@ -50,7 +50,8 @@ class AuditStream:
         except OSError as error:
             if error.errno != errno.ENXIO:  # a named pipe may get its reader later
                 raise OSError(error.errno, f"--audit-log: cannot open {settings.path}: {error.strerror}") from None
-        self._closing = threading.Event()
+        self._is_closing = False
+        self._wakeup = threading.Event()
         self._thread = threading.Thread(target=self._run, name="audit", daemon=True)
         self._thread.start()
 
@@ -81,10 +82,12 @@ class AuditStream:
             chunk = "\n".join([*lines, ""]).encode()
             self._added_bytes += len(chunk)
             self._chunks.append(chunk)
+            self._wakeup.set()
 
     def close(self) -> None:
         """Write the remaining lines. Blocks for at most CLOSE_SECONDS."""
-        self._closing.set()
+        self._is_closing = True
+        self._wakeup.set()
         self._thread.join(CLOSE_SECONDS)
         if lost := self.dropped - self._reported + sum(chunk.count(b"\n") for chunk in self._chunks.copy()):
             log.error("the audit stream has dropped events", count=lost)
@@ -94,7 +97,9 @@ class AuditStream:
     def _run(self) -> None:
         is_last = False
         while not is_last:
-            is_last = self._closing.wait(WRITE_SECONDS)
+            self._wakeup.wait(RETRY_SECONDS if self._error else None)
+            self._wakeup.clear()
+            is_last = self._is_closing
             try:
                 while self._chunks:
                     self._write(self._chunks[0])
