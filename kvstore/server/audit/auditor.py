@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import lru_cache
+from json.encoder import encode_basestring_ascii as quoted
 from typing import Any, Final, final
 
 import structlog
@@ -143,7 +144,7 @@ class MethodAuditor:
 class Event:
     """One request, from its arrival until its line is made."""
 
-    __slots__ = ("_caller", "_error", "_head", "_key", "_method", "_ts", "_who", "has_ended", "request")
+    __slots__ = ("_caller", "_error", "_had_auth", "_head", "_key", "_method", "_ts", "_who", "has_ended", "request")
 
     def __init__(self, method: MethodAuditor, caller: Any, request: bytes, ts: str) -> None:
         self._method = method
@@ -156,8 +157,9 @@ class Event:
             method.auditor.open.add(self)
 
     def _identify(self) -> None:
-        caller, auth = self._caller, self._method.auditor.auth
-        self._who = (self._user() if auth.is_on else "", caller.peer, caller.text(FORWARDED_FOR))
+        caller = self._caller
+        self._had_auth = self._method.auditor.auth.is_on
+        self._who = (self._user() if self._had_auth else "", caller.peer, caller.text(FORWARDED_FOR))
         self._key = caller.text(IDEMPOTENCY_KEY)
 
     def _user(self) -> str:
@@ -180,7 +182,7 @@ class Event:
         if method.may_log:
             auditor.open.discard(self)
             # The token may have been issued by a log entry that this member had not applied when the request came.
-            if not self._who[0] and auditor.auth.is_on and error not in (REQUEST_CANCELED, errors.STOPPED):
+            if self._had_auth and not self._who[0] and error not in (REQUEST_CANCELED, errors.STOPPED):
                 self._who = (self._user(), *self._who[1:])
         elif error is None or outcome_of(error, method.kind)["outcome"] != "denied":
             return
@@ -237,16 +239,16 @@ class Event:
         return self._line(result)
 
     def _line_of_put(self, revision: int) -> str:
-        """Return what `_line` would for a plain put, in a fifth of the time. Return "" for any other put."""
+        """Return what `_line` would for a plain put, but faster. Return "" for any other put."""
         put = PutRequest.FromString(self.request)
         key, stream = put.key, self._method.auditor.stream
         if put.lease or put.prev_kv or put.ignore_value or put.ignore_lease or len(key) > TEXT_MAX or not key.isascii():
             return ""
         assert stream is not None
-        retry = f',"idempotency_key":{encode(self._key[:KEY_LENGTH_MAX])}' if self._key else ""
+        retry = f',"idempotency_key":{quoted(self._key[:KEY_LENGTH_MAX])}' if self._key else ""
         return (
             f'{{"ts":"{self._ts}",{_common_part(stream.member, self._method.action, self._who)}{retry},'
-            f'"request":{{"key":{encode(key.decode())}}},"outcome":"ok","revision":{revision}}}'
+            f'"request":{{"key":{quoted(key.decode())}}},"outcome":"ok","revision":{revision}}}'
         )
 
     def _line(self, result: dict[str, Any]) -> str:
