@@ -1,7 +1,7 @@
 // The frame around the views: navigation, login, keyboard shortcuts, and the footer with the kvctl commands.
 
 import { html, nothing, render } from "./lit-html.js";
-import { logIn, logOut, session } from "./lib/api.js";
+import { forgetAccess, logIn, logOut, session } from "./lib/api.js";
 import { recorded } from "./lib/commands.js";
 import { moment } from "./lib/format.js";
 import { attempt, drawWith, parsed, screen, staleness, update } from "./lib/screen.js";
@@ -31,6 +31,7 @@ let loginError = "";
 
 async function go() {
   leaving.abort();
+  forgetAccess();
   leaving = new AbortController();
   const { signal } = leaving;
   [name, query] = parsed(location.hash);

@@ -13,7 +13,8 @@ const CONCURRENCY = 4; // leaves some of the browser's six connections to the po
 
 const refusal = (message) => new ApiError({ message, code: FAILED_PRECONDITION });
 
-const statusOf = async (id) => (await call("tasks/get", { id }).catch(unless([NOT_FOUND], {}))).status;
+const statusOf = async (id) =>
+  (await call("tasks/get", { id, is_exact: true }).catch(unless([NOT_FOUND], {}))).status;
 
 /**
  * Delete a finished task unless its state has changed. A run's finished descendants go first, so that a repeated deletion
@@ -26,7 +27,7 @@ export async function deleteTask({ task: { id, is_workflow: isRun, then }, state
     const children = new Listing({ parent: id }, (one) => isFinished(one) && !path.includes(one.task.id));
     for (const child of (await children.fill(Infinity, Infinity)).tasks) await deleteTask(child, level, path);
   }
-  const request = { id, dismiss: true, if_state: level >= LISTS ? state : undefined };
+  const request = { id, is_exact: true, dismiss: true, if_state: level >= LISTS ? state : undefined };
   await call("tasks/cancel", request).catch(unless([NOT_FOUND]));
   if (then && (await statusOf(id))) throw refusal(`${id} is kept as cancelled, because its group has not completed.`);
 }

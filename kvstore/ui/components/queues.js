@@ -41,7 +41,8 @@ async function retryAll(queue) {
       }
     });
     for (const id of listing.refusal ? ids : ids.reverse()) {
-      await write("tasks/retry", { id }, level).catch(unless([NOT_FOUND])); // a dead letter may expire meanwhile
+      // A dead letter may expire meanwhile.
+      await write("tasks/retry", { id, is_exact: true }, level).catch(unless([NOT_FOUND]));
       retrying.set(queue, retrying.get(queue) + 1);
       update();
     }

@@ -7,7 +7,7 @@ import { kvctl, quoted, record } from "../lib/commands.js";
 import { moment, parseMoment, shown } from "../lib/format.js";
 import { groupOf } from "../lib/reserved.js";
 import { address, attempt, update } from "../lib/screen.js";
-import { isMessage, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
+import { FAILED_PRECONDITION, isMessage, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
 import { Deletion } from "./deletion.js";
 import { STATES, taskTable } from "./task-parts.js";
 import { empty, loading, showMore, tabs } from "./widgets.js";
@@ -16,7 +16,6 @@ const PAGE = 50;
 const REQUESTS = 10; // for one page of the list; each scans up to 20,000 tasks
 const REST = 20; // a list that was slow to read is refreshed only after this many times as long
 const INVALID_ARGUMENT = 3;
-const NAMES_MAX = 64; // queues in one request
 const FILTERS = ["queue", "state", "name", "parent", "since", "until", "text"];
 const UNITS = { s: 1e3, m: 6e4, min: 6e4, h: 36e5, d: 864e5 };
 
@@ -61,19 +60,13 @@ export class TaskList {
 
   read = async () => {
     if (Date.now() >= this.dueAt) await this.readTasks();
-    // A user who may not list all queues gets those that the listed tasks are in.
-    const known = [this.filters.queue, ...this.listing.tasks.map(({ task }) => task.queue)].filter(Boolean);
-    const names = [...new Set(known)].slice(0, NAMES_MAX);
-    const ask = (request) => call("tasks/queues", { ...request, with_finished: true }, this.signal);
-    const all = this.isRestricted ? null : await ask({}).catch(unless([PERMISSION_DENIED], null));
-    this.isRestricted = all === null;
-    this.queues = (all ?? (names.length ? await ask({ names }) : {})).queues ?? [];
+    this.queues = (await call("tasks/queues", { with_finished: true }, this.signal)).queues ?? [];
   };
 
   async readTasks() {
     const [{ signal }, { text }, listing, began] = [this, this.filters, this.newListing(), Date.now()];
     if (text) {
-      const missing = unless([NOT_FOUND, PERMISSION_DENIED, INVALID_ARGUMENT], {});
+      const missing = unless([NOT_FOUND, PERMISSION_DENIED, INVALID_ARGUMENT, FAILED_PRECONDITION], {});
       this.exact = (await call("tasks/get", { id: text }, signal).catch(missing)).status ?? null;
       this.readAt = began;
       attempt(() => this.extend(listing)); // the poll does not wait for it, because a long search is no hung member

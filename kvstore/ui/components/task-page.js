@@ -134,7 +134,8 @@ export class TaskPage {
     const { id, status } = this;
     const { task, state } = status;
     const noun = task.is_workflow ? "run" : "task";
-    const act = (action) => () => perform(`tasks/${action}`, { id: task.id }, kvctl(["task", action], id), this.read);
+    const shown = { id: task.id, is_exact: true }; // another queue may have a task with the same ID
+    const act = (action) => () => perform(`tasks/${action}`, shown, kvctl(["task", action], id), this.read);
     const back = address(viewOf(task), { queue: queueOf(task) });
     const remove = () =>
       attempt(async () => {
@@ -185,7 +186,8 @@ export class TaskPage {
     } catch {
       throw new Error('The value of a signal must be JSON, such as 7, "text" or {"paid": true}.');
     }
-    const request = { success: [{ request_signal: { id: fromUtf8(this.id), name, data: toBase64(data) } }] };
+    const signal = { id: this.status.task.id, is_exact: true, name, data: toBase64(data) };
+    const request = { success: [{ request_signal: signal }] };
     const command = kvctl(["task", "signal"], this.id, utf8(name), ...(data ? [data] : []));
     const button = form.querySelector("button");
     button.disabled = true; // a double click must not send two signals

@@ -66,20 +66,41 @@ export function logOut() {
   Object.assign(session, { user: "", token: "", mustLogIn: false });
 }
 
+let access = null; // the promise of the ranges that the user may read
+
+/** Call this when the user or the permissions may have changed. */
+export const forgetAccess = () => (access = null);
+
+/** Return the parts of the range [key, end) that the user may read. An end of "\0" means that a range has none. */
+export async function readableParts(key, end) {
+  access ??= call("cluster/access").catch((error) => (forgetAccess(), Promise.reject(error)));
+  const earlier = (a, b) => (a === "\0" || (b !== "\0" && b < a) ? b : a);
+  return ((await access).readable ?? [])
+    .map((one) => [fromBase64(one.key), fromBase64(one.range_end)])
+    .map(([low, high]) => [low > key ? low : key, earlier(high, end)])
+    .filter(([low, high]) => high === "\0" || low < high);
+}
+
 /**
- * Return {kvs, more, revision, time} for the keys in [key, end), or for a single key if `end` is empty.
+ * Return {kvs, more, revision, time} for the readable keys in [key, end), or for a single key if `end` is empty.
  * at: {revision} or {time}, or null for now.
  */
 export async function range(key, end, { at = null, limit = 0, keysOnly = false, signal = undefined } = {}) {
   const request = { key: toBase64(key || "\0"), range_end: toBase64(end), limit, keys_only: keysOnly };
-  if (at === null) {
-    const { header, kvs = [], more = false } = await call("kv/range", request, signal);
-    return { kvs: kvs.map(keyValue), more, revision: header.revision };
-  }
   const found = { kvs: [], more: false };
+  if (at === null) {
+    // As in etcd, a range is denied if it has one key that the user may not read.
+    for (const [low, high] of end ? await readableParts(key || "\0", end) : [[key || "\0", ""]]) {
+      if (found.more || (limit && found.kvs.length === limit)) return { ...found, more: true };
+      const part = { key: toBase64(low), range_end: toBase64(high), limit: limit && limit - found.kvs.length };
+      const { header, kvs = [], more = false } = await call("kv/range", { ...request, ...part }, signal);
+      Object.assign(found, { kvs: found.kvs.concat(kvs.map(keyValue)), more, revision: header.revision });
+    }
+    return found;
+  }
   for await (const { kvs = [], more = false, revision, time } of stream(
     "history/state",
-    { ...request, ...at },
+    { ...request, ...at, only_readable: Boolean(end) },
     signal,
   )) {
     found.kvs.push(...kvs.map(keyValue));

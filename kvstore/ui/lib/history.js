@@ -1,4 +1,4 @@
-// Reads the history of a set of key ranges. A range is [key, end]; an empty end means a single key.
+// Reads the history of the readable keys in a set of ranges. A range is [key, end]; an empty end means a single key.
 
 import { stream } from "./api.js";
 import { prefixEnd, toBase64 } from "./bytes.js";
@@ -17,7 +17,11 @@ export function rangesOf(prefix, withInternal = false) {
   ];
 }
 
-export const encodeRange = ([key, end]) => ({ key: toBase64(key), range_end: toBase64(end) });
+export const encodeRange = ([key, end]) => ({
+  key: toBase64(key),
+  range_end: toBase64(end),
+  only_readable: end !== "",
+});
 
 /** Return {changes, revision}: the first `request.limit` changes in the ranges, and the newest revision searched. */
 export async function readChanges(ranges, request, signal) {

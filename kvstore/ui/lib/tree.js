@@ -1,6 +1,6 @@
 // Reads the keys as a tree split at "/", one level at a time. The contents of large folders are skipped, not read.
 
-import { call, range } from "./api.js";
+import { call, range, readableParts } from "./api.js";
 import { prefixEnd, toBase64 } from "./bytes.js";
 
 const PAGE = 100;
@@ -40,18 +40,26 @@ export async function readLevel({ folder, begins = "", from = folder + begins, a
   return from;
 }
 
-/** Fill in the number of keys in each folder. This fails for a compacted revision. */
+/** Fill in the number of readable keys in each folder. This fails for a compacted revision. */
 export async function countFolders(rows, at, signal) {
   const folders = rows.filter((row) => row.isFolder && row.count === null);
   const { revision = 0 } = at ?? {};
-  for (let first = 0; first < folders.length; first += PAGE) {
-    const some = folders.slice(first, first + PAGE);
-    const success = some.map(({ path }) => ({
-      request_range: { key: toBase64(path), range_end: toBase64(prefixEnd(path)), revision, count_only: true },
+  const parts = [];
+  for (const row of folders) {
+    for (const [key, end] of await readableParts(row.path, prefixEnd(row.path))) parts.push({ row, key, end });
+  }
+  const counts = new Map();
+  for (let first = 0; first < parts.length; first += PAGE) {
+    const some = parts.slice(first, first + PAGE);
+    const success = some.map(({ key, end }) => ({
+      request_range: { key: toBase64(key), range_end: toBase64(end), revision, count_only: true },
     }));
     const { responses } = await call("kv/txn", { success }, signal);
-    some.forEach((row, number) => (row.count = responses[number].response_range.count ?? "0"));
+    some.forEach(({ row }, number) => {
+      counts.set(row, (counts.get(row) ?? 0) + Number(responses[number].response_range.count ?? 0));
+    });
   }
+  for (const [row, keys] of counts) row.count = String(keys);
 }
 
 /** Find the keys below a folder that contain a text. Yields {found, looked} after each request. */

@@ -1,6 +1,7 @@
 // The Keys view: the keys as a tree, now or at a past revision, and the value of the selected key.
 
 import { html, nothing } from "../lit-html.js";
+import { session } from "../lib/api.js";
 import { wanted } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
 import { count, keyName } from "../lib/format.js";
@@ -48,13 +49,14 @@ function visit(parameters) {
 
 function recordList() {
   const prefix = opened.in + list.begins;
+  const mayReadAll = ["", "root"].includes(session.user);
   record(
     opened.at
       ? kvctl(
           ["history", "state", "--keys-only", "--at", opened.at, ...(prefix ? ["--prefix"] : [])],
           ...(prefix ? [prefix] : []),
         )
-      : kvctl(["get", "--prefix", "--keys-only"], prefix),
+      : kvctl(["get", "--prefix", "--keys-only", ...(mayReadAll ? [] : ["--only-readable"])], prefix),
   );
 }
 

@@ -34,7 +34,7 @@ export async function open(query, signal) {
 }
 
 async function read(signal) {
-  const { leases = [] } = state.only ? { leases: [{ ID: idOf(state.only) }] } : await call("lease/leases", {}, signal);
+  const { leases = [] } = state.only ? { leases: [{ ID: idOf(state.only) }] } : await call("keys/leases", {}, signal);
   const ids = leases.map(({ ID }) => ID).filter((ID) => matches(id(ID)));
   const found = await Promise.all(
     ids.slice(0, state.limit).map((ID) => call("lease/timetolive", { ID, keys: true }, signal)),

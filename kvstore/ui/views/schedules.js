@@ -51,8 +51,9 @@ export function view() {
 
 function cells({ name, cron, every_ms: period, time_zone: zone, task = {}, paused, next_ms: next, ...runs }) {
   const queue = task.queue ?? "default";
-  const command = kvctl(["task", "schedule", "--delete"], utf8(name));
-  const remove = () => perform("tasks/schedule/delete", { name }, command, read);
+  const unique = runs.qualified_name ?? name;
+  const command = kvctl(["task", "schedule", "--delete"], utf8(unique));
+  const remove = () => perform("tasks/schedule/delete", { name: unique }, command, read);
   return [
     shownText(name),
     cron ? html`<code>${shownText(cron)}</code> <small>${zone || "UTC"}</small>` : `every ${interval(Number(period))}`,
@@ -61,7 +62,7 @@ function cells({ name, cron, every_ms: period, time_zone: zone, task = {}, pause
     paused ? badge("paused", "warn") : next ? relativeTime(Number(next)) : "never",
     runs.last_id ? lastRun(runs.last_id) : "–",
     html`<span title="Runs skipped because the previous task had not finished">${count(runs.skipped ?? 0)}</span>`,
-    confirmButton(name, "Delete", "Delete this schedule", remove),
+    confirmButton(unique, "Delete", "Delete this schedule", remove),
   ];
 }
 

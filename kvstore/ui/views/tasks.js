@@ -38,9 +38,7 @@ export function view() {
   const queues = page.queues.filter(({ name }) => groupOf(name) === null && (!queue || name === queue));
   const none = empty(html`No task queues. Submitting a task creates its queue: <code>kvctl task submit</code>.`);
   const overview = html`
-    <h1>
-      Queues ${page.isRestricted ? html`<small>Only those of the tasks below; you may not list all.</small>` : nothing}
-    </h1>
+    <h1>Queues</h1>
     <div class="queues">
       ${queues.length ? table(COLUMNS, queues.map(cells)) : page.listing?.tasks.length === 0 ? none : nothing}
     </div>

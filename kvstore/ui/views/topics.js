@@ -8,7 +8,7 @@ import { count, keyName, milliseconds, moment, plural, shown, shownText } from "
 import { readChanges } from "../lib/history.js";
 import { GROUP_QUEUE, TOPIC_KEYS } from "../lib/reserved.js";
 import { address, every, screen } from "../lib/screen.js";
-import { Listing, PERMISSION_DENIED, unless } from "../lib/tasks.js";
+import { Listing } from "../lib/tasks.js";
 import { countFolders } from "../lib/tree.js";
 import { perform } from "../lib/writes.js";
 import { block, decode, headerList, preview } from "../components/content.js";
@@ -58,8 +58,7 @@ const prefixOf = (topic) => `${TOPIC_KEYS}${topic}/`;
 
 async function read(signal) {
   await (opened.topic ? readMessages(signal) : readTopics(signal));
-  const denied = unless(opened.topic ? [PERMISSION_DENIED] : [], []);
-  found.subscriptions = await callPages("subscriptions", "subscriptions", signal).catch(denied);
+  found.subscriptions = await callPages("subscriptions", "subscriptions", signal);
 }
 
 async function readTopics(signal) {
