@@ -2,16 +2,18 @@
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import ExitStack, aclosing
+from contextlib import ExitStack, aclosing, closing
 from pathlib import Path
 
 import pytest
 
 from kvstore.client import CaughtUp, Client, SyncClient, errors, txn
 from kvstore.common.task_rules import qualified
+from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, Worker
 from kvstore.tasks.workflows import child, wait_for
+from tests.kvstore.backup.test_load import load_file
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import kvctl
 from tests.support import cluster, waiting
@@ -188,3 +190,13 @@ def test_backup_role_takes_backups_and_nothing_else(alone: Cluster, users: Clien
     kvctl(alone, "--user=viewer:pw", "backup", "create", str(tmp_path / "backup")).ok()
     with pytest.raises(errors.PermissionDenied):
         users["viewer"].auth.user_list()
+
+
+def test_snapshot_keeps_the_permission_that_workers_need(alone: Cluster, users: Clients, tmp_path: Path) -> None:
+    users["root"].auth.set_access(workers_need_write=True)
+    kvctl(alone, ROOT, "snapshot", "save", str(tmp_path / "file")).ok()
+    with closing(MvccStore.open(tmp_path / "store")) as store:
+        load_file(tmp_path / "file", store, 0)
+        store.engine._db.flush()
+    with closing(MvccStore.open(tmp_path / "store")) as store:
+        assert store.auth.workers_need_write

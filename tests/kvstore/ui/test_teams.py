@@ -10,7 +10,11 @@ from tests.kvstore.kvctl.processes import run
 from tests.support.browser import PROGRAM, Browser
 from tests.support.cluster import Member
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(PROGRAM is None, reason="Chromium is not installed")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.slow,
+    pytest.mark.skipif(PROGRAM is None, reason="Chromium is not installed"),
+]
 
 LEASES = {"theirs": 0xBAD0BAD, "ours": 0x600D600D}
 PAGES = {
