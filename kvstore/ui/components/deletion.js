@@ -10,6 +10,9 @@ import { featureLevel } from "../lib/writes.js";
 
 const LISTS = 7; // the feature level of `if_state` and of lists by parent
 const CONCURRENCY = 4; // leaves some of the browser's six connections to the polls
+const NEEDS_LEVEL =
+  `Deleting a completed task needs feature level ${LISTS}. ` +
+  "Once all members are upgraded, run `kvctl feature-level --raise`.";
 
 const refusal = (message) => new ApiError({ message, code: FAILED_PRECONDITION });
 
@@ -17,15 +20,20 @@ const statusOf = async (id) =>
   (await call("tasks/get", { id, is_exact: true }).catch(unless([NOT_FOUND], {}))).status;
 
 /**
- * Delete a finished task unless its state has changed. A run's finished descendants go first, so that a repeated deletion
- * finds them. ancestors: the IDs of the runs above it, because reused IDs may form a cycle.
+ * Delete a finished task unless its state has changed. A run's descendants go first, and the run stays while one of them
+ * does, so that a repeated deletion finds them. ancestors: the IDs of the runs above it, because reused IDs may form a cycle.
  */
 export async function deleteTask({ task: { id, is_workflow: isRun, then }, state }, level, ancestors = []) {
+  if (state === "DONE" && level < LISTS) throw refusal(NEEDS_LEVEL);
   if (isRun && level >= LISTS) {
     if (((await statusOf(id))?.state ?? state) !== state) throw refusal(`The state of the run ${id} has changed.`);
     const path = [...ancestors, id];
-    const children = new Listing({ parent: id }, (one) => isFinished(one) && !path.includes(one.task.id));
-    for (const child of (await children.fill(Infinity, Infinity)).tasks) await deleteTask(child, level, path);
+    const children = new Listing({ parent: id }, (one) => !path.includes(one.task.id));
+    const { tasks, refusal: reason } = await children.fill(Infinity, Infinity);
+    if (reason) throw refusal(`The run ${id} is kept, because its children cannot be listed: ${reason}`);
+    const unfinished = tasks.find((one) => !isFinished(one));
+    if (unfinished) throw refusal(`The run ${id} is kept, because its child ${unfinished.task.id} is unfinished.`);
+    for (const child of tasks) await deleteTask(child, level, path);
   }
   const request = { id, is_exact: true, dismiss: true, if_state: level >= LISTS ? state : undefined };
   await call("tasks/cancel", request).catch(unless([NOT_FOUND]));
@@ -54,7 +62,7 @@ export class Deletion {
     if (this.phase === "deleting")
       return html`<button disabled>Deleted ${count(this.deleted)} …</button> ${stop("Stop")}`;
     if (this.phase === "confirming") {
-      const descendants = this.found.some(({ task }) => task.is_workflow) ? " and their finished descendants" : "";
+      const descendants = this.found.some(({ task }) => task.is_workflow) ? " and their descendants" : "";
       return html`<button class="danger" @click=${() => this.#run(this.#delete)}>Delete ${total}${descendants}</button>
         ${stop("Cancel")}`;
     }

@@ -56,13 +56,22 @@ export function callOf({ task, is_pruned: isPruned }) {
   return html`<bdi>${name}</bdi><span class="arguments">(${given === null ? "…" : cut(given, CALL_BYTES)})</span>`;
 }
 
+/** One thing that a suspended run waits for, such as "sleep NAME" or "retry of NAME". */
+function reasonOf(reason) {
+  const [, kind, name] = /^(sleep|retry of|signal|child) (.+)$/s.exec(reason) ?? [];
+  if (!kind) return reason === "sleep" ? "the end of sleep" : shownText(reason);
+  const named = html`<code>${shownText(name)}</code>`;
+  if (kind === "retry of") return html`<span class="bad">a retry of the failed step ${named}</span>`;
+  return html`${kind === "sleep" ? "the end of sleep" : kind} ${named}`;
+}
+
 /** Say what keeps an unfinished task from going on. queue: its TaskQueue, if that is known. */
 export function waitsFor(status, queue) {
   const { task, state, progress = "", error, time_ms: time } = status;
   const when = Number(time ?? 0) ? relativeTime(Number(time)) : "";
   if (status.is_suspended) {
     const isTimer = progress.split("; ").every((reason) => /^(sleep|retry of)\b/.test(reason));
-    return html`${shownText(progress.replace(/(^|; )sleep\b/g, "$1the end of sleep"))}${when && html`<span class="note">, ${isTimer ? "continues" : "times out"} ${when}</span>`}`;
+    return html`${progress.split("; ").map((reason, at) => [at ? "; " : "", reasonOf(reason)])}${when && html`<span class="note">, ${isTimer ? "continues" : "times out"} ${when}</span>`}`;
   }
   if (state === "DELAYED") return html`${error ? "its next attempt" : "its start time"} ${when}`;
   if (state === "BLOCKED") return html`its group, ${shownText(progress)} finished`;

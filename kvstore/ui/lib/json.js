@@ -41,14 +41,21 @@ export function formatArguments(payload) {
     return null;
   }
   const parts = ["", "", ""];
-  let [depth, part, previous] = [0, 0, ""];
+  let [depth, part, previous, isHidden] = [0, 0, "", false];
   for (const [token] of payload.matchAll(TOKEN)) {
     if (token === "]" || token === "}") depth -= 1;
     const isInKeywords = depth === 2 && part === 1;
+    // A keyword with a dot, such as "django.tasks", cannot name a parameter. It holds a library's data.
+    if (isInKeywords && "{,".includes(previous)) {
+      isHidden = token.includes(".");
+      if (parts[1] && !isHidden) parts[1] += ", ";
+    }
     if (depth === 1 && token === ",") part += 1;
-    else if (isInKeywords && token === ":") parts[1] += "=";
-    else if (isInKeywords && "{,".includes(previous)) parts[1] += readable(token).slice(1, -1);
-    else if (depth > 1) parts[part] += PYTHON.get(token) ?? readable(token);
+    else if (!isHidden && !(isInKeywords && token === ",")) {
+      if (isInKeywords && token === ":") parts[1] += "=";
+      else if (isInKeywords && "{,".includes(previous)) parts[1] += readable(token).slice(1, -1);
+      else if (depth > 1) parts[part] += PYTHON.get(token) ?? readable(token);
+    }
     if (token === "[" || token === "{") depth += 1;
     previous = token;
   }

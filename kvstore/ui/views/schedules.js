@@ -4,15 +4,16 @@ import { html } from "../lit-html.js";
 import { callPages } from "../lib/api.js";
 import { utf8 } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
-import { count, interval, relativeTime, shownText } from "../lib/format.js";
+import { count, interval, shownText } from "../lib/format.js";
 import { address, every } from "../lib/screen.js";
 import { perform } from "../lib/writes.js";
+import { exactTime } from "../components/task-parts.js";
 import { badge, confirmButton, empty, loading, matches, searchField, table } from "../components/widgets.js";
 
 const POLL_MS = 3000;
 const COLUMNS = {
   Schedule: "name",
-  Runs: "",
+  When: "",
   Task: "",
   Queue: "",
   "Next run": "",
@@ -59,7 +60,7 @@ function cells({ name, cron, every_ms: period, time_zone: zone, task = {}, pause
     cron ? html`<code>${shownText(cron)}</code> <small>${zone || "UTC"}</small>` : `every ${interval(Number(period))}`,
     shownText(task.name ?? ""),
     html`<a href=${address("tasks", { queue: utf8(queue) })}>${shownText(queue)}</a>`,
-    paused ? badge("paused", "warn") : next ? relativeTime(Number(next)) : "never",
+    paused ? badge("paused", "warn") : next ? exactTime(next) : "never",
     runs.last_id ? lastRun(runs.last_id) : "–",
     html`<span title="Runs skipped because the previous task had not finished">${count(runs.skipped ?? 0)}</span>`,
     confirmButton(unique, "Delete", "Delete this schedule", remove),
@@ -69,5 +70,5 @@ function cells({ name, cron, every_ms: period, time_zone: zone, task = {}, pause
 /** The ID of a scheduled task ends with "@" and the time for which it was scheduled. */
 function lastRun(id) {
   const at = Date.parse(id.slice(id.lastIndexOf("@") + 1));
-  return html`<a data-row href=${address("tasks", { id: utf8(id) })}>${at ? relativeTime(at) : shownText(id)}</a>`;
+  return html`<a data-row href=${address("tasks", { id: utf8(id) })}>${at ? exactTime(at) : shownText(id)}</a>`;
 }

@@ -4,7 +4,7 @@ import { html, nothing } from "../lit-html.js";
 import { call, callPages, keyValue } from "../lib/api.js";
 import { array, escaped, fromBase64, fromUtf8, prefixEnd, utf8 } from "../lib/bytes.js";
 import { kvctl, record } from "../lib/commands.js";
-import { count, keyName, milliseconds, moment, plural, shown, shownText } from "../lib/format.js";
+import { count, keyName, milliseconds, moment, plural, relativeTime, shown, shownText } from "../lib/format.js";
 import { readChanges } from "../lib/history.js";
 import { GROUP_QUEUE, TOPIC_KEYS } from "../lib/reserved.js";
 import { address, every, screen } from "../lib/screen.js";
@@ -96,7 +96,7 @@ async function readDeadLetters(signal) {
 }
 
 /** Look up a task's message in history, once. `message` is null if it has been pruned. */
-async function withMessage({ task, error, attempt: attempts = 0 }, signal) {
+async function withMessage({ task, error, attempt: attempts = 0, time_ms: failedAt }, signal) {
   const key = fromBase64(task.payload);
   const [revision, sub] = offsetOf(task);
   if (!found.bodies.has(task.id)) {
@@ -104,7 +104,7 @@ async function withMessage({ task, error, attempt: attempts = 0 }, signal) {
     const change = changes.find((one) => (one.sub ?? 0) === Number(sub));
     found.bodies.set(task.id, change ? decode(key, keyValue(change.event.kv).value) : null);
   }
-  return { id: task.id, key, revision, message: found.bodies.get(task.id), attempts, error: error ?? "" };
+  return { id: task.id, key, revision, message: found.bodies.get(task.id), attempts, error: error ?? "", failedAt };
 }
 
 export function view() {
@@ -222,14 +222,16 @@ function deadLetters() {
   `;
 }
 
-function deadLetter({ id, key, revision, message, attempts, error }) {
+function deadLetter({ id, key, revision, message, attempts, error, failedAt }) {
   const act = (path, flag) => () =>
     perform(path, { id }, kvctl(["subscription", "dead-letters", flag], opened.name, utf8(id)), readDeadLetters);
   return html`<section class="panel">
     <div class="bar">
       <h2>
         <a class="mono" href=${address("changes", { key })}>${keyName(key)}</a>
-        <small>revision ${count(revision)}, ${plural(attempts, "attempt")}</small>
+        <small>
+          revision ${count(revision)}, ${plural(attempts, "attempt")}, dead-lettered ${relativeTime(Number(failedAt))}
+        </small>
       </h2>
       <button class="primary" @click=${act("tasks/retry", "--retry")}>Retry</button>
       ${confirmButton(id, "Delete", "Delete this dead letter", act("tasks/cancel", "--discard"))}

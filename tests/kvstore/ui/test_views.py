@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import urllib.request
@@ -520,8 +521,8 @@ def test_schedules_are_listed_and_can_be_deleted(browser: Browser, client: SyncC
     browser.click("header a", "Schedules")
     browser.wait_text("often")
     assert column(browser, "Schedule") == ["nightly<b>", "often"]
-    assert column(browser, "Runs") == ["0 3 * * * Europe/Berlin", "every 90 min"]
-    assert [text.split()[0] for text in column(browser, "Next run")] == ["in", "paused"]
+    assert column(browser, "When") == ["0 3 * * * Europe/Berlin", "every 90 min"]
+    assert [re.sub(r"^[\d: -]{20}in .*", "dated", text) for text in column(browser, "Next run")] == ["dated", "paused"]
     assert "often" in run(command(browser))
     browser.click("button", "Delete")
     browser.click("button", "Delete this schedule")

@@ -218,7 +218,9 @@ def wait_column(browser, heading, cells):
 
 def test_tasks_are_filtered_and_deleted_by_the_filters_in_the_url(browser, client):
     for id_, name, value in (("b", "cut", 2**70), ("c", "cut", "ä<b>"), ("a", "glue", None), ("d", "cut", [True])):
-        client.tasks.submit([make_task(name, [value], {"to": {"x": 1}}, {"id": id_, "queue": "shop"})])
+        client.tasks.submit(
+            [make_task(name, [value], {"a.b": [], "to": {"x": 1}, "c.d": 1}, {"id": id_, "queue": "shop"})]
+        )
         if id_ != "d":
             client.tasks.cancel(id_)
     go(browser, "#/tasks?queue=shop")
