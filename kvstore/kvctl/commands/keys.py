@@ -179,11 +179,12 @@ async def get(
 
 
 async def _get_readable(
-    client: "Client", key: bytes, end: bytes, *, revision: int, limit: int, **options: Any
+    client: "Client", key: bytes, end: bytes | None, *, revision: int, limit: int, **options: Any
 ) -> GetResult:
     """Read the parts of a range that the user may read, all at one revision."""
     readable = Ranges([range_bounds(*one) for one in (await client.auth.access()).readable])
-    parts = [(low, high or b"\0") for low, high in readable.within(*range_bounds(key, end))] or [(key, end)]
+    parts: list[tuple[bytes, bytes | None]]
+    parts = [(low, high or b"\0") for low, high in readable.within(*range_bounds(key, end or b""))] or [(key, end)]
     found = await client.get(*parts[0], revision=revision, limit=limit, **options)
     for part in parts[1:]:
         more = await client.get(*part, revision=revision or found.header.revision, limit=limit, **options)
