@@ -28,9 +28,9 @@ def _write(command: Any, ctx: Any, formatter: Any) -> None:
     _write_text(formatter, command.help)
     for title, rows in _lists(command, ctx).items():
         with formatter.section(f"[bold]{title}[/bold]"):
-            formatter.write_dl([(names, _guarded(text)) for names, text in rows], col_max=NAMES_WIDTH_MAX)
+            formatter.write_dl([(names, _unbreakable(text)) for names, text in rows], col_max=NAMES_WIDTH_MAX)
     _write_text(formatter, command.epilog)
-    text = _guarded("".join(formatter.buffer))
+    text = _unbreakable("".join(formatter.buffer))
     formatter.buffer[:] = [text.translate(SHOWN)]
 
 
@@ -52,10 +52,10 @@ def _write_text(formatter: Any, text: str | None) -> None:
     for paragraph in (text or "").split("\n\n"):
         if paragraph.strip():
             formatter.write_paragraph()
-            formatter.write_text(_guarded(paragraph))
+            formatter.write_text(_unbreakable(paragraph))
 
 
-def _guarded(text: str) -> str:
+def _unbreakable(text: str) -> str:
     for shown, placeholder in PLACEHOLDERS.items():
         text = text.replace(shown, placeholder)
     return text

@@ -4,7 +4,7 @@ from typing import Final
 
 # Level 1: the work of a log entry is limited, queues are isolated from each other, and the cluster's time can be
 # corrected.
-GUARDED: Final = 1
+ISOLATION: Final = 1
 # Level 2: an attempt counts against the retries only if its task is at fault, ordered subscriptions are registered, and
 # history can be erased.
 DELIVERY: Final = 2

@@ -28,7 +28,7 @@ FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_TASK_INDEX + 1))  # the form
 
 # The format that each feature level needs.
 LEVEL_FORMATS: Final = (FORMAT_INITIAL, *FORMATS[FORMATS.index(FORMAT_FEATURE_LEVEL) :])
-LEVEL_GUARDED: Final = levels.GUARDED
+LEVEL_ISOLATION: Final = levels.ISOLATION
 LEVEL_DELIVERY: Final = levels.DELIVERY
 LEVEL_WRITES: Final = levels.WRITES
 LEVEL_TRANSACTIONS: Final = levels.TRANSACTIONS

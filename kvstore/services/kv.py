@@ -218,7 +218,7 @@ class KvService:
         """Serve reads that arrived at `began` from the current state. With `may_wait`, threads load uncached rows."""
         store = self._server.store
         header = self._server.header(store.current_revision)
-        guarded = store.auth.enabled
+        has_auth = store.auth.enabled
         since = Histogram.now()
         together = len(reads)  # the number of reads answered in this call, whose latency is recorded in one step
         ahead: dict[bytes, bytes | None] = {}
@@ -236,7 +236,7 @@ class KvService:
                 together -= 1
                 continue
             try:
-                if guarded:
+                if has_auth:
                     self._check_read(call, request, store.auth)
                 if isinstance(request, bytes) and request in ahead:
                     call.reply(point_response(header, ahead[request]))

@@ -48,7 +48,7 @@ def while_allowed(rule: Callable[[AuthTable, Identity, Any], KvError | None]) ->
 
     def decorate(method: Any) -> Any:
         @wraps(method)
-        async def guarded(servicer: Any, request: Any, context: Any) -> AsyncGenerator[Any, None]:
+        async def checked(servicer: Any, request: Any, context: Any) -> AsyncGenerator[Any, None]:
             auth: Auth = servicer._server.auth
             login = Login(auth, ContextCaller(context))
             async with aclosing(method(servicer, request, context)) as responses:
@@ -56,7 +56,7 @@ def while_allowed(rule: Callable[[AuthTable, Identity, Any], KvError | None]) ->
                     check(rule(auth.table, login.identity(), request))
                     yield response
 
-        return guarded
+        return checked
 
     return decorate
 

@@ -46,7 +46,7 @@ from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
 from kvstore.state.response_size import are_small, reads_of
 from kvstore.state.tasks import attempts
-from kvstore.state.tasks.permissions import refuse_guarded
+from kvstore.state.tasks.permissions import refuse_isolated
 from kvstore.state.txn import AppliedResult
 
 __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]
@@ -293,7 +293,7 @@ class Applier:
         refused = await auth.refuse(group, request, txn_in(request), self.tasks.ledger)
         if refused is None and request.HasField("task"):
             who = Identity(request.user, request.auth_revision)
-            return refuse_guarded(group.auth.table, request.task, who, self.tasks.lifecycle.rows, self.tasks.ledger)
+            return refuse_isolated(group.auth.table, request.task, who, self.tasks.lifecycle.rows, self.tasks.ledger)
         return refused
 
     async def _apply_request(

@@ -118,15 +118,15 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
     refused = refuse_at_once(table, who, request, txn)
     if refused is not None or table.is_root(who.user):
         return refused
-    is_guarded = group.feature_level >= schema.LEVEL_GUARDED
+    has_isolation = group.feature_level >= schema.LEVEL_ISOLATION
     # To attach a key to a lease or to revoke a lease, the user must be allowed to write all keys of that lease.
     leases = list(dict.fromkeys([one.request_put.lease for one in all_ops(txn) if one.request_put.lease]))
     if op == "lease_revoke" and not request.lease_revoke.term:
         leases += request.lease_revoke.ids
-    if is_guarded and request.task.HasField("work"):
+    if has_isolation and request.task.HasField("work"):
         leases.append(request.task.work.worker)  # a worker's lease must not hold other users' keys
     for lease in leases:
-        refused = refuse_worker(table, who, lease, ledger) if is_guarded else None
+        refused = refuse_worker(table, who, lease, ledger) if has_isolation else None
         if refused is None and not table.may_write_everything(who.user):
             refused = await _refuse_lease(group, table, who, lease)
         if refused is not None:

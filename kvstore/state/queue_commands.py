@@ -39,7 +39,7 @@ from kvstore.state.tasks import attempts, checkpoints, deletion, indexing, quota
 from kvstore.state.tasks.ids import resolve
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.limits import check_room
-from kvstore.state.tasks.permissions import refuse, refuse_guarded
+from kvstore.state.tasks.permissions import refuse, refuse_isolated
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import TIMERS
@@ -53,7 +53,7 @@ from kvstore.state.topics.subscriptions import (
 )
 from kvstore.state.txn import AppliedResult
 
-# The next two limits apply from LEVEL_GUARDED on. Tasks over a limit wait for the leader's next proposal
+# The next two limits apply from LEVEL_ISOLATION on. Tasks over a limit wait for the leader's next proposal
 # (server/tasks/timers.py).
 STARTS_MAX: Final = 10_000  # maximum number of attempts started by one log entry
 RUNNING_MAX: Final = 100_000  # maximum number of running attempts; every member keeps them in memory
@@ -99,13 +99,13 @@ class Tasks:
         self._store.task_bytes = self.ledger.totals.bytes
 
     def begin_entry(self, group: WriteGroup) -> None:
-        self.lifecycle.is_guarded = group.feature_level >= schema.LEVEL_GUARDED
+        self.lifecycle.has_isolation = group.feature_level >= schema.LEVEL_ISOLATION
         self.lifecycle.has_delivery = group.feature_level >= schema.LEVEL_DELIVERY
         self.lifecycle.has_transactions = group.feature_level >= schema.LEVEL_TRANSACTIONS
         self.lifecycle.counts_errors = group.feature_level >= schema.LEVEL_WRITES
         self.lifecycle.has_run_status = group.feature_level >= schema.LEVEL_RUN_STATUS
         self.lifecycle.has_index = group.feature_level >= schema.LEVEL_TASK_INDEX
-        if self.lifecycle.is_guarded:
+        if self.lifecycle.has_isolation:
             self.ledger.limit(STARTS_MAX, RUNNING_MAX)
 
     def definition(self, id_: str) -> bytes:
@@ -211,14 +211,14 @@ class Tasks:
         """Check the permissions and the limits for a client's command. Raises KvError."""
         table = group.auth.table
         if table.enabled:
-            refused = (refuse_guarded if self.lifecycle.is_guarded else refuse)(
+            refused = (refuse_isolated if self.lifecycle.has_isolation else refuse)(
                 table, command, who, self._rows, self.ledger
             )
             if refused is not None:
                 raise refused.fresh()
         if self.lifecycle.has_index:
             check_room(command, self._rows, self.ledger, group.quotas, who.user if table.enabled else "")
-        elif self.lifecycle.is_guarded:
+        elif self.lifecycle.has_isolation:
             check_room(command, self._rows, self.ledger)
         quotas.check_command(self.lifecycle, group, command)
         if group.quotas is not None and self.lifecycle.has_index:

@@ -222,7 +222,7 @@ async def single(group: WriteGroup, op: AnyOp, answer: bool) -> AppliedResult | 
     check_op(op, None)
     cost = group.begin_metered_request()
     await _check_writes(group, [op], cost)
-    if group.feature_level >= schema.LEVEL_GUARDED:
+    if group.feature_level >= schema.LEVEL_ISOLATION:
         _charge_put(group, op.request_put, cost)
     _delete_expired(group, [op])
     has_values = answer and (op.request_put.prev_kv or op.request_delete_range.prev_kv)
@@ -247,7 +247,7 @@ async def txn(
     """
     check_txn(request, None)
     cost = group.begin_metered_request()
-    path = await _plan(group, request, cost if group.feature_level >= schema.LEVEL_GUARDED else None)
+    path = await _plan(group, request, cost if group.feature_level >= schema.LEVEL_ISOLATION else None)
     ops = list(_on_path(request, iter(path)))
     if check is not None:
         check(path[0], ops)

@@ -153,7 +153,7 @@ class LocalStream(_FromOrigin, Stream):
                     self._backlog.add(-len(message))
                     del message  # an idle stream must not keep a response that the budget no longer counts
                     if not self._queue and not self._is_ended:
-                        self._guarded(self._handler.drained)
+                        self._call_handler(self._handler.drained)
                 if self._is_ended:
                     break
                 self._changed.clear()
@@ -176,12 +176,12 @@ class LocalStream(_FromOrigin, Stream):
                 if self._is_ended:
                     return
                 self._counts.received += 1
-                self._guarded(self._handler.received, [request])
-            self._guarded(self._handler.half_closed)
+                self._call_handler(self._handler.received, [request])
+            self._call_handler(self._handler.half_closed)
         except KvError as error:
             self.close(error)
 
-    def _guarded(self, callback: Callable[..., None], *arguments: Any) -> None:
+    def _call_handler(self, callback: Callable[..., None], *arguments: Any) -> None:
         try:
             callback(*arguments)
         except Exception:  # a bug in a handler must not leave its caller waiting

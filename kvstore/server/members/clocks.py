@@ -268,7 +268,7 @@ class Clocks:
             raise NO_AGREEMENT.fresh()
         if self.cluster_time() - self.agreed_time() <= SKEW_MAX_NS:
             return 0
-        await self._features.require_level("time correction", schema.LEVEL_GUARDED, user)
+        await self._features.require_level("time correction", schema.LEVEL_ISOLATION, user)
         before, command = self._offset, TimeCommand(correct_to=self.agreed_time())
         await self._replica.propose_one(Op.TIME, command.SerializeToString(), user, auth_revision)
         self.refresh()

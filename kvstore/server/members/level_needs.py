@@ -17,7 +17,7 @@ from kvstore.pb.tasks_pb2 import TaskCommand
 from kvstore.state.auth import refuse_at_once
 from kvstore.state.tasks.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.permissions import refuse_guarded
+from kvstore.state.tasks.permissions import refuse_isolated
 from kvstore.state.tasks.reads import NO_TASK, queue_of
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import NO_SCHEDULE, has_schedule
@@ -68,7 +68,7 @@ def refuse_raising(store: MvccStore, ledger: Ledger, request: Request) -> KvErro
     if table.enabled:
         refused = table.refuse_user(who) or refuse_at_once(table, who, request, txn)
         if request.HasField("task"):
-            refused = refused or refuse_guarded(table, request.task, who, TaskRows(store), ledger)
+            refused = refused or refuse_isolated(table, request.task, who, TaskRows(store), ledger)
         if refused is not None:
             return refused
     if refused := _refuse_target(TaskRows(store), ledger, request.task):

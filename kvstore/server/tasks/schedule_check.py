@@ -32,7 +32,7 @@ async def run(replica: Replica) -> None:
     checked = (0, 0)  # the term and the time correction at the last complete check
     while True:
         await asyncio.sleep(CHECK_SECONDS)
-        if not replica.leads or replica.store.feature_level < schema.LEVEL_GUARDED:
+        if not replica.leads or replica.store.feature_level < schema.LEVEL_ISOLATION:
             continue
         wanted = (replica.node.term, read_offset(replica.store))
         if wanted != checked:

@@ -45,7 +45,7 @@ from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.lifecycle import unknown_tasks
 from kvstore.state.tasks.limits import check_room
 from kvstore.state.tasks.options import with_handlers
-from kvstore.state.tasks.permissions import refuse_guarded
+from kvstore.state.tasks.permissions import refuse_isolated
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
 
@@ -96,9 +96,9 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
     if store.feature_level >= schema.LEVEL_DELIVERY:
         return
     _check_not_dropped(TaskRows(store), command.submit.tasks)
-    if store.feature_level < schema.LEVEL_GUARDED:
+    if store.feature_level < schema.LEVEL_ISOLATION:
         rows = TaskRows(store)
-        refused = refuse_guarded(store.auth, command, who, rows, ledger) if store.auth.enabled else None
+        refused = refuse_isolated(store.auth, command, who, rows, ledger) if store.auth.enabled else None
         if refused is not None:
             raise refused.fresh()
         check_room(command, rows, ledger)

@@ -17,7 +17,7 @@ from kvstore.server.server import KvServer
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.tasks.ledger.queue_state import Worker
-from kvstore.state.tasks.permissions import refuse_work_guarded
+from kvstore.state.tasks.permissions import refuse_work_isolated
 
 GONE_SECONDS: Final = 2.0  # the time that a worker has to reconnect before its tasks are reassigned
 RETRY_SECONDS: Final = 1.0
@@ -56,7 +56,7 @@ class WorkerCleanup:
         for holder in list(ledger.workers.values()):
             if holder.row.user and (holder.row.capacity or holder.held):
                 who = Identity(holder.row.user, table.revision)
-                if refuse_work_guarded(table, holder.all_queues, who, ledger) is not None:
+                if refuse_work_isolated(table, holder.all_queues, who, ledger) is not None:
                     self.denied(holder.id, holder.row.stream)
 
     def holder(self, worker: int, stream: int) -> Worker | None:

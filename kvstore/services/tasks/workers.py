@@ -33,7 +33,7 @@ from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import TaskEvents
-from kvstore.state.tasks.permissions import refuse_task, refuse_work_guarded
+from kvstore.state.tasks.permissions import refuse_task, refuse_work_isolated
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.rows import TaskRows
 
@@ -270,12 +270,12 @@ class WorkerStream:
             self._close(LOGGED_OUT, is_denied=bool(self._login.user) and self._login.user not in table.users)
             return
         holder = self._workers.cleanup.holder(self._worker, self._number)
-        if holder is not None and refuse_work_guarded(table, holder.all_queues, who, ledger) is not None:
+        if holder is not None and refuse_work_isolated(table, holder.all_queues, who, ledger) is not None:
             self._close(PERMISSION_DENIED, is_denied=True)
 
     def _may_have(self, who: Identity, delivery: Delivery) -> bool:
         store = self._server.store
-        if refuse_work_guarded(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
+        if refuse_work_isolated(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
             # The subscription now covers keys that this user may not read, so apply would refuse the completion.
             return False
         return refuse_task(store.auth, who, read_options(TaskRows(store), delivery.item), store) is None
@@ -303,7 +303,7 @@ class WorkerStream:
         held = {} if holder is None else holder.held
         who = self._login.identity()  # this cannot fail, since `check_again` drops a stream without a valid login
         queues, ledger = () if holder is None else holder.queues, self._server.tasks.ledger
-        if store.auth.enabled and refuse_work_guarded(store.auth, queues, who, ledger) is not None:
+        if store.auth.enabled and refuse_work_isolated(store.auth, queues, who, ledger) is not None:
             self._close(PERMISSION_DENIED, is_denied=True)  # a subscription's keys have changed since the last tick
             return
         parts = [self._server.header(store.current_revision)]

@@ -30,7 +30,7 @@ from kvstore.services.topics.lag import LagMeter
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
 from kvstore.state.tasks.consumer_groups import NO_SUBSCRIPTION, OPTIONS, updated
-from kvstore.state.tasks.permissions import refuse, refuse_change, refuse_queue, refuse_work_guarded
+from kvstore.state.tasks.permissions import refuse, refuse_change, refuse_queue, refuse_work_isolated
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import SECOND
@@ -231,7 +231,7 @@ class SubscriptionService:
         await self._server.linearizable()
         store, ledger, queue = self._server.store, self._server.tasks.ledger, SUBSCRIPTION_QUEUE + request.name
         if store.auth.enabled:
-            check(refuse_work_guarded(store.auth, [queue], self._tasks.identify(call), ledger))
+            check(refuse_work_isolated(store.auth, [queue], self._tasks.identify(call), ledger))
         source = ledger.sources.get(queue)
         if source is None or not source.is_ordered:
             raise NO_SUBSCRIPTION.fresh()

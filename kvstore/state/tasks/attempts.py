@@ -35,7 +35,7 @@ from kvstore.state.tasks.ids import isolate
 from kvstore.state.tasks.index import TASK_BYTES, is_run
 from kvstore.state.tasks.lifecycle import Lifecycle, unknown_tasks
 from kvstore.state.tasks.losses import COUNT_MAX, attempt_lost
-from kvstore.state.tasks.permissions import refuse_work, refuse_work_guarded
+from kvstore.state.tasks.permissions import refuse_work, refuse_work_isolated
 from kvstore.state.tasks.reads import TASKS, read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.submission import check_replaced, duplicates
@@ -168,7 +168,7 @@ def acknowledge(
     now, ledger = group.entry_time, tasks.ledger
     held = {one.token: found for one in attempts if (found := held_attempt(tasks, one.id, one.token))}
     if group.auth.table.enabled:
-        rule = refuse_work_guarded if tasks.is_guarded else refuse_work
+        rule = refuse_work_isolated if tasks.has_isolation else refuse_work
         refused = rule(group.auth.table, [one.queue for one in held.values()], who, ledger)
         if refused is not None:
             raise refused.fresh()

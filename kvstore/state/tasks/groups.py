@@ -1,7 +1,7 @@
 """Task groups: the final task of a group starts when all the others have completed.
 
     g ID                  -> COUNT SERIAL    how many tasks this final task still waits for
-    b ID                  -> QUEUE SERIAL    the identity of this task's group; from LEVEL_GUARDED on
+    b ID                  -> QUEUE SERIAL    the identity of this task's group; from LEVEL_ISOLATION on
 
 The queue of the final task and the serial tell a group from a later one with the same id. The serial is a zero byte and
 a decimal number, and is empty below LEVEL_TRANSACTIONS.

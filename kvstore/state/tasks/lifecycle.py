@@ -69,7 +69,7 @@ class Lifecycle:
         self.groups = Groups(rows)
         self.journals = Journals(rows, self.ledger)
         self.schedules = Schedules(rows, self.ledger)
-        self.is_guarded = False  # whether the current entry is applied by the rules of LEVEL_GUARDED
+        self.has_isolation = False  # whether the current entry is applied by the rules of LEVEL_ISOLATION
         self.has_delivery = False  # whether the rules of LEVEL_DELIVERY apply
         self.has_transactions = False  # whether the rules of LEVEL_TRANSACTIONS apply
         self.counts_errors = False  # whether error texts count towards the quota (from LEVEL_WRITES on)
@@ -83,7 +83,7 @@ class Lifecycle:
 
     def isolates(self, group: WriteGroup) -> bool:
         """Whether to isolate the task ids and workers of different queues, which may belong to different users."""
-        return self.is_guarded and group.auth.table.enabled
+        return self.has_isolation and group.auth.table.enabled
 
     def note_if_empty(self) -> None:
         """Call this before adding a task or a schedule. A store without any needs no indexing."""
@@ -146,7 +146,7 @@ class Lifecycle:
         return [task for task in new if not self.unique_key_owner(task)]
 
     def create_all(self, tasks: Sequence[Task], now: int) -> list[str]:
-        joining = [task for task in tasks if task.then and self.is_guarded and not self.is_known(task.id)]
+        joining = [task for task in tasks if task.then and self.has_isolation and not self.is_known(task.id)]
         ids = [self._create_once(task, now) for task in tasks]
         for task in joining:
             self.groups.bind(task.id, self.group_identity(task.then) or "")
@@ -392,7 +392,7 @@ class Lifecycle:
         if not has_failed or self.groups.left(then) is None or read_end(self.rows, then) is not None:
             return
         failed, last = read_options(self.rows, id_), read_options(self.rows, then)
-        if self.is_guarded and not (failed.then == then and self._is_same_group(id_, then)):
+        if self.has_isolation and not (failed.then == then and self._is_same_group(id_, then)):
             return  # another task has reused one of the two ids since the timer was set
         if not self._cancel_if_no_room(last, now):
             state = "was dead-lettered or cancelled" if self.has_index else "is dead"
@@ -404,7 +404,7 @@ class Lifecycle:
 
         `last` is a group's final task or a failure handler.
         """
-        if not self.is_guarded or has_room_later(self.ledger, last.queue):
+        if not self.has_isolation or has_room_later(self.ledger, last.queue):
             return False
         self.end(new_delivery(last), CANCELLED, now, error="there are too many queues; retry it when there are fewer")
         return True

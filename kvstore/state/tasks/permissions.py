@@ -1,6 +1,6 @@
 """Permission checks for task queues. Each queue has a key, and the permissions on that key apply to the queue.
 
-`refuse` has the rules of every feature level, and `refuse_guarded` those that were added with LEVEL_GUARDED. What a
+`refuse` has the rules of every feature level, and `refuse_isolated` those that were added with LEVEL_ISOLATION. What a
 request does to keys is checked as for any other request (state/auth.py).
 """
 
@@ -86,7 +86,7 @@ def refuse_work(table: AuthTable, queues: Iterable[str], who: Identity, ledger: 
     return refused
 
 
-def refuse_guarded(
+def refuse_isolated(
     table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows, ledger: Ledger
 ) -> KvError | None:
     """Like `refuse`, plus the rules that keep the users of one queue from affecting another queue."""
@@ -111,10 +111,10 @@ def refuse_guarded(
         refused = refused or refuse_worker(table, who, command.work.worker, ledger)
     if command.fail.is_leaving and command.fail.token in ledger.held:  # leaving affects all the worker's queues
         refused = refused or refuse_worker(table, who, ledger.held[command.fail.token].holder, ledger)
-    return refused or refuse_work_guarded(table, _worked(command, ledger), who, ledger)
+    return refused or refuse_work_isolated(table, _worked(command, ledger), who, ledger)
 
 
-def refuse_work_guarded(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
+def refuse_work_isolated(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
     """Like `refuse_work`, but a consumer also needs write permission, since it takes messages from other consumers.
 
     With the setting `workers_need_write`, so does every worker.
@@ -136,7 +136,7 @@ def refuse_worker(table: AuthTable, who: Identity, lease: int, ledger: Ledger) -
     if worker.row.user:
         return PERMISSION_DENIED
     # The worker has no owner, since it registered without authentication or at a lower feature level.
-    return refuse_work_guarded(table, worker.all_queues, who, ledger)
+    return refuse_work_isolated(table, worker.all_queues, who, ledger)
 
 
 def _written(command: TaskCommand, rows: TaskRows) -> list[str]:

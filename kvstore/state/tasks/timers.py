@@ -42,7 +42,7 @@ from kvstore.state.txn import AppliedResult
 
 KEEP_LONGER_MS: Final = 3_600_000  # how long the deletion of a task is postponed while its group is unfinished
 # Maximum bytes of payloads and results to read and write while firing the timers of one request. The remaining timers
-# wait until the leader proposes them again. The limit applies from LEVEL_GUARDED on.
+# wait until the leader proposes them again. The limit applies from LEVEL_ISOLATION on.
 DUE_BYTES_MAX: Final = 16 << 20
 
 
@@ -61,7 +61,7 @@ def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> Ap
 def fire(tasks: Lifecycle, group: WriteGroup, found: TasksDue) -> None:
     now, enough = group.entry_time, tasks.rows.large_bytes + DUE_BYTES_MAX
     for timer in found.timers:
-        if tasks.is_guarded and tasks.rows.large_bytes >= enough:
+        if tasks.has_isolation and tasks.rows.large_bytes >= enough:
             break
         value = tasks.rows.get(timer)
         if value is None or timer_time(timer) > now:
@@ -118,11 +118,11 @@ def _scheduled(tasks: Lifecycle, group: WriteGroup, timer: bytes, name: str, due
     found = tasks.schedules.due(timer, name, due.next[name])
     if found is not None:
         schedule, task = found
-        if tasks.is_guarded:
+        if tasks.has_isolation:
             task.id = id_in_queue(tasks.rows, task.queue, task.id)
         # A lagging member may schedule a run that has already happened. That run's task may be deleted by now, so
         # detect the duplicate by comparing with `last_id`.
-        is_repeated = tasks.is_guarded and task.id == schedule.last_id
+        is_repeated = tasks.has_isolation and task.id == schedule.last_id
         is_full = due.is_full or full_prefix(tasks, group, [task.queue], HELD_BACK_SHARE) is not None
         if is_full and tasks.has_delivery and not is_job_queue(task.queue):  # a full store still runs backups
             id_ = ""

@@ -32,7 +32,7 @@ def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
         offset, key, order = change.place, change.key, change.order
         id_ = f"{prefix}{offset.revision}.{offset.sub}"
         if tasks.is_known(id_):
-            id_ = id_in_queue(tasks.rows, found.queue, id_) if tasks.is_guarded else id_
+            id_ = id_in_queue(tasks.rows, found.queue, id_) if tasks.has_isolation else id_
             if tasks.is_known(id_):
                 continue
         rest = encoded.get((key, order))

@@ -73,7 +73,7 @@ def test_auth_commands_print_the_same_as_etcdctl(alone: Cluster) -> None:
 
 
 @pytest.fixture
-def guarded(alone: Cluster) -> Iterator[Cluster]:
+def with_auth(alone: Cluster) -> Iterator[Cluster]:
     """A cluster with authentication and the users root:rootpw and ann:secret. Ann may read and write under a/."""
     for arguments in (
         ["user", "add", "root:rootpw"],
@@ -90,9 +90,9 @@ def guarded(alone: Cluster) -> Iterator[Cluster]:
         kvctl(alone, *arguments).ok()
 
 
-def test_users_and_roles_can_be_printed_as_tables(guarded: Cluster) -> None:
+def test_users_and_roles_can_be_printed_as_tables(with_auth: Cluster) -> None:
     def rows(*arguments: str) -> list[list[str]]:
-        lines = kvctl(guarded, "--user=root:rootpw", *arguments, "-w", "table").ok().decode().splitlines()
+        lines = kvctl(with_auth, "--user=root:rootpw", *arguments, "-w", "table").ok().decode().splitlines()
         return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines if line.startswith("|")]
 
     assert rows("user", "list") == [["USER"], ["ann"], ["root"]]
@@ -100,25 +100,25 @@ def test_users_and_roles_can_be_printed_as_tables(guarded: Cluster) -> None:
     assert rows("user", "get", "ann") == [["ROLE"], ["own"]]
     what = [["ROLE", "MAY", "KEY", "RANGE END"], ["own", "readwrite", '"a/"', '"a0"']]
     assert rows("role", "get", "own") == rows("user", "get", "ann", "--detail") == what
-    kvctl(guarded, "--user=root:rootpw", "user", "list", "-w", "fields").failed(2, "does not support -w fields")
+    kvctl(with_auth, "--user=root:rootpw", "user", "list", "-w", "fields").failed(2, "does not support -w fields")
 
 
-def test_auth_errors_tell_the_user_what_to_do(guarded: Cluster) -> None:
-    kvctl(guarded, "get", "a/1").failed(1, "user name is empty", "--user")
-    kvctl(guarded, "endpoint", "status").failed(1, "user name is empty", "--user")
-    kvctl(guarded, "--user=ann:wrong", "get", "a/1").failed(1, "invalid user ID or password", "--password")
-    kvctl(guarded, "--user=ann:secret", "get", "b").failed(1, "permission denied", "kvctl user get")
-    kvctl(guarded, "--password=x", "get", "b").failed(2, "also requires --user")
-    kvctl(guarded, "user", "add", ":x").failed(2, "needs a name")
-    kvctl(guarded, "user", "add", "eve", "--interactive=false").failed(2, "empty password")
-    kvctl(guarded, "role", "grant-permission", "own", "all", "k").failed(2, "no such permission")
-    kvctl(guarded, "--user=root:rootpw", "role", "grant-permission", "own", "read", "b", "a").failed(
+def test_auth_errors_tell_the_user_what_to_do(with_auth: Cluster) -> None:
+    kvctl(with_auth, "get", "a/1").failed(1, "user name is empty", "--user")
+    kvctl(with_auth, "endpoint", "status").failed(1, "user name is empty", "--user")
+    kvctl(with_auth, "--user=ann:wrong", "get", "a/1").failed(1, "invalid user ID or password", "--password")
+    kvctl(with_auth, "--user=ann:secret", "get", "b").failed(1, "permission denied", "kvctl user get")
+    kvctl(with_auth, "--password=x", "get", "b").failed(2, "also requires --user")
+    kvctl(with_auth, "user", "add", ":x").failed(2, "needs a name")
+    kvctl(with_auth, "user", "add", "eve", "--interactive=false").failed(2, "empty password")
+    kvctl(with_auth, "role", "grant-permission", "own", "all", "k").failed(2, "no such permission")
+    kvctl(with_auth, "--user=root:rootpw", "role", "grant-permission", "own", "read", "b", "a").failed(
         1, "a range must end"
     )
 
 
-def test_credentials_can_come_from_the_environment_or_the_config_file(guarded: Cluster, tmp_path: Path) -> None:
-    where = f"--endpoints={guarded.endpoints[0]}"
+def test_credentials_can_come_from_the_environment_or_the_config_file(with_auth: Cluster, tmp_path: Path) -> None:
+    where = f"--endpoints={with_auth.endpoints[0]}"
     for more in (
         {"KVCTL_USER": "ann:secret"},
         {"KVCTL_USER": "ann", "KVCTL_PASSWORD": "secret"},
@@ -134,11 +134,11 @@ def test_credentials_can_come_from_the_environment_or_the_config_file(guarded: C
 # -- the client --------------------------------------------------------------------------------------
 
 
-async def test_client_logs_in_again_when_its_token_is_rejected(guarded: Cluster) -> None:
+async def test_client_logs_in_again_when_its_token_is_rejected(with_auth: Cluster) -> None:
     """This covers a token that was invalidated by a password change and a missing token, for reads and writes."""
     async with (
-        Client(guarded.endpoints, user="ann", password="secret") as ann,
-        Client(guarded.endpoints, user="root", password="rootpw") as root,
+        Client(with_auth.endpoints, user="ann", password="secret") as ann,
+        Client(with_auth.endpoints, user="root", password="rootpw") as root,
     ):
         await ann.put("a/1", "x")
         before = ann._pool.credentials
@@ -158,10 +158,10 @@ async def test_client_logs_in_again_when_its_token_is_rejected(guarded: Cluster)
         await ann.put("a/1", "z")
 
 
-async def test_streams_log_in_again_after_their_token_is_invalidated(guarded: Cluster) -> None:
+async def test_streams_log_in_again_after_their_token_is_invalidated(with_auth: Cluster) -> None:
     async with (
-        Client(guarded.endpoints, user="ann", password="secret") as ann,
-        Client(guarded.endpoints, user="root", password="rootpw") as root,
+        Client(with_auth.endpoints, user="ann", password="secret") as ann,
+        Client(with_auth.endpoints, user="root", password="rootpw") as root,
     ):
         async with ann.watch("a/", prefix=True) as watch:
             await root.auth.user_change_password("ann", "secret")  # invalidates ann's tokens, but the stream stays open
@@ -188,11 +188,11 @@ async def test_client_with_credentials_works_if_authentication_is_disabled(alone
         assert not (await client.auth.status()).enabled
 
 
-async def test_unauthenticated_watch_is_cancelled_with_the_reason(guarded: Cluster) -> None:
-    async with Client(guarded.endpoints) as client:
+async def test_unauthenticated_watch_is_cancelled_with_the_reason(with_auth: Cluster) -> None:
+    async with Client(with_auth.endpoints) as client:
         async with client.watch("a/1") as refused:
             with pytest.raises(WatchCanceled, match="user name is empty"):
                 await anext(aiter(refused))
         with pytest.raises(ClientError, match="user name is empty"):
             await client.get("a/1")
-    assert "secret" not in repr(Client(guarded.endpoints, user="ann", password="secret")._pool.credentials)
+    assert "secret" not in repr(Client(with_auth.endpoints, user="ann", password="secret")._pool.credentials)

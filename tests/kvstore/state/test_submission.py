@@ -31,7 +31,7 @@ GROUP = group("a", "b", "c", "d", "e")
 @pytest.fixture
 async def old(tmp_path: Path) -> AsyncIterator[Cluster]:
     made = Cluster(tmp_path / "s")
-    await made.state.apply(FeatureLevel(level=schema.LEVEL_GUARDED))
+    await made.state.apply(FeatureLevel(level=schema.LEVEL_ISOLATION))
     yield made
     made.state.close()
 

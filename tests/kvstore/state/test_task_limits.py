@@ -20,8 +20,8 @@ from tests.kvstore.state.test_tasks import WORKER, Cluster, cluster  # noqa: F40
 
 
 @pytest.fixture
-async def guarded(cluster: Cluster) -> Cluster:  # noqa: F811
-    await cluster.state.apply(FeatureLevel(level=schema.LEVEL_GUARDED))
+async def isolated(cluster: Cluster) -> Cluster:  # noqa: F811
+    await cluster.state.apply(FeatureLevel(level=schema.LEVEL_ISOLATION))
     return cluster
 
 
@@ -51,7 +51,7 @@ async def test_raising_the_feature_level_removes_empty_queue_rows_of_earlier_ver
     batch.put(schema.TASK + b"qalbums", b"")
     state.store.write(batch)
     state.applier.tasks.ledger.load()
-    await state.apply(FeatureLevel(level=schema.LEVEL_GUARDED))
+    await state.apply(FeatureLevel(level=schema.LEVEL_ISOLATION))
     assert state.store.get(schema.TASK + b"qalbums") is None
     assert state.store.format == schema.FORMAT_FEATURE_LEVEL
     with pytest.raises(UnknownRequest):
@@ -59,92 +59,92 @@ async def test_raising_the_feature_level_removes_empty_queue_rows_of_earlier_ver
     state.close()
 
 
-async def test_task_starts_beyond_the_limit_of_one_entry_move_to_later_entries(guarded, monkeypatch) -> None:
+async def test_task_starts_beyond_the_limit_of_one_entry_move_to_later_entries(isolated, monkeypatch) -> None:
     monkeypatch.setattr(tasks, "STARTS_MAX", 4)
     monkeypatch.setattr(tasks, "RUNNING_MAX", 9)
     monkeypatch.setattr("kvstore.state.tasks.ledger.assignment.SHARE", 2)
-    await guarded.submit(*[Task(id=str(number), queue="q") for number in range(11)])
-    await guarded.work(100)
-    ledger, running = guarded.state.applier.tasks.ledger, []
-    while queues := ledger.opened(guarded.state.time):
+    await isolated.submit(*[Task(id=str(number), queue="q") for number in range(11)])
+    await isolated.work(100)
+    ledger, running = isolated.state.applier.tasks.ledger, []
+    while queues := ledger.opened(isolated.state.time):
         running.append(len(ledger.held))
-        await guarded.ask(due=TasksDue(queues=queues))
+        await isolated.ask(due=TasksDue(queues=queues))
     assert [*running, len(ledger.held)] == [4, 8, 9]
-    await guarded.complete(guarded.assigned[0])
-    assert [one.item for one in guarded.assigned] == [str(number) for number in range(10)]
-    await guarded.submit(*[Task(id=f"other {number}", queue="other") for number in range(3)])
-    await guarded.work(100, worker=6, queues=("other",))
+    await isolated.complete(isolated.assigned[0])
+    assert [one.item for one in isolated.assigned] == [str(number) for number in range(10)]
+    await isolated.submit(*[Task(id=f"other {number}", queue="other") for number in range(3)])
+    await isolated.work(100, worker=6, queues=("other",))
     assert ledger.queues["other"].running == 2
 
 
-async def test_schedules_with_large_payloads_fire_a_few_at_a_time(guarded) -> None:
-    due = guarded.state.time // MILLISECOND + 1
+async def test_schedules_with_large_payloads_fire_a_few_at_a_time(isolated) -> None:
+    due = isolated.state.time // MILLISECOND + 1
     for number in range(12):
         task = Task(queue="q", payload=bytes(1_400_000))
-        await guarded.ask(set_schedule={"schedule": {"name": str(number), "next_ms": due, "task": task}})
+        await isolated.ask(set_schedule={"schedule": {"name": str(number), "next_ms": due, "task": task}})
     counts = []
     for _ in range(5):
-        await guarded.wait(1)
-        counts.append(guarded.state.applier.tasks.ledger.queues["q"].row.waiting)
+        await isolated.wait(1)
+        counts.append(isolated.state.applier.tasks.ledger.queues["q"].row.waiting)
     assert counts[0] <= 4
     assert counts[-1] == 12
-    assert len(list_tasks(guarded.state.store, "", 100)) == len(list_schedules(guarded.state.store, "", 100)) == 1
+    assert len(list_tasks(isolated.state.store, "", 100)) == len(list_schedules(isolated.state.store, "", 100)) == 1
 
 
-async def test_losing_a_worker_reads_no_task_payloads(guarded) -> None:
-    await guarded.submit(Task(id="a", queue="q", payload=bytes(1_000_000), retries=0))
-    await guarded.work()
-    rows = guarded.state.applier.tasks._rows
+async def test_losing_a_worker_reads_no_task_payloads(isolated) -> None:
+    await isolated.submit(Task(id="a", queue="q", payload=bytes(1_000_000), retries=0))
+    await isolated.work()
+    rows = isolated.state.applier.tasks._rows
     before = rows.large_bytes
-    await guarded.state.apply(LeaseRevoke(ids=[WORKER]))
+    await isolated.state.apply(LeaseRevoke(ids=[WORKER]))
     assert rows.large_bytes == before
-    assert guarded.status("a").error == "the worker is gone"
+    assert isolated.status("a").error == "the worker is gone"
 
 
 @pytest.mark.parametrize("name", ["", "n" * 9000])
-async def test_task_options_are_read_correctly_across_row_boundaries(guarded, name) -> None:
+async def test_task_options_are_read_correctly_across_row_boundaries(isolated, name) -> None:
     for size in [*range(2 * PIECE_BYTES - 50, 2 * PIECE_BYTES + 5), 0]:
         for options in ({}, {"retries": 7, "keep_ms": 5}):
             task = Task(id=f"{size} {len(options)}", queue="q", name=name, payload=bytes(size), **options)
-            await guarded.submit(task)
-            found = read_options(TaskRows(guarded.state.store), task.id)
+            await isolated.submit(task)
+            found = read_options(TaskRows(isolated.state.store), task.id)
             found.name, found.payload = task.name, task.payload
             assert found == task
 
 
-async def test_apply_limits_the_number_of_queues(guarded, monkeypatch) -> None:
+async def test_apply_limits_the_number_of_queues(isolated, monkeypatch) -> None:
     monkeypatch.setattr(limits, "QUEUES_ALL_MAX", 2)
     for name in "abcde":  # the final task of a group joins its queue only when it can start
-        await guarded.submit(Task(id=name, queue=name, waits_for=1))
-    await guarded.submit(*[Task(id=f"of {name}", queue="q", then=name) for name in "abcde"])
-    refused = await guarded.ask(submit={"tasks": [Task(id="x", queue="x"), Task(id="y", queue="y")]})
+        await isolated.submit(Task(id=name, queue=name, waits_for=1))
+    await isolated.submit(*[Task(id=f"of {name}", queue="q", then=name) for name in "abcde"])
+    refused = await isolated.ask(submit={"tasks": [Task(id="x", queue="x"), Task(id="y", queue="y")]})
     assert isinstance(refused, KvError)
     assert "2 queues" in refused.message
     assert (
-        await guarded.submit(Task(id="backup", queue="kvstore/backup"), Task(id="hash", queue="kvstore/member/1"))
+        await isolated.submit(Task(id="backup", queue="kvstore/backup"), Task(id="hash", queue="kvstore/member/1"))
     ).ids
     for id_ in ("backup", "hash"):
-        await guarded.ask(cancel={"id": id_})
-    await guarded.work(5)
-    for attempt in guarded.assigned[:5]:
-        await guarded.complete(attempt)
-    assert sorted(guarded.state.applier.tasks.ledger.queues) == [*"abcq"]
-    assert guarded.status("d").state == CANCELLED
+        await isolated.ask(cancel={"id": id_})
+    await isolated.work(5)
+    for attempt in isolated.assigned[:5]:
+        await isolated.complete(attempt)
+    assert sorted(isolated.state.applier.tasks.ledger.queues) == [*"abcq"]
+    assert isolated.status("d").state == CANCELLED
 
 
 @pytest.mark.parametrize("limit", ["QUEUES_ALL_MAX", "SCHEDULES_MAX"])
 @pytest.mark.parametrize(("level", "share"), [(schema.LEVEL_RUN_STATUS, 0), (schema.LEVEL_TASK_INDEX, 2)])
-async def test_prefix_with_a_quota_has_a_share_beyond_the_limits(guarded, monkeypatch, limit, level, share) -> None:
+async def test_prefix_with_a_quota_has_a_share_beyond_the_limits(isolated, monkeypatch, limit, level, share) -> None:
     async def add(queue: str) -> bool:
         task = Task(id=queue, queue=queue)
         schedule = {"schedule": {"name": queue, "task": task, "every_ms": 1000}}
         command = {"submit": {"tasks": [task]}} if limit == "QUEUES_ALL_MAX" else {"set_schedule": schedule}
-        return isinstance(await guarded.ask(**command), AppliedResult)
+        return isinstance(await isolated.ask(**command), AppliedResult)
 
     monkeypatch.setattr(limits, limit, 20)
-    await guarded.state.apply(FeatureLevel(level=level))
+    await isolated.state.apply(FeatureLevel(level=level))
     for prefix in (b"kvstore/tasks/a.", b"kvstore/tasks/b."):
-        await guarded.state.apply(QuotaCommand(set={"prefix": {"prefix": prefix}}))
+        await isolated.state.apply(QuotaCommand(set={"prefix": {"prefix": prefix}}))
     for team, expected in (("b", 20), ("without quota", 0), ("a", share)):
         assert sum([await add(f"{team}.{number}") for number in range(25)]) == expected
 

@@ -29,7 +29,7 @@ COUNT = pb.RequestOp(request_range=pb.RangeRequest(key=b"k", range_end=b"l", cou
 DELETE = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"k", range_end=b"l"))
 PUT = pb.RequestOp(request_put=pb.PutRequest(key=b"done"))
 EXISTS = pb.Compare(key=b"k", range_end=b"l", target=pb.Compare.VERSION, result=pb.Compare.GREATER)
-GUARD = FeatureLevel(level=schema.LEVEL_GUARDED)
+ISOLATION = FeatureLevel(level=schema.LEVEL_ISOLATION)
 
 
 @pytest.fixture
@@ -108,7 +108,7 @@ async def test_costly_compares_are_refused_only_from_their_feature_level(state: 
     costly = pb.TxnRequest(compare=[compare] * 100, success=[PUT])
     ordinary = pb.TxnRequest(compare=[compare], success=[PUT])
     assert COMPARES_TOO_COSTLY not in await state.apply(*[costly] * 4)
-    results = await state.apply(GUARD, *[costly] * 4, ordinary)
+    results = await state.apply(ISOLATION, *[costly] * 4, ordinary)
     assert [result == COMPARES_TOO_COSTLY for result in results] == [False, False, False, True, True, False]
     assert state.store.current_revision == 2 + 4 + 3
     assert COMPARES_TOO_COSTLY not in await state.apply(costly)
@@ -119,7 +119,7 @@ async def test_the_limit_on_compares_does_not_depend_on_grouping(
     state: State, monkeypatch: pytest.MonkeyPatch, is_grouped: bool
 ) -> None:
     monkeypatch.setattr(entry_cost, "ENTRY_KEYS", 200)
-    await state.apply(GUARD, *puts(1200))
+    await state.apply(ISOLATION, *puts(1200))
     compared = pb.TxnRequest(compare=[EXISTS], success=[PUT])
     changes = [pb.PutRequest(key=b"ka"), pb.DeleteRangeRequest(key=b"k00007")]
     requests = [compared, changes[0], compared, changes[1], compared]
@@ -130,7 +130,7 @@ async def test_the_limit_on_compares_does_not_depend_on_grouping(
 
 
 async def test_bytes_copied_by_ignore_value_puts_are_limited_per_entry(state: State) -> None:
-    await state.apply(GUARD, *puts(1, MB), pb.PutRequest(key=b"small"))
+    await state.apply(ISOLATION, *puts(1, MB), pb.PutRequest(key=b"small"))
     touch = pb.PutRequest(key=b"k00000", ignore_value=True)
     in_txn = pb.TxnRequest(success=[PUT, pb.RequestOp(request_put=touch)])
     results = await state.apply(*[touch] * 100, in_txn, pb.PutRequest(key=b"small", ignore_value=True))

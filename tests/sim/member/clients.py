@@ -181,7 +181,7 @@ class Client:
             request = pb.TxnRequest(compare=[compare], success=[pb.RequestOp(request_put=put)])
             if rng.chance(0.7):
                 request.failure.add().request_range.key = key
-            asked = self.ask("guarded", rng.choice(world.members), request)
+            asked = self.ask("compare-and-set", rng.choice(world.members), request)
             asked.request_id = put.value.decode()
             response = await self.finish(asked, "Txn", pb.TxnResponse, metadata={"request-id": ""})
             if response is not None and response.succeeded:
