@@ -28,9 +28,9 @@ declare(
         "flushAfter": "the state is durable; the log has not been truncated yet",
         # Snapshots of the state
         "snapshotBeforeCheckpoint": "a snapshot is about to be taken",
-        "snapshotAfterCheckpoint": "the checkpoint exists; its files have no checksums yet",
+        "snapshotAfterCheckpoint": "the frozen copy exists; its files have no checksums yet",
         "catchUpBeforeOpen": "a member is about to request a snapshot from followers; on error, the leader sends it",
-        "stateBeforeRead": "a piece of a checkpoint is about to be read for another member that has requested it",
+        "stateBeforeRead": "a piece of a frozen copy is about to be read for another member that has requested it",
         "snapshotBeforeCurrent": "CURRENT.new is durable; the old state is still the current one",
         "snapshotAfterCurrent": "CURRENT names another state; the old one is still open",
         # Members and leases

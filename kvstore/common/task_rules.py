@@ -33,7 +33,7 @@ HEADER_BYTES_MAX: Final = 16 << 10
 
 SIGNAL_NAME_BYTES_MAX: Final = 128
 STATUS_BYTES_MAX: Final = 4 << 10  # a run's status is sent with each task of a list
-# Limits on the entries that one checkpoint deletes from a journal.
+# Limits on the entries that one request deletes from a journal.
 DROPPED_MAX: Final = 1000
 DROPPED_BYTES_MAX: Final = 4 << 20
 

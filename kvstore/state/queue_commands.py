@@ -8,7 +8,7 @@
     gaps.py         what retention does to subscriptions
     staging.py      groups that are submitted in parts
     attempts.py     the commands of workers
-    checkpoints.py  the steps of workflow runs
+    appends.py      the steps of workflow runs
     signals.py      the signals in transactions
     timers.py       delays, timeouts and schedules that are due
     lifecycle.py    the transitions of a task, which these share
@@ -35,7 +35,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskSetScheduleRequest,
 )
 from kvstore.state.command import UnknownRequest
-from kvstore.state.tasks import attempts, checkpoints, deletion, indexing, quotas, submission, timers
+from kvstore.state.tasks import appends, attempts, deletion, indexing, quotas, submission, timers
 from kvstore.state.tasks.ids import resolve
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.limits import check_room
@@ -181,7 +181,7 @@ class Tasks:
         if kind == "submit":
             body = await submission.submit(tasks, group, command.submit, answer, who.user)
         elif kind == "complete" and command.complete.HasField("checkpoint"):
-            body = await checkpoints.checkpoint(tasks, group, command.complete, answer)
+            body = await appends.apply_append(tasks, group, command.complete, answer)
         elif kind == "complete":
             body = await attempts.complete(tasks, group, command.complete, answer)
         elif kind == "work":

@@ -44,7 +44,7 @@ from kvstore.state.origins import encode_author, encode_plain_origin
 from kvstore.state.plain_puts import Run, runs_of
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
-from kvstore.state.tasks import attempts, checkpoints
+from kvstore.state.tasks import appends, attempts
 from kvstore.state.tasks.ids import id_in_queue
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.quotas import full_prefix, growing_queues, prefix_without_room
@@ -281,10 +281,10 @@ def _try_submit(group: WriteGroup, tasks: Lifecycle, task: Task) -> bytes | None
 
 def _try_complete(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> bytes | None:
     if wanted.HasField("checkpoint"):
-        held, head = checkpoints.find_run(tasks, wanted)
-        if not (wanted.checkpoint.HasField("entry") and checkpoints.is_new(tasks, head, wanted.checkpoint)):
+        held, head = appends.find_run(tasks, wanted)
+        if not (wanted.checkpoint.HasField("entry") and appends.is_new(tasks, head, wanted.checkpoint)):
             return None
-        return checkpoints.append(tasks, held, head, wanted, now).SerializeToString()
+        return appends.append(tasks, held, head, wanted, now).SerializeToString()
     if attempts.held_attempt(tasks, wanted.id, wanted.token) is None:
         return None
     unread = attempts.finish(tasks, wanted, now)

@@ -368,7 +368,7 @@ class Attempt(Change):
         self.is_cancelled = False  # the attempt was stopped; threads cannot be interrupted and should poll this
         self._report_progress = tell
         self._on_outage = on_outage
-        self._on_checkpoint: Callable[[], object] = bool
+        self._on_append: Callable[[], object] = bool
         self._failure: Failure | None = None  # set by a workflow: what to report in place of the function's outcome
         self._received_signals: int | None = None  # set by a workflow that has returned
         self._payload = b""

@@ -3,7 +3,7 @@
 state.py      State, and the encoding of commands, results and dumps
 lifecycle.py  starts the member, runs its background tasks, and stops it
 outbox.py     the commands of local callers, until their results are known
-machine.py    applies each command once, and saves the state at checkpoints
+machine.py    applies each command once, and saves the state at save points
 directory.py  the member's identity and log on disk
 cluster.py    bootstrap, membership changes by address, and the comparison of digests
 sync.py       SyncMember, the blocking twin

@@ -264,7 +264,7 @@ class Cluster:
     # Digests
 
     def compare_digests(self, reports: Iterable[Report]) -> bool:
-        """Compare the members' state digests at their latest common checkpoint, and set `Machine.divergence`. Return
+        """Compare the members' state digests at their latest common save point, and set `Machine.divergence`. Return
         whether a majority agrees on a digest that differs from ours.
         """
         voters = self.node.status().configuration.voters

@@ -1,4 +1,4 @@
-"""A member's directory: `identity.json`, the `log` folder, and the `state` file of its latest checkpoint.
+"""A member's directory: `identity.json`, the `log` folder, and the `state` file of its latest save point.
 
 The node ID is random and exists only here. A member that has lost its directory is therefore a different node, and
 cannot vote a second time or deny entries that it has acknowledged.

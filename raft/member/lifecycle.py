@@ -13,7 +13,7 @@ from raft.errors import ConfigError, Corrupt, Diverged, LostEntries, Stopped
 from raft.member.cluster import Cluster
 from raft.member.directory import Directory
 from raft.member.machine import Machine
-from raft.member.outbox import CHECKPOINT, Outbox
+from raft.member.outbox import SAVE_POINT, Outbox
 from raft.member.state import State, encode
 from raft.node import Node
 from raft.runtime import Runtime
@@ -27,7 +27,7 @@ logger = logging.getLogger("raft.member")
 ELECTION_TICKS: Final = 10
 # Wait this long before bootstrapping, so that an existing cluster that lists this address can contact us first.
 BOOTSTRAP_TICKS: Final = 25
-CHECKPOINT_BYTES_PER_SECOND: Final = MIB  # a larger state is saved less often, to limit the time spent on saving
+SAVE_POINT_BYTES_PER_SECOND: Final = MIB  # a larger state is saved less often, to limit the time spent on saving
 
 _used: Final[WeakValueDictionary[int, State]] = WeakValueDictionary()
 
@@ -64,7 +64,7 @@ class Lifecycle:
         self._path = path
         self._peers = peers
         self._election_seconds = election_seconds
-        self._checkpoint_seconds = checkpoint_seconds
+        self._save_point_seconds = checkpoint_seconds
         self._network, self._files, self._runtime, self._segment_bytes = environment
         self._runner: asyncio.Task[None] | None = None
         self._stopping = asyncio.Event()
@@ -74,7 +74,7 @@ class Lifecycle:
     async def start(self) -> None:
         if id(self._state) in _used:
             raise ConfigError("a member has already applied commands to this state; create a new state and member")
-        encode(self._state.dump())  # report an unusable state now, not at the first checkpoint
+        encode(self._state.dump())  # report an unusable state now, not at the first save point
         async with AsyncExitStack() as cleanup:
             cleanup.push_async_callback(self._network.close)
             cleanup.callback(self._runtime.close)
@@ -176,16 +176,16 @@ class Lifecycle:
         self.cluster.node.wake()
 
     async def _maintain(self) -> None:
-        """Wait for a cluster. Then resend lost commands, propose checkpoints, and compact the log."""
+        """Wait for a cluster. Then resend lost commands, propose save points, and compact the log."""
         cluster, machine, now = self.cluster, self.machine, asyncio.get_running_loop().time
         bootstrap_at = now() + BOOTSTRAP_TICKS * self.tick_seconds
         while not cluster.is_running:
             await asyncio.sleep(self.tick_seconds)
             await self._discover(now() >= bootstrap_at)
-        checkpoint_at, saved = now(), 0
+        save_point_at, saved = now(), 0
         while True:
             try:
-                async with asyncio.timeout(min(self._election_seconds, self._checkpoint_seconds)):
+                async with asyncio.timeout(min(self._election_seconds, self._save_point_seconds)):
                     failure = await cluster.node.wait_failed()
             except TimeoutError:
                 own = machine.sessions.get(self.outbox.node_id)
@@ -194,16 +194,16 @@ class Lifecycle:
             if own is not None and own.number > self.outbox.session:
                 raise LostEntries(f"{self._path} is an old copy of the directory: {self.directory.advice}")
             self.outbox.resend_overdue()
-            interval = max(self._checkpoint_seconds, machine.dump_bytes / CHECKPOINT_BYTES_PER_SECOND)
+            interval = max(self._save_point_seconds, machine.dump_bytes / SAVE_POINT_BYTES_PER_SECOND)
             if (
                 self.is_leader
-                and machine.applied_index > machine.checkpoint_index
-                and now() >= checkpoint_at + interval
+                and machine.applied_index > machine.save_point_index
+                and now() >= save_point_at + interval
             ):
-                checkpoint_at = now()
-                self.outbox.put(CHECKPOINT)
+                save_point_at = now()
+                self.outbox.put(SAVE_POINT)
             cluster.node.wake()
-            if machine.saved_index > saved:  # keep the entries since the previous checkpoint for members that lag
+            if machine.saved_index > saved:  # keep the entries since the previous save point for members that lag
                 previous, saved = saved, machine.saved_index
                 with suppress(Stopped):  # if the node has failed, the next `wait_failed` returns the cause
                     await cluster.node.compact(previous)

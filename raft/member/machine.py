@@ -1,4 +1,4 @@
-"""Applies each command to the user's State exactly once, and saves and hashes the state at checkpoints.
+"""Applies each command to the user's State exactly once, and saves and hashes the state at save points.
 
 Every member applies the whole log, so a caller gets its result from its own member. Results are also kept in the
 replicated state until their callers have them, because a member that catches up by a snapshot skips those entries.
@@ -17,7 +17,7 @@ from typing import Final, final
 from raft.config import MIB
 from raft.core.membership import decode_configuration
 from raft.errors import Diverged, UnknownFormat
-from raft.member.outbox import BATCH, CHECKPOINT, COMMANDS, Outbox, record, records
+from raft.member.outbox import BATCH, COMMANDS, SAVE_POINT, Outbox, record, records
 from raft.member.state import State, decode, encode, encode_error
 from raft.runtime import Runtime
 from raft.snapshot import SnapshotReader
@@ -47,7 +47,7 @@ class Session:
 class Machine(FileStateMachine):
     def __init__(self, state: State, outbox: Outbox, path: Path, files: FileSystem, runtime: Runtime) -> None:
         self.sessions: dict[NodeId, Session] = {}  # one for each member, so the table needs no expiry
-        self.digests: list[tuple[int, str]] = []  # the index and digest of the latest checkpoints
+        self.digests: list[tuple[int, str]] = []  # the index and digest of the latest save points
         self.context = "{}"  # the roster (JSON) of the latest applied configuration that is not joint
         self.divergence = ""  # why this member's state cannot be trusted
         self.dump_bytes = 0
@@ -58,7 +58,7 @@ class Machine(FileStateMachine):
         self._outbox = outbox
         self._runtime = runtime
         super().__init__(path, state_bytes_max=STATE_BYTES_MAX, file_system=files)
-        self.saved_index = self.checkpoint_index = self.applied_index
+        self.saved_index = self.save_point_index = self.applied_index
 
     async def apply(self, entries: list[Entry]) -> None:
         clock = self._runtime.clock
@@ -68,7 +68,7 @@ class Machine(FileStateMachine):
                 configuration, context = decode_configuration(entry.data)
                 self.sessions = {member: self.sessions.get(member, Session()) for member in configuration.members()}
                 self.context = self.context if configuration.voters_outgoing else context.decode()
-            elif entry.kind is EntryKind.COMMAND and entry.data != CHECKPOINT and (session := self._session(entry)):
+            elif entry.kind is EntryKind.COMMAND and entry.data != SAVE_POINT and (session := self._session(entry)):
                 is_own = session is self.sessions.get(self._outbox.node_id) and session.number == self._outbox.session
                 for sequence, key, command in records(entry.data, BATCH.size):
                     if sequence >= session.floor and sequence not in session.outcomes:
@@ -81,8 +81,8 @@ class Machine(FileStateMachine):
                         await asyncio.sleep(0)
                         yield_at = clock() + SLICE_NS
             self._applied, self._term = entry.index, entry.term
-            if entry.data == CHECKPOINT:
-                await self._checkpoint()
+            if entry.data == SAVE_POINT:
+                await self._save_point()
 
     def _session(self, entry: Entry) -> Session | None:
         """Return the session of a batch, or None if its sender is not a member or has restarted since."""
@@ -125,11 +125,11 @@ class Machine(FileStateMachine):
             self._keyed_bytes -= len(self._keyed.popitem(last=False)[1])
         return outcome, error
 
-    # Checkpoints and snapshots
+    # Save points and snapshots
 
-    async def _checkpoint(self) -> None:
+    async def _save_point(self) -> None:
         """Hash and save the state. Every member does so at the same index, so the digests must be equal."""
-        self.checkpoint_index = self._applied
+        self.save_point_index = self._applied
         try:
             dump, digest = encode(self._state.dump()), self._state.digest()
             hashed = dump if digest is None else encode(digest)

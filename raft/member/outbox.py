@@ -1,6 +1,6 @@
 """Proposes the commands of local callers in batches, and retries them until their results are known.
 
-A log entry is the single byte CHECKPOINT, or a BATCH header followed by records. Each record has a sequence number, an
+A log entry is the single byte SAVE_POINT, or a BATCH header followed by records. Each record has a sequence number, an
 idempotency key and a command. machine.py uses the session and sequence number to detect duplicates (thesis 6.3).
 """
 
@@ -16,7 +16,7 @@ from raft.errors import TooManyProposals
 from raft.proposals import ProposalQueue
 from raft.types import NodeId
 
-CHECKPOINT: Final = b"\x00"
+SAVE_POINT: Final = b"\x00"
 COMMANDS: Final = b"\x01"
 BATCH: Final = Struct("<cQQQ")  # COMMANDS, node ID, session, the lowest sequence number that a caller still waits for
 _RECORD: Final = Struct("<QHI")  # a number, and the lengths of the key and of the data that follow

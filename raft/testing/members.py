@@ -17,7 +17,7 @@ from raft.testing.loop import MILLISECOND, Process, SimLoop
 from raft.transport.base import Network, Receive, Respond, Transport, by_peer
 from raft.types import NodeId
 
-SEGMENT_BYTES: Final = 512  # small enough that a member two checkpoints behind needs a snapshot
+SEGMENT_BYTES: Final = 512  # small enough that a member two save points behind needs a snapshot
 RUN_SECONDS_MAX: Final = 600  # `run` fails after this much simulated time, instead of hanging
 
 

@@ -38,11 +38,11 @@ Step: TypeAlias = tuple[str, int]
 
 PIECE = 4096
 SEGMENT_BYTES = 4096
-SNAPSHOT = "snapshot"  # the folder of a checkpoint, next to the data directory
+SNAPSHOT = "snapshot"  # the folder of a frozen copy, next to the data directory
 META = "meta.json"  # holds the snapshot's index and term
 
 OS_CALLS = ("rename", "replace", "unlink", "rmdir", "mkdir", "fsync", "fdatasync", "ftruncate", "pwrite", "pwritev")
-ENGINE_CALLS = ("__init__", "checkpoint", "close", "flush")
+ENGINE_CALLS = ("__init__", "freeze", "close", "flush")
 
 
 class Steps:

@@ -188,7 +188,7 @@ def check_all(children: Children, world: World, what: str, start: Path, one_in: 
 def test_state_survives_a_kill_at_every_step_of_taking_a_snapshot(children: Children, tmp_path: Path) -> None:
     world = asyncio.run(prepare(tmp_path))
     names = [name for name, _ in children.steps("take", world.leader)]
-    assert {"rocksdb flush", "rocksdb checkpoint"} < set(names)
+    assert {"rocksdb flush", "rocksdb freeze"} < set(names)
     assert any(name.startswith("unlink") for name in names)
     assert set(check_all(children, world, "take", world.leader)) == {"new"}
 

@@ -405,7 +405,7 @@ async def endless_journal(teams: Teams) -> None:
     async def take_steps(id_: str, token: int) -> None:
         for number in ROUNDS:
             entry = pb.JournalEntry(kind=pb.JournalEntry.STEP, key=str(number), data=LARGE)
-            await teams.b.tasks._checkpoint(pb.TaskCompleteRequest(id=id_, token=token, checkpoint={"entry": entry}))
+            await teams.b.tasks._append_entry(pb.TaskCompleteRequest(id=id_, token=token, checkpoint={"entry": entry}))
 
     await run_each(teams.b, Task(queue="b.runs", is_workflow=True), take_steps)
 

@@ -34,7 +34,7 @@ def test_fatal_error_is_explained_in_one_line_with_the_next_step(error: Exceptio
 def test_store_write_failure_advises_freeing_or_replacing_the_disk(tmp_path: Path) -> None:
     engine = Engine(tmp_path / "store")
     with pytest.raises(StoreError) as error:
-        engine.checkpoint(tmp_path / "absent" / "checkpoint")
+        engine.freeze(tmp_path / "absent" / "checkpoint")
     engine.close()
     assert "free or replace the disk, then restart" in explain(error.value)
 

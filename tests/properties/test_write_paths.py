@@ -70,7 +70,7 @@ def in_completion(op, attempts):
     return TaskCommand(complete={"id": attempt.item, "token": attempt.number, **txn_field(txn.txn(then=[op]))})
 
 
-def in_checkpoint(op, attempts):
+def in_append(op, attempts):
     command = in_completion(op, attempts)
     command.complete.checkpoint.entry.MergeFrom(JournalEntry(kind=JournalEntry.STEP, key="step"))
     return command
@@ -103,9 +103,7 @@ async def run(path, seed, carry, level=schema.LEVEL_NEWEST, events_min=ENTRIES /
     state, rng = State(path), Random(seed)
     quota = QuotaCommand(set={"prefix": {"prefix": b"q/", "max_keys": 2, "max_bytes": 12}})
     await state.apply(FeatureLevel(level=level), pb.LeaseGrantRequest(ID=LEASE, TTL=100))
-    tasks = [
-        Task(id=str(number), queue="w", is_workflow="checkpoint" in carry.__name__) for number in range(3 * ENTRIES)
-    ]
+    tasks = [Task(id=str(number), queue="w", is_workflow="append" in carry.__name__) for number in range(3 * ENTRIES)]
     worker = {"worker": LEASE, "queues": ["w"], "capacity": len(tasks)}
     await state.apply(quota, TaskCommand(submit={"tasks": tasks}), TaskCommand(work=worker))
     attempts = list(state.applier.tasks.ledger.held.values())
@@ -177,10 +175,10 @@ async def test_shortcuts_give_the_same_result_as_the_general_path(tmp_path, monk
 @pytest.mark.parametrize("has_users", [False, True])
 @pytest.mark.parametrize("level", range(schema.LEVEL_WORKFLOWS, schema.LEVEL_NEWEST + 1))
 async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp_path, monkeypatch, level, has_users):
-    def in_some_checkpoint(op, attempts):
+    def in_some_append(op, attempts):
         """Half of the steps have no writes. Some of those are repeats, or come from a stale attempt."""
         if rng.random() < 0.5:
-            return in_checkpoint(op, attempts)
+            return in_append(op, attempts)
         attempt, entry = rng.choice(attempts[:5]), {"kind": JournalEntry.STEP, "key": str(rng.randrange(9))}
         wanted = {"entry": entry, "is_status": rng.random() < 0.2, "received_signals": rng.randrange(2)}
         token = attempt.number + (rng.random() < 0.1)
@@ -188,7 +186,7 @@ async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp
 
     def run_in(path):
         rng.seed(1)
-        return run(path, 1, in_some_checkpoint, level, events_min=1, has_users=has_users)
+        return run(path, 1, in_some_append, level, events_min=1, has_users=has_users)
 
     rng = Random()
     _, taken = await check_shortcuts(tmp_path, monkeypatch, run_in)
@@ -198,7 +196,7 @@ async def test_a_step_without_writes_has_the_same_result_on_the_general_path(tmp
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_operation_has_the_same_effect_in_every_kind_of_request(tmp_path, seed):
     found = []
-    for carry in (alone, in_keys_txn, in_submission, in_completion, in_checkpoint):
+    for carry in (alone, in_keys_txn, in_submission, in_completion, in_append):
         results, events, rows, _ = await run(tmp_path / carry.__name__, seed, carry)
         found.append(([one if isinstance(one, KvError) else one.revision for one in results], events, rows))
         assert found[-1] == found[0], carry.__name__

@@ -219,7 +219,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         request = pb.TaskCancelRequest(id=id_, force=force, is_exact=exact)
         return state_name((await self._write(lambda e: e.tasks.Cancel, request, timeout)).state)
 
-    async def _checkpoint(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
+    async def _append_entry(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
         if request.checkpoint.is_status:
             await self._calls.require_level(levels.RUN_STATUS, "set_status", None)
         if request.checkpoint.drop:

@@ -12,7 +12,7 @@ Behaviour of rocksdict 0.3.29 that this module depends on:
 - An iterator that meets corrupt data just stops. Only `status` reports the error.
 - `items` has no `status` at all. Finishing and ingesting a table file hold the GIL, fsyncs included.
 - `compact_range` holds the GIL until everything is merged. `merging` does not.
-- A checkpoint holds the GIL until it is done, fsync included: 4 to 24 ms for 1 GB of 64 KiB values just after a flush.
+- `freeze` holds the GIL until it is done, fsync included: 4 to 24 ms for 1 GB of 64 KiB values just after a flush.
   Without one it also takes the time to flush what is in memory.
 - With `set_iterate_lower_bound`, iterators find nothing.
 - The type stub says that `WriteOptions.disable_wal` is a method; it is a property.
@@ -476,8 +476,8 @@ class Engine:
         with suppress(DbClosedError):
             self._db.set_options(options)
 
-    def checkpoint(self, path: Path) -> None:
-        """Create a copy of the database in the new folder `path`, which must be on the same disk.
+    def freeze(self, path: Path) -> None:
+        """Create a frozen copy (a RocksDB checkpoint) in the new folder `path`, which must be on the same disk.
 
         The copy consists of hard links, so it takes no space. Call `flush` just before. Raises StoreError.
         """

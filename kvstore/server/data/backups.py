@@ -1,7 +1,7 @@
 """Takes complete backups of a running member (kvstore/backup/complete/archive.py).
 
-A backup is read from a checkpoint, in a thread. The checkpoint consists of hard links, so it takes disk space only as
-the store drops files that the checkpoint still has. Each link is therefore removed as soon as its file has been read,
+A backup is read from a frozen copy, in a thread. The frozen copy consists of hard links, so it takes disk space only as
+the store drops files that the frozen copy still has. Each link is therefore removed as soon as its file has been read,
 and a backup is abandoned if the disk gets full or its reader stalls.
 """
 
@@ -39,7 +39,7 @@ BUSY: Final = KvError(
 
 
 @final
-class _Checkpoint:
+class _FrozenCopy:
     """The files of a backup that is under way."""
 
     def __init__(self, folder: Path, header: Header) -> None:
@@ -111,49 +111,49 @@ class Backups:
     async def stream(self) -> AsyncGenerator[tuple[bytes, int], None]:
         """Yield an unencrypted backup as (part, store bytes left to read) pairs. Raises KvError."""
         try:
-            async with self.checkpoint() as checkpoint:
-                read = partial(asyncio.get_running_loop().run_in_executor, None, next, checkpoint.encoded(None), None)
+            async with self.frozen_copy() as frozen:
+                read = partial(asyncio.get_running_loop().run_in_executor, None, next, frozen.encoded(None), None)
                 reading = read()
                 try:
                     while (part := await reading) is not None:
-                        remaining = checkpoint.remaining
+                        remaining = frozen.remaining
                         reading = read()  # the next part is made while this one is sent
                         yield part, remaining
                 finally:
-                    # A read that is already running may outlive the checkpoint. That is safe, since it writes nothing.
+                    # A read that is already running may outlive the frozen copy. That is safe, since it writes nothing.
                     reading.cancel()
         except BackupError as error:
             raise KvError(Code.ABORTED, f"kvstore: {error}") from error
 
     @asynccontextmanager
-    async def checkpoint(self, **labels: Any) -> AsyncIterator[_Checkpoint]:
-        """Yield a checkpoint of the current state, with `labels` in its header. Raises KvError, BackupError."""
+    async def frozen_copy(self, **labels: Any) -> AsyncIterator[_FrozenCopy]:
+        """Yield a frozen copy of the current state, with `labels` in its header. Raises KvError, BackupError."""
         if len(self._running) >= BACKUPS_MAX:
             raise BUSY.fresh()
         self._running.add(slot := object())
         try:
-            checkpoint = await self._take(labels)
-            guard = asyncio.create_task(checkpoint.guard())
+            frozen = await self._take(labels)
+            guard = asyncio.create_task(frozen.guard())
             # A stalled reader may never reach `finally`, so also free the slot when the guard abandons the backup.
             guard.add_done_callback(lambda _: self._running.discard(slot))
             try:
-                yield checkpoint
+                yield frozen
             finally:
                 guard.cancel()
-                await checkpoint.remove("the backup was cancelled")
+                await frozen.remove("the backup was cancelled")
         finally:
             self._running.discard(slot)
-        log.info("took a backup", revision=checkpoint.header.revision, bytes=checkpoint.header.store_bytes)
+        log.info("took a backup", revision=frozen.header.revision, bytes=frozen.header.store_bytes)
 
-    async def _take(self, labels: dict[str, Any]) -> _Checkpoint:
+    async def _take(self, labels: dict[str, Any]) -> _FrozenCopy:
         replica = self._replica
         disk.check_room(replica.config.data_dir, 0)
         is_current = await try_linearizable(replica)
         try:
-            folder = await self._snapshots.checkpoint()
+            folder = await self._snapshots.freeze()
         except StoreError as error:
             raise BackupError(str(error)) from error
-        # This state matches the checkpoint, because there has been no `await` since the checkpoint was taken.
+        # This state matches the frozen copy, because there has been no `await` since the frozen copy was taken.
         state = replica.store.state
         header = Header(
             cluster_id=replica.cluster_id,
@@ -170,4 +170,4 @@ class Backups:
             lineage=replica.cluster.lineage(),
             **labels,
         )
-        return _Checkpoint(folder, header)
+        return _FrozenCopy(folder, header)

@@ -1,6 +1,6 @@
 """Fetches a snapshot from several members in parallel.
 
-    the first source   OpenState: a checkpoint, and the checksums of its files
+    the first source   OpenState: a frozen copy, and the checksums of its files
                        ReadState: chunks of those files
     all other sources  OpenState: which of these files they have too
                        ReadState: chunks of those files
@@ -9,7 +9,7 @@ RocksDB never modifies a file, so members whose stores began as snapshots of one
 the same names. Members that were bootstrapped together share none; then the first source provides everything.
 
 A file is accepted when its checksum matches, no matter which member sent which chunk. If the first source fails, the
-next one makes a checkpoint, and data already received for files that it also has is not sent again (FolderWriter).
+next one makes a frozen copy, and data already received for files that it also has is not sent again (FolderWriter).
 """
 
 import asyncio
@@ -79,7 +79,7 @@ async def fetch(ask: Ask, own: int, members: list[int], begin: Begin, watch: Wat
 
 @final
 class _Transfer:
-    """Fetches the files of one checkpoint."""
+    """Fetches the files of one frozen copy."""
 
     def __init__(self, ask: Ask, first: int, number: int, header: SnapshotHeader, arrival: SnapshotArrival) -> None:
         self._ask = ask

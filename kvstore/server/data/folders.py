@@ -3,7 +3,7 @@
     DATA/CURRENT          "1 state-120": the format, and the folder in use
     DATA/state-120/       a state that was installed as the snapshot of entry 120; state-0 began with the log
     DATA/state-560.part/  a snapshot that is being received; its files are named by their checksums
-    DATA/snapshot-3/      a checkpoint of the state that is being sent, the third one of this process
+    DATA/snapshot-3/      a frozen copy of the state that is being sent, the third one of this process
 
 One rename of CURRENT replaces the state: the old directory is in use before it, and the new one after it. Both are
 complete and durable at that moment. A directory that CURRENT does not name is removed at the next start.
@@ -129,7 +129,7 @@ class StateFolders:
     def arriving(self, index: Index) -> Path:
         return self.path / f"state-{index}.part"
 
-    def checkpoint(self, number: int) -> Path:
+    def frozen_copy(self, number: int) -> Path:
         return self.path / f"snapshot-{number}"
 
     def arrived(self) -> Index:

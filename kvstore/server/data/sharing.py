@@ -1,8 +1,8 @@
-"""Serves a checkpoint of this member's state to any other member that requests it.
+"""Serves a frozen copy of this member's state to any other member that requests it.
 
-    OpenState                 a checkpoint of what is applied here, with the checksums of its files
+    OpenState                 a frozen copy of what is applied here, with the checksums of its files
     ReadState(file, offset)   a piece of it, with a checksum of its own
-    OpenState(header)         which files of another member's checkpoint this one has too
+    OpenState(header)         which files of another member's frozen copy this one has too
     ReadState(name, offset)   a piece of one of these
     ReadState(done)           everything has arrived
 
@@ -28,7 +28,7 @@ from raft.snapshot import SnapshotHeader
 from raft.transport.base import Pace
 from raft.transport.snapshot_codec import PIECE_BYTES_MAX, Piece, decode_header, encode_header, encode_piece
 
-KEEP_SECONDS: Final = 60.0  # a checkpoint is removed when nobody has read it for this long
+KEEP_SECONDS: Final = 60.0  # a frozen copy is removed when nobody has read it for this long
 OPEN_MAX: Final = 4
 
 GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: the requested snapshot file does not exist on this member")
@@ -36,7 +36,7 @@ GONE: Final = KvError(Code.NOT_FOUND, "etcdserver: the requested snapshot file d
 
 @dataclass(slots=True)
 class _Shared:
-    """A checkpoint that another member reads."""
+    """A frozen copy that another member reads."""
 
     reader: FolderReader
     end: Callable[[bool], None]  # records the end of the transfer in the metrics (PeerTraffic.begin)
@@ -52,13 +52,13 @@ class StateSource:
         self._snapshots = snapshots
         self._pace = Pace(replica.config.snapshot_bytes_per_second)
         self._traffic = traffic
-        self._open: dict[int, _Shared] = {}  # the open checkpoints, by the number that OpenState returned
+        self._open: dict[int, _Shared] = {}  # the open frozen copies, by the number that OpenState returned
         self._number = 0
         calls.methods[OPEN_STATE] = self._answer_open
         calls.methods[READ_STATE] = self._answer_read
 
     async def _answer_open(self, request: bytes) -> bytes:
-        """Serve OpenState. The new checkpoint has everything that was committed before the call."""
+        """Serve OpenState. The new frozen copy has everything that was committed before the call."""
         asked = OpenStateRequest.FromString(request)
         if asked.header:
             return await self._compare(asked.header)

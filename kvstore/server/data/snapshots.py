@@ -1,6 +1,6 @@
 """Snapshots of the state: how they are taken, received and installed (thesis 5). folders.py has the folders.
 
-    leader     take      flush, checkpoint (hard links), checksums in a thread -> FolderReader
+    leader     take      flush, frozen copy (hard links), checksums in a thread -> FolderReader
     follower   incoming  FolderWriter: writes the pieces to state-560.part/, verifies and fsyncs each file, opens the
                          database once to check its content, and renames it to state-560/
                install   opens it, changes CURRENT, and puts it in the place of the old state in the MvccStore
@@ -83,7 +83,7 @@ def _checksum(path: Path) -> str:
 
 @final
 class FolderReader(SnapshotReader):
-    """Reads a checkpoint, possibly for several transfers at once. `close` removes the checkpoint's folder."""
+    """Reads a frozen copy, possibly for several transfers at once. `close` removes the frozen copy's folder."""
 
     def __init__(
         self, folder: Path, index: Index, term: Term, configuration: tuple[Configuration, bytes] = NO_CONFIGURATION
@@ -96,7 +96,7 @@ class FolderReader(SnapshotReader):
     def list_files(self, known: dict[FileKey, str] | None = None) -> dict[FileKey, str]:
         """Fill `files` with each file's checksum, and return the immutable files' checksums. Blocks while reading.
 
-        `known` is this method's result for an earlier checkpoint. Those checksums are reused.
+        `known` is this method's result for an earlier frozen copy. Those checksums are reused.
         """
         known, fixed = known or {}, {}
         self.files = []
@@ -114,7 +114,7 @@ class FolderReader(SnapshotReader):
         with (self._folder / name).open("rb", buffering=0) as file:
             data = os.pread(file.fileno(), size, offset)
         if len(data) != size:
-            raise OSError(errno.EIO, f"{name} of the checkpoint {self._folder.name} has become shorter")
+            raise OSError(errno.EIO, f"{name} of the frozen copy {self._folder.name} has become shorter")
         return data
 
     def close(self) -> None:
@@ -290,28 +290,28 @@ class Snapshots:
         self._cluster_id = cluster_id
         self._loop = asyncio.get_running_loop()
         self.installing = False
-        self._taken = 0  # checkpoints taken by this process; used to number their folders
-        self._checksums: dict[FileKey, str] = {}  # the checksums of the newest checkpoint's immutable files
+        self._taken = 0  # frozen copies taken by this process; used to number their folders
+        self._checksums: dict[FileKey, str] = {}  # the checksums of the newest frozen copy's immutable files
         self._writer = self._new_writer()
         self._removals: set[asyncio.Task[None]] = set()
 
-    async def checkpoint(self) -> Path:
-        """Create a checkpoint of the current state, and return its folder. Raises StoreError."""
+    async def freeze(self) -> Path:
+        """Create a frozen copy of the current state, and return its folder. Raises StoreError."""
         await fail_async("snapshotBeforeCheckpoint")
-        # A checkpoint blocks the event loop while it writes unflushed rows, so first flush until few remain.
+        # A frozen copy blocks the event loop while it writes unflushed rows, so first flush until few remain.
         for _ in range(FLUSHES_MAX):
             before = self._store.totals.rows_bytes
             await self._store.flush()
             if self._store.totals.rows_bytes - before <= UNFLUSHED_BYTES_MAX:
                 break
         self._taken += 1
-        folder = self._folders.checkpoint(self._taken)
-        self._store.engine.checkpoint(folder)
+        folder = self._folders.frozen_copy(self._taken)
+        self._store.engine.freeze(folder)
         return folder
 
     async def take(self) -> FolderReader:
         """Take a snapshot of the current state. Raises StoreError, OSError."""
-        folder = await self.checkpoint()
+        folder = await self.freeze()
         state = self._store.state
         reader = FolderReader(folder, state.applied_index, state.applied_term, configuration_of(self._store))
         try:
@@ -377,7 +377,7 @@ class Snapshots:
         log.info("installed a snapshot", index=index, before=applied, revision=store.current_revision)
 
     def remove(self, reader: FolderReader) -> None:
-        """Close the reader from `take` and remove its checkpoint, in the background."""
+        """Close the reader from `take` and remove its frozen copy, in the background."""
         self._spawn(reader.close)
 
     def _unused(self, close: Callable[[], None], folder: Path) -> None:

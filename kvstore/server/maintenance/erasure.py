@@ -7,7 +7,7 @@ the work needs no leader, and a member that was down does it when it returns.
     1. empty the values in the rows (mvcc/history/erasing.py)  the row `m erased`
     2. delete the log's files up to its present end
     3. rewrite the store's files (mvcc/engine/scrubbing.py)           the row `m scrubbed`
-    4. wait until older checkpoints and files are removed
+    4. wait until older frozen copies and files are removed
     5. replace the log that is shipped to --backup-dir         the file DATA/erased
 
 The two rows describe the database, so a snapshot includes them. The file describes this data directory, and names the
@@ -267,7 +267,7 @@ class Eraser:
         return self._other_folders() | self._snapshot_files.open | unused_files(self._store.engine)
 
     def _other_folders(self) -> set[str]:
-        """Return the names of all checkpoints, snapshot files, incoming states and replaced states."""
+        """Return the names of all frozen copies, snapshot files, incoming states and replaced states."""
         folders = self._folders
         return {path.name for path in (*folders.orphans(), folders.arriving(folders.arrived())) if path.exists()}
 

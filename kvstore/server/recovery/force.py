@@ -88,7 +88,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         # Choose an index and a term beyond every entry, so that the next start resets the log.
         index, term = max(log_index, store.applied_index) + 1, max(log_term, store.applied_term) + 1
         shutil.rmtree(folders.state(index), ignore_errors=True)
-        store.engine.checkpoint(folders.state(index))
+        store.engine.freeze(folders.state(index))
     async with opened(folders.state(index)) as store:
         await replay(store, [tail.entries])
         before, own = ClusterTable(store).members(), _own_member(config, identity, store)

@@ -177,7 +177,7 @@ class _Rebuilding:
         Only a replay can show these, so the entries are replayed on a copy of the store.
         """
         copy = store.engine.path.with_name("trial")
-        store.engine.checkpoint(copy)
+        store.engine.freeze(copy)
 
         def batches() -> Iterator[list[Entry]]:
             for batch in self._batches(trial, INDEX_MAX):

@@ -236,11 +236,11 @@ class TimelineWriter:
         key = await in_daemon_thread(self._backups.key)
         try:
             await self._require_room_for_base()
-            async with self._backups.checkpoint(keys=await self._count_keys()) as checkpoint:
+            async with self._backups.frozen_copy(keys=await self._count_keys()) as frozen:
                 self._use_key(key)
-                header = checkpoint.header
+                header = frozen.header
                 base = Base(header.index, header.revision, max(last_time(self._store), 0), header.store_bytes)
-                await in_daemon_thread(lambda: self._bucket.put(base.name, checkpoint.encoded(key), base.size))
+                await in_daemon_thread(lambda: self._bucket.put(base.name, frozen.encoded(key), base.size))
         finally:
             self._use_key(key)  # switch keys even if the backup failed, since the old key may have leaked
         self._wants_base = False

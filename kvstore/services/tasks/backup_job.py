@@ -89,10 +89,10 @@ class BackupJob:
         await in_daemon_thread(clear)
         try:
             key = await in_daemon_thread(server.backups.key)
-            async with server.backups.checkpoint(**self._labels) as checkpoint:
-                header, name = checkpoint.header, checkpoint.header.file_name
+            async with server.backups.frozen_copy(**self._labels) as frozen:
+                header, name = frozen.header, frozen.header.file_name
                 await in_daemon_thread(partial(disk.check_room, folder, header.store_bytes))
-                await in_daemon_thread(partial(Bucket(staging).put, name, checkpoint.encoded(key)))
+                await in_daemon_thread(partial(Bucket(staging).put, name, frozen.encoded(key)))
             if try_restore:
                 # A trial restore writes plaintext. For an encrypted backup it therefore runs in the data directory,
                 # which holds the same values in plaintext anyway.

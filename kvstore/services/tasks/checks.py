@@ -254,10 +254,10 @@ def check_complete(max_ops: int, request: TaskCompleteRequest) -> None:
         fill_in(request.tasks)
     _check_txn(max_ops, request)
     if request.HasField("checkpoint"):
-        _check_checkpoint(request)
+        _check_append(request)
 
 
-def _check_checkpoint(request: TaskCompleteRequest) -> None:
+def _check_append(request: TaskCompleteRequest) -> None:
     wanted, entry = request.checkpoint, request.checkpoint.entry
     if not wanted.HasField("entry"):
         if len(wanted.drop) > DROPPED_MAX or request.tasks or txns_of(request):

@@ -52,7 +52,7 @@ class Job:
     has_met_outage: bool = False  # a client call inside the task had to wait for the cluster
     is_reporting: bool = False  # the attempt has an outcome, which the cluster may be slow to accept
     report_stall: Callable[[], object] = bool  # tells the cluster to stop enforcing the run timeout
-    on_checkpoint: Callable[[], object] = bool
+    on_append: Callable[[], object] = bool
     stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt
     linger: ReportLinger | None = None
     runs_in: "asyncio.Task[None] | None" = None  # the asyncio task that `stop` cancels; None while reporting

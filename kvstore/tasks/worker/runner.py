@@ -79,7 +79,7 @@ class Runner:
         with ExitStack() as turn:
             await self._suspect.acquire()
             turn.callback(self._suspect.release)
-            job.on_checkpoint = turn.close  # a workflow run that makes progress is no longer a suspect
+            job.on_append = turn.close  # a workflow run that makes progress is no longer a suspect
             async with self._slots:
                 return await self._prepare_and_run(job, function, session, stream)
 
@@ -96,7 +96,7 @@ class Runner:
             task.id, assigned.number, job.set_progress, token=assigned.token, app=self._app, on_outage=job.note_outage
         )
         attempt._limits = self._app.client._calls.limits
-        attempt.name, attempt._on_checkpoint = function.name, job.on_checkpoint
+        attempt.name, attempt._on_append = function.name, job.on_append
         attempt._is_stopping, attempt._run_cache = self._stopping.is_set, self._run_cache
         attempt._task, attempt.failure = task, FailedTask.of(task)
         call = job.call = Call(self._app, function, attempt, task.payload, ())

@@ -51,9 +51,9 @@ class Store:
         request = TaskCompleteRequest(
             id=self.id, token=self._attempt.token, checkpoint=checkpoint, tasks=tasks or None, **txn_field(txn)
         )
-        response = await self._retry(lambda: self._tasks._checkpoint(request))
+        response = await self._retry(lambda: self._tasks._append_entry(request))
         if response.number:
-            self._attempt._on_checkpoint()
+            self._attempt._on_append()
         return response
 
     async def cancel_child(self, id_: str) -> None:

@@ -195,7 +195,7 @@ class _Cluster:
     async def _journal_page(self, id_: str, after: int) -> pb.TaskJournalResponse:
         return pb.TaskJournalResponse(entries=self.journals[id_][after:], now_ms=self.now_ms)
 
-    async def _checkpoint(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
+    async def _append_entry(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
         id_, entry = request.id, request.checkpoint.entry
         what = f"the {Kind.Kind.Name(entry.kind).lower()} {entry.name}".rstrip()
         self._may_crash(f"before the commit of {what}", request.token)

@@ -72,13 +72,13 @@ async def test_ingesting_table_files_changes_no_response_event_or_row(
     big.close()
 
 
-async def test_ingested_files_are_in_checkpoints_and_can_be_scrubbed(
+async def test_ingested_files_are_in_frozen_copies_and_can_be_scrubbed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_files(monkeypatch)
     state = await filled(tmp_path / "s")
     await state.apply(DELETE)
-    state.store.engine.checkpoint(tmp_path / "copy")
+    state.store.engine.freeze(tmp_path / "copy")
     assert await scrub(state.store)
     copy = MvccStore.open(tmp_path / "copy")
     assert state_hash(copy) == state_hash(state.store)

@@ -42,7 +42,7 @@ class Pair:
     def jump(self) -> None:
         self._snapshots += 1
         folder = self._path / f"snapshot-{self._snapshots}"
-        self.leader.store.engine.checkpoint(folder)
+        self.leader.store.engine.freeze(folder)
         self.follower.store.swap(MvccStore.open(folder)).close()
         self.follower._sequence = self.leader._sequence
 

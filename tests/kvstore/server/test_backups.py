@@ -54,7 +54,7 @@ def rows_of(engine: Engine) -> list[tuple[bytes, bytes]]:
     return [row for kind in kinds for row in engine.scan(kind, schema.after(kind)).rest()]
 
 
-def checkpoints(member: LiveMember) -> list[Path]:
+def frozen_copies(member: LiveMember) -> list[Path]:
     return list(member.config.data_dir.glob("snapshot-*"))
 
 
@@ -69,7 +69,7 @@ async def test_backup_contains_every_row_of_the_store(member: LiveMember, kvctl:
         Archive(file, "a.db", codec.read_keys(Path("key"))).unpack(Path("store"))
     with closing(open_read_only(Path("store"))) as engine:
         assert rows_of(engine) == rows_of(member.server.store.engine)
-    await until(lambda: not checkpoints(member))
+    await until(lambda: not frozen_copies(member))
 
     assert json.loads((await kvctl("backup", "verify", "a.db", "--key-file=key", "--deep", "-w", "json"))[1]) == made
     assert json.loads((await kvctl("backup", "list", "-w", "json"))[1]) == [made]
@@ -126,11 +126,11 @@ async def test_failed_backup_does_not_overwrite_the_existing_file(
     code, _, err = await kvctl("backup", "create", "a.db")
     assert (code, "of the store: Input/output error" in err) == (1, True), err
     assert [(path.name, path.read_bytes()) for path in Path().glob("a.db*")] == [("a.db", b"good")]
-    assert checkpoints(member) == []
+    assert frozen_copies(member) == []
 
 
 @pytest.mark.parametrize("cause", ["not enough disk space", "nothing was read"])
-async def test_checkpoint_of_a_stalled_backup_is_released(
+async def test_frozen_copy_of_a_stalled_backup_is_released(
     member: LiveMember, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
     monkeypatch.setattr(backups, "CHECK_SECONDS", 0.01)
@@ -141,14 +141,14 @@ async def test_checkpoint_of_a_stalled_backup_is_released(
         await anext(first), await anext(second)
         with pytest.raises(KvError, match="already taking 2 backups"):
             await anext(stream())
-        assert len(checkpoints(member)) == 2
+        assert len(frozen_copies(member)) == 2
         with monkeypatch.context() as patch:
             if "disk" in cause:
                 patch.setattr(room, "free_disk_bytes", lambda _: 1 << 20)
             else:
                 patch.setattr(backups, "STALL_SECONDS", 0)
             await until(lambda: not member.server.backups._running)
-        assert checkpoints(member) == []
+        assert frozen_copies(member) == []
         assert [remaining async for _, remaining in stream()][-1] == 0
         with pytest.raises(KvError, match=f"abandoned.*{cause}"):
             _ = [part async for part in first]
@@ -181,7 +181,7 @@ async def test_backup_is_cancelled_even_if_its_quorum_read_has_just_completed(
             task.cancel()
 
     async def back_up() -> None:
-        async with member.server.backups.checkpoint():
+        async with member.server.backups.frozen_copy():
             pass
 
     monkeypatch.setattr(member.server, "linearizable", linearizable)

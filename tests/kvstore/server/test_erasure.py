@@ -106,7 +106,7 @@ async def test_member_that_was_down_performs_the_erasure_when_it_returns(
             assert bool(down.member.folders.installed_index) == by_snapshot
 
 
-async def test_erasure_waits_for_disk_space_open_reads_and_checkpoints(
+async def test_erasure_waits_for_disk_space_open_reads_and_frozen_copies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Live(tmp_path, 1) as live, Client(live.running[0].url) as client:
@@ -117,7 +117,7 @@ async def test_erasure_waits_for_disk_space_open_reads_and_checkpoints(
             return any(text in one.problem + one.activity for one in (await client.erasures()).pending(1))
 
         await leak(client, [member])
-        checkpoint, view = await server.snapshots.take(), server.store.view()
+        frozen, view = await server.snapshots.take(), server.store.view()
         with monkeypatch.context() as patch:
             patch.setattr(room, "free_disk_bytes", lambda _: 1000)
             with pytest.raises(errors.ClientError, match=r"not enough disk space to erase history.*on member m1"):
@@ -130,7 +130,7 @@ async def test_erasure_waits_for_disk_space_open_reads_and_checkpoints(
         await until(lambda: reports("waiting for a snapshot, backup or read that uses 0"))
         view.close()
         await until(lambda: reports("uses snapshot-1"))
-        checkpoint.close()
+        frozen.close()
         await finished([member])
 
         await member.stop()

@@ -102,8 +102,8 @@ async def test_snapshot_taken_during_a_big_delete_shows_the_state_before_the_del
     while not hidden_rows(leader.store):
         await asyncio.sleep(0)
     # Run only the last steps of `take`, because its flush would let the delete continue.
-    reader = FolderReader(leader.folders.checkpoint(1), leader.store.applied_index, leader.store.applied_term)
-    leader.store.engine.checkpoint(leader.path / "snapshot-1")
+    reader = FolderReader(leader.folders.frozen_copy(1), leader.store.applied_index, leader.store.applied_term)
+    leader.store.engine.freeze(leader.path / "snapshot-1")
     reader.list_files()
     assert (reader.index, deleting.done()) == (index, False)
     meta, writer = meta_of(reader, leader), follower.snapshots.incoming()
@@ -124,7 +124,7 @@ def hidden_rows(store: MvccStore) -> bool:
     return bool(store.engine.scan(schema.event_from(store.current_revision + 1), b"f").keys(1))
 
 
-async def test_checkpoint_is_unchanged_until_it_is_closed(leader: Side) -> None:
+async def test_frozen_copy_is_unchanged_until_it_is_closed(leader: Side) -> None:
     await leader.fill(range(10))
     first = await leader.snapshots.take()
     content = [first.read(file.name, 0, file.size) for file in first.files]
@@ -138,7 +138,7 @@ async def test_checkpoint_is_unchanged_until_it_is_closed(leader: Side) -> None:
     assert leader.names() == ["CURRENT", "state-0"]
 
 
-async def test_next_checkpoint_computes_checksums_only_for_new_files(
+async def test_next_frozen_copy_computes_checksums_only_for_new_files(
     leader: Side, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await leader.fill(range(10))
@@ -402,7 +402,9 @@ async def test_snapshot_file_names_contain_no_directories(leader: Side) -> None:
     reader.close()
 
 
-async def test_flush_is_repeated_before_the_checkpoint_if_much_was_written_meanwhile(leader: Side, monkeypatch) -> None:
+async def test_flush_is_repeated_before_the_frozen_copy_if_much_was_written_meanwhile(
+    leader: Side, monkeypatch
+) -> None:
     flush, sizes = leader.store.flush, [1_000_000, 10, 10]
 
     async def beside_a_writer() -> None:

@@ -141,7 +141,7 @@ async def test_alarms_survive_a_restart_and_a_snapshot(state: State, tmp_path: P
     other = State(tmp_path / "other")  # a lagging member that installs this state as a snapshot
     assert isinstance((await other.apply(COSTLY[0]))[0], AppliedResult)
     await again.store.flush()
-    again.store.engine.checkpoint(tmp_path / "copy")
+    again.store.engine.freeze(tmp_path / "copy")
     other.store.swap(MvccStore.open(tmp_path / "copy"))
     other.sequence = 20
     assert await other.apply(COSTLY[0]) == [errors.NO_SPACE]

@@ -49,7 +49,7 @@ class Follower:
 
     def _copy(self, source: MvccStore) -> MvccStore:
         path = next(self._paths)
-        source.engine.checkpoint(path)
+        source.engine.freeze(path)
         return MvccStore.open(path, store_options(self._steps))
 
     def _open(self, store: MvccStore) -> None:

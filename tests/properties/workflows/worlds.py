@@ -193,7 +193,7 @@ class Durable:
     async def _journal_page(self, _id, after):
         return pb.TaskJournalResponse(entries=self.entries[after:], now_ms=int(1000 * self.clock()))
 
-    async def _checkpoint(self, request):
+    async def _append_entry(self, request):
         entry, label = request.checkpoint.entry, _step.get([""])[0]
         self.may_crash(request.token, ("before", entry.key, entry.kind))
         if self.last.get(entry.key, 0) != request.checkpoint.after:

@@ -5,7 +5,7 @@ ones. Iterators see a stable view: a write copies the rows if an iterator still 
 simulated store is small.
 
 The rows of a directory are kept in a Rows object that outlives the process. A file in the directory holds the object's
-name, so the rows follow the directory when it is renamed. A checkpoint is a single file of rows, and a store that is
+name, so the rows follow the directory when it is renamed. A frozen copy is a single file of rows, and a store that is
 opened in a directory with only that file starts with those rows.
 """
 
@@ -142,8 +142,8 @@ class Rows:
         del self.unflushed[:count]
 
 
-def checkpoint_at(path: Path) -> Rows:
-    """Return the initial rows of a directory that no engine has opened yet: those of its checkpoint, if any."""
+def frozen_rows_at(path: Path) -> Rows:
+    """Return the initial rows of a directory that no engine has opened yet: those of its frozen copy, if any."""
     file = path / CHECKPOINT
     return Rows(Table.decode(file.read_bytes()) if file.exists() else Table())
 
@@ -159,7 +159,7 @@ class RowsOnDisk:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         name = path / _NAME
         if not name.exists():
-            self._rows[str(len(self._rows))] = checkpoint_at(path)
+            self._rows[str(len(self._rows))] = frozen_rows_at(path)
             name.write_text(str(len(self._rows) - 1))
         return self._rows[name.read_text()]
 
@@ -275,7 +275,7 @@ class MemoryEngine:
     async def hold_compactions(self) -> None:
         pass
 
-    def checkpoint(self, path: Path) -> None:
+    def freeze(self, path: Path) -> None:
         path.mkdir(mode=0o700)
         (path / CHECKPOINT).write_bytes(self._table.encode())
 

@@ -25,7 +25,7 @@ from raft.testing.loop import SECOND, Process
 from raft.transport.grpc import PeerIdentity
 from raft.types import Entry, Role
 from tests.sim.member.clocks import WALL, wrong_offset
-from tests.sim.member.engine import MemoryEngine, RowsOnDisk, checkpoint_at
+from tests.sim.member.engine import MemoryEngine, RowsOnDisk, frozen_rows_at
 from tests.sim.member.environment import Environment
 from tests.sim.member.front import Link, SimRpc
 from tests.sim.member.network import SimLeaderCalls, SimTransport
@@ -278,7 +278,7 @@ class Member:
 
     def _peek_rows(self, path: Path) -> Any:
         assert self.process is not None
-        return MemoryEngine(path, checkpoint_at(path), self.process)
+        return MemoryEngine(path, frozen_rows_at(path), self.process)
 
     def _sync_time(self) -> int:
         mean = self.env.options.sync_delay

@@ -57,7 +57,7 @@ class Connection:
         request = pb.TaskJournalRequest(id=id_, after=after)
         return pb.TaskJournalResponse.FromString(await self._call(_TASKS + "Journal", request, mutation=False))
 
-    async def _checkpoint(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
+    async def _append_entry(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
         if error := request.checkpoint.entry.error:
             request.checkpoint.entry.error = _last_line(error)
         was_replaced = self._records.is_replaced(request.id, request.token)

@@ -5,7 +5,7 @@ import pytest
 from kvstore.errors import KvError
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, DONE, FAILED, RUNNING, Task
-from kvstore.state.tasks import checkpoints, lifecycle
+from kvstore.state.tasks import appends, lifecycle
 from kvstore.state.tasks.reads import read_status
 from tests.kvstore.state.test_tasks import ack
 from tests.kvstore.state.workflows.support import Kind, run
@@ -73,10 +73,10 @@ async def test_child_whose_id_or_unique_key_is_taken_is_refused(runs):
 
 async def test_children_have_a_limited_depth(runs):
     await runs.start("0")
-    for depth in range(checkpoints.DEPTH_MAX):
+    for depth in range(appends.DEPTH_MAX):
         await runs.child(run(str(depth + 1)), parent=str(depth))
     with pytest.raises(KvError, match="at most 50 deep"):
-        await runs.child(run("too deep"), parent=str(checkpoints.DEPTH_MAX))
+        await runs.child(run("too deep"), parent=str(appends.DEPTH_MAX))
 
 
 @pytest.mark.parametrize("is_id_reused", [False, True])

@@ -7,7 +7,7 @@ from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task
-from kvstore.state.tasks import checkpoints, journals
+from kvstore.state.tasks import appends, journals
 from kvstore.state.tasks.reads import read_status
 from tests.kvstore.state.test_tasks import WORKER
 from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, increment, signal, then
@@ -121,7 +121,7 @@ async def test_drop_stops_at_its_size_limit(runs, monkeypatch):
 
 @pytest.mark.parametrize(("name", "limit"), [("RECORDS_MAX", 2), ("RECORD_BYTES_MAX", 2500)])
 async def test_full_journal_takes_only_signals_and_closing_entries(runs, monkeypatch, name, limit):
-    monkeypatch.setattr(checkpoints, name, limit)
+    monkeypatch.setattr(appends, name, limit)
     await runs.start()
     data = bytes(1000)
     for key in "ab":

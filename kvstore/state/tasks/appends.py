@@ -1,4 +1,4 @@
-"""Checkpoints: a worker appends an entry to the journal of a workflow run, together with a transaction and tasks.
+"""Appends: a worker appends an entry to the journal of a workflow run, together with a transaction and tasks.
 
 The fencing token keeps an earlier attempt from writing. `Checkpoint.after` keeps a request that is sent twice, or a
 step that has run twice, from committing twice.
@@ -40,7 +40,9 @@ TOO_DEEP: Final = KvError(Code.FAILED_PRECONDITION, f"kvstore: children can be n
 CHILD_EXISTS: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: another task has the id or unique key of the child")
 
 
-async def checkpoint(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool) -> bytes | KvError:
+async def apply_append(
+    tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool
+) -> bytes | KvError:
     held, head = find_run(tasks, wanted)
     if not wanted.checkpoint.HasField("entry"):
         tasks.journals.drop(wanted.id, head, wanted.checkpoint.drop)
