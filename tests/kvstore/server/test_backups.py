@@ -122,7 +122,7 @@ async def test_failed_backup_does_not_overwrite_the_existing_file(
         raise OSError(5, "Input/output error")
 
     Path("a.db").write_bytes(b"good")
-    monkeypatch.setattr(backups._Checkpoint, "_read", unreadable)
+    monkeypatch.setattr(backups._FrozenCopy, "_read", unreadable)
     code, _, err = await kvctl("backup", "create", "a.db")
     assert (code, "of the store: Input/output error" in err) == (1, True), err
     assert [(path.name, path.read_bytes()) for path in Path().glob("a.db*")] == [("a.db", b"good")]
