@@ -32,7 +32,7 @@ from kvstore.services.topics import dispatch, subscriptions
 from kvstore.settings.config import ServerConfig
 from kvstore.state import checks, cluster_time, draining, expiry, queue_commands, quota_commands, receipts
 from kvstore.state.tasks import (
-    checkpoints,
+    appends,
     clearing,
     journals,
     limits,
@@ -127,7 +127,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "one transaction sends | {}": [transactions.TASKS_MAX],
     "a signal's name | 1 to {} bytes": [task_rules.SIGNAL_NAME_BYTES_MAX],
     "a run's status | {}": [size(task_rules.STATUS_BYTES_MAX)],
-    "levels of children | {}": [checkpoints.DEPTH_MAX],
+    "levels of children | {}": [appends.DEPTH_MAX],
     "page of a journal | {} entries or {}": [task_rules.DROPPED_MAX, size(reads.PAGE_BYTES)],
     # Topics
     "a topic name | {} bytes": [topics.NAME_BYTES_MAX],
