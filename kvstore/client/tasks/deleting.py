@@ -17,6 +17,7 @@ from kvstore.common.task_rules import qualified
 from kvstore.pb import tasks_pb2 as pb
 
 CONCURRENCY: Final = 64  # the most tasks that one deletion works on at a time
+REASONS_MAX: Final = 5  # how many refused tasks an error names
 PRUNED: Final = "kvstore: the task has completed"  # how the error begins for a task that exists but cannot be read
 
 
@@ -49,22 +50,33 @@ class DeletingCalls(FindingCalls):
             await self.dismiss(id_, if_state="done", exact=exact, timeout=timeout)  # the cluster wants that state named
 
     async def delete(
-        self, id_: str, *, dry_run: bool = False, exact: bool = False, timeout: float | None = None
+        self,
+        id_: str,
+        *,
+        dry_run: bool = False,
+        exact: bool = False,
+        partly: bool = False,
+        timeout: float | None = None,
     ) -> Deleted:
         """Delete a finished task with its arguments, result and journal. Its id can then be used again.
 
         A workflow run takes its descendants with it, and the final task of a group takes the group's other tasks. If
-        one of those is refused, the task stays too, and the result has the reasons. Raises `PreconditionFailed` if the
-        task is unfinished or its group still needs it, and `NotFound` if it does not exist. Needs feature level 7.
+        one of those is refused, the task stays too. Raises `PreconditionFailed` then, or if the task is unfinished or
+        its group still needs it, and `NotFound` if it does not exist. Needs feature level 7.
 
         dry_run: only report what would be deleted.
+        partly: if the task stays for a descendant or for a task of its group, return the reasons instead of raising.
         exact: as for `cancel`.
         timeout: applies to each request.
         """
         deletion = await self._begin(dry_run, None, timeout)
         await deletion.delete_id(id_, exact)
         await deletion.delete_postponed()
-        return deletion.result()
+        result = deletion.result()
+        if result.reasons and not (partly or dry_run):
+            reasons = "; ".join([f"{one}: {reason}" for one, reason in list(result.reasons.items())[-REASONS_MAX:]])
+            raise PreconditionFailed(f"deleted {len(result.ids)} tasks, but not these: {reasons}")
+        return result
 
     async def delete_all(
         self,

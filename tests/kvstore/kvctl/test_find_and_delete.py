@@ -239,7 +239,9 @@ async def test_run_and_its_child_stay_unless_the_user_may_delete_both(app: App) 
         Client(app.endpoints, user="shop", password="secret") as shop,
         Client(app.endpoints, user="clerk", password="secret") as clerk,
     ):
-        done = await shop.tasks.delete("run")
+        with pytest.raises(PreconditionFailed, match="its child bill stays"):
+            await shop.tasks.delete("run")
+        done = await shop.tasks.delete("run", partly=True)
         assert (done.ids, list(done.reasons)) == ((), ["bill", "run"])
         with pytest.raises(PermissionDenied):
             await clerk.tasks.delete("run")
@@ -252,7 +254,7 @@ async def test_final_task_is_deleted_with_its_group(app: App) -> None:
     await app.submit_group([part.task(), part.using(id="chosen").task()], part.using(id="last"))
     await tasks.cancel("chosen")
     await tasks.get("last", wait=True)
-    done = await tasks.delete("last")
+    done = await tasks.delete("last", partly=True)
     assert (done.ids, done.reasons["last"]) == ((), "its group member last/000000 stays")
     await tasks.cancel("last/000000")
     for dry_run in (True, False):

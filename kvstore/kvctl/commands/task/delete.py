@@ -118,7 +118,7 @@ async def _delete(
     for id_ in ids:
         if id_ not in deleted:  # it may be a descendant of an earlier one
             try:
-                one = await session.client.tasks.delete(id_, dry_run=dry_run)
+                one = await session.client.tasks.delete(id_, dry_run=dry_run, partly=True)
             except UpgradeRequired:
                 raise
             except (NotFound, PreconditionFailed) as error:
