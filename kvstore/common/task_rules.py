@@ -1,13 +1,11 @@
 """Rules on which clients, workers and members must agree: task options, when a start is stored, and task ids."""
 
-import json
 import os
 import re
 import time
 from collections.abc import Iterable
-from contextlib import suppress
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Final
 from zlib import crc32
 
 from kvstore.common import levels
@@ -51,18 +49,6 @@ def is_generated_at(id_: str, time_ns: int, age_ns_max: int = GENERATED_NS_MAX) 
     """Whether the id comes from a call of `new_id` at about this time, and was not chosen by the program."""
     found = GENERATED_ID.fullmatch(id_)
     return found is not None and abs(time_ns - (int(found[1], 16) << 8)) <= age_ns_max
-
-
-def call_arguments(payload: bytes) -> tuple[list[Any], dict[str, Any]] | None:
-    """Return a task's positional and keyword arguments, or None if the payload has another format.
-
-    A keyword with a dot, such as "django.tasks", cannot name a parameter. It holds a library's data, and is left out.
-    """
-    with suppress(ValueError, RecursionError):
-        match json.loads(payload or b"[[],{}]"):
-            case [list(positional), dict(named), *_]:
-                return positional, {name: value for name, value in named.items() if "." not in name}
-    return None
 
 
 def handler_problem(handler: Task) -> str:

@@ -489,20 +489,22 @@ class SignalRequest(_message.Message):
     data: _builtins.bytes
     """The signal's value. The Python library expects JSON, and reads no bytes as null."""
     is_exact: _builtins.bool
-    """`id` comes from a response of the cluster, so it is not looked up in other queues."""
+    """As in TaskGetRequest."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         name: _builtins.str = ...,
         data: _builtins.bytes = ...,
-        is_exact: _builtins.bool = ...,
+        is_exact: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "is_exact", b"is_exact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "id", b"id", "is_exact", b"is_exact", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "data", b"data", "id", b"id", "is_exact", b"is_exact", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__is_exact: _TypeAlias = _typing.Literal["is_exact"]  # noqa: Y015
+    _WhichOneofArgType__is_exact: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_exact) -> _WhichOneofReturnType__is_exact | None: ...
 
 Global___SignalRequest: _TypeAlias = SignalRequest  # noqa: Y015
 

@@ -1359,7 +1359,7 @@ class TaskCancelRequest(_message.Message):
     if_state: Global___TaskState.ValueType
     """With `dismiss`: the task must be in this state. UNKNOWN: no check. Needs feature level 7."""
     is_exact: _builtins.bool
-    """`id` comes from a response of the cluster, so it is not looked up in other queues."""
+    """As in TaskGetRequest."""
     def __init__(
         self,
         *,
@@ -1367,13 +1367,15 @@ class TaskCancelRequest(_message.Message):
         dismiss: _builtins.bool = ...,
         force: _builtins.bool = ...,
         if_state: Global___TaskState.ValueType = ...,
-        is_exact: _builtins.bool = ...,
+        is_exact: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "is_exact", b"is_exact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dismiss", b"dismiss", "force", b"force", "id", b"id", "if_state", b"if_state", "is_exact", b"is_exact"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "dismiss", b"dismiss", "force", b"force", "id", b"id", "if_state", b"if_state", "is_exact", b"is_exact"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__is_exact: _TypeAlias = _typing.Literal["is_exact"]  # noqa: Y015
+    _WhichOneofArgType__is_exact: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_exact) -> _WhichOneofReturnType__is_exact | None: ...
 
 Global___TaskCancelRequest: _TypeAlias = TaskCancelRequest  # noqa: Y015
 
@@ -1419,19 +1421,21 @@ class TaskRetryRequest(_message.Message):
     after it run again. The run may be DONE, unless it has a parent or belongs to a group. Needs feature level 6.
     """
     is_exact: _builtins.bool
-    """`id` comes from a response of the cluster, so it is not looked up in other queues."""
+    """As in TaskGetRequest."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         from_entry: _builtins.int = ...,
-        is_exact: _builtins.bool = ...,
+        is_exact: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "is_exact", b"is_exact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_entry", b"from_entry", "id", b"id", "is_exact", b"is_exact"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact", "from_entry", b"from_entry", "id", b"id", "is_exact", b"is_exact"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__is_exact: _TypeAlias = _typing.Literal["is_exact"]  # noqa: Y015
+    _WhichOneofArgType__is_exact: _TypeAlias = _typing.Literal["_is_exact", b"_is_exact"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_exact) -> _WhichOneofReturnType__is_exact | None: ...
 
 Global___TaskRetryRequest: _TypeAlias = TaskRetryRequest  # noqa: Y015
 
@@ -1475,7 +1479,9 @@ class TaskGetRequest(_message.Message):
     wait: _builtins.bool
     """Respond when the task has finished, or after 10 s with its current status."""
     is_exact: _builtins.bool
-    """True: as in TaskCancelRequest. False: fail if the id is ambiguous. Unset: prefer the task with exactly this id."""
+    """True: `id` is not looked up in other queues. False: fail if several of the caller's queues have the id. Unset: prefer
+    the task with exactly this id.
+    """
     def __init__(
         self,
         *,

@@ -31,7 +31,7 @@ class Handle(Generic[R]):
     def __init__(self, client: Client | Connected, id_: str, decode: Callable[[bytes], Any] | None = None) -> None:
         self._source = client
         self._decode = decode
-        self._is_exact = False  # whether the id comes from the cluster, and so needs no look-up
+        self._is_exact: bool | None = None  # True if the id comes from the cluster, and so needs no look-up
         self.id = id_
         self.duplicate = False  # True if nothing was submitted because the id or unique key was already taken
 
@@ -120,7 +120,8 @@ class Handle(Generic[R]):
         idempotency_key: makes a repeated call have no effect, as for `Client.put`.
         """
         operation = txn.signal(self.id, name, value, kind=kind)
-        operation.is_exact = self._is_exact
+        if self._is_exact:
+            operation.is_exact = True
         await self._client.txn(then=[operation], idempotency_key=idempotency_key)
 
     async def journal(self) -> list[JournalEntry]:
@@ -133,4 +134,4 @@ class Handle(Generic[R]):
 
     async def delete(self) -> Deleted:
         """Delete the task, which must have finished, and its descendants. See `TaskCalls.delete`."""
-        return await self._client.tasks.delete(self.id, exact=self._is_exact)
+        return await self._client.tasks.delete(self.id, exact=bool(self._is_exact))

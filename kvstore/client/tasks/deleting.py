@@ -30,7 +30,9 @@ class DeletionFilters(TaskFilters, total=False):
 class DeletingCalls(FindingCalls):
     """The part of `TaskCalls` that deletes finished tasks."""
 
-    async def dismiss(self, id_: str, *, if_state: str = "", exact: bool = False, timeout: float | None = None) -> None:
+    async def dismiss(
+        self, id_: str, *, if_state: str = "", exact: bool | None = None, timeout: float | None = None
+    ) -> None:
         """Delete one finished task, but not its descendants. Raises `PreconditionFailed` if it is unfinished.
 
         A completed task needs feature level 7. While the task's group is unfinished, a completed task is refused, and a

@@ -209,12 +209,13 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             request.delay_ms = max(round(delay * 1000), 0)
         return state_name((await self._write(lambda e: e.tasks.Fail, request, timeout)).state)
 
-    async def cancel(self, id_: str, *, force: bool = False, exact: bool = False, timeout: float | None = None) -> str:
+    async def cancel(
+        self, id_: str, *, force: bool = False, exact: bool | None = None, timeout: float | None = None
+    ) -> str:
         """Cancel a task and return its state, which stays "running" until its worker has stopped it.
 
         force: stop a workflow run without letting it compensate or cancel its children.
-        exact: the id comes from the cluster, so do not look for it in other queues. Otherwise, an id that several
-            of the user's queues have raises `PreconditionFailed`.
+        exact: as for `get`.
         """
         request = pb.TaskCancelRequest(id=id_, force=force, is_exact=exact)
         return state_name((await self._write(lambda e: e.tasks.Cancel, request, timeout)).state)
@@ -235,7 +236,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         *,
         from_step: str | int | None = None,
         confirmed: bool = False,
-        exact: bool = False,
+        exact: bool | None = None,
         timeout: float | None = None,
     ) -> None:
         """Requeue a dead-lettered or cancelled task. A workflow run resumes from the step at which it failed.

@@ -12,7 +12,8 @@ from typing import Final, final
 
 from kvstore.auth.table import Identity
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import asked_id, call_arguments, message_prefixes, qualified
+from kvstore.common.task_calls import call_arguments
+from kvstore.common.task_rules import asked_id, message_prefixes, qualified
 from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset

@@ -3,8 +3,9 @@
 All task ids share one namespace, but permissions are by queue, so taking an id must not affect another queue's tasks.
 If a task's id is taken by a task of another queue, it is created under a qualified id, which no client may choose.
 
-From LEVEL_TASK_INDEX on, an id or a name is looked up in the queues that its user may read or write. A request that
-changes something is refused if there are several matches. The qualified form always selects one queue.
+From LEVEL_TASK_INDEX on, an id or a name is looked up in the queues that its user may read or write. Programs hold the
+ids that Submit has returned, so the task with exactly that id is preferred, unless the request asks to refuse an id
+with several matches, as kvctl does. The qualified form always selects one queue.
 """
 
 from collections.abc import Callable
@@ -50,26 +51,26 @@ def isolate(rows: TaskRows, request: TaskSubmitRequest | TaskCompleteRequest) ->
         signal.id = by_old_id.get(signal.id, signal).id
 
 
-def id_to_change(rows: TaskRows, table: AuthTable, user: str, id_: str) -> str:
-    """Return the stored id of the one task that the user can mean. Raises KvError."""
-    return _only("task", id_, _tasks(rows, table, user, id_))
+def id_to_change(rows: TaskRows, table: AuthTable, user: str, id_: str, must_be_unique: bool) -> str:
+    """Return the stored id of the task that the user means. Raises KvError."""
+    found = _tasks(rows, table, user, id_)
+    return id_ if id_ in found.values() and not must_be_unique else _only("task", id_, found)
 
 
 def id_to_read(store: MvccStore, who: Identity, id_: str, must_be_unique: bool = False) -> str:
-    """Like `id_to_change`, but prefers the task with exactly this id, since workers and lists know it by that id."""
+    """Like `id_to_change`, for a query."""
     if store.feature_level < schema.LEVEL_TASK_INDEX:
         return id_
     if (refused := store.auth.refuse_stale(who)) is not None:
         raise refused.fresh()
-    found = _tasks(TaskRows(store), store.auth, who.user, id_)
-    return id_ if id_ in found.values() and not must_be_unique else _only("task", id_, found)
+    return id_to_change(TaskRows(store), store.auth, who.user, id_, must_be_unique)
 
 
 def resolve(rows: TaskRows, table: AuthTable, user: str, command: TaskCommand) -> None:
     """Replace the id or the name in a command by the stored one. Raises KvError."""
     kind = command.WhichOneof("command")
     if kind in ("cancel", "retry") and not (request := getattr(command, kind)).is_exact:
-        request.id = id_to_change(rows, table, user, request.id)
+        request.id = id_to_change(rows, table, user, request.id, request.HasField("is_exact"))
     elif kind == "delete_schedule":
         name, owner = command.delete_schedule.name, command.delete_schedule.owner
         found = _schedules(rows, table, user, name)

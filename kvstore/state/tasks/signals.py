@@ -22,7 +22,7 @@ def check(tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task], succeeded
     submitted = {task.id for task in wanted}
     for signal in signals_in(ops):
         if tasks.has_index and not signal.is_exact and signal.id not in submitted:
-            signal.id = id_to_change(tasks.rows, group.auth.table, group.user, signal.id)
+            signal.id = id_to_change(tasks.rows, group.auth.table, group.user, signal.id, signal.HasField("is_exact"))
         by_run.setdefault(signal.id, []).append(signal)
     if sum(map(len, by_run.values())) > TASKS_MAX:  # waking a run costs about as much as creating a task
         raise KvError(Code.INVALID_ARGUMENT, f"kvstore: a transaction can send at most {TASKS_MAX} signals")

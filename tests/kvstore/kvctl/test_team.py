@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack, aclosing, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from kvstore.client import CaughtUp, Client, SyncClient, errors, txn
 from kvstore.common.task_rules import qualified
 from kvstore.mvcc.store import MvccStore
+from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, Worker
 from kvstore.tasks.workflows import child, wait_for
@@ -100,13 +102,15 @@ def test_id_is_looked_up_in_the_queues_of_its_user(users: Clients) -> None:
     b.txn(then=[txn.signal("order-7", "paid")])
     assert (len(a.tasks.journal("order-7")), len(b.tasks.journal("order-7"))) == (0, 1)
     for act in (
-        root.tasks.cancel,
-        root.tasks.retry,
+        partial(root.tasks.cancel, exact=False),
+        partial(root.tasks.retry, exact=False),
         root.tasks.delete,
-        lambda id_: root.txn(then=[txn.signal(id_, "s")]),
+        lambda id_: root.txn(then=[SignalRequest(id=id_, name="s", is_exact=False)]),
     ):
         with pytest.raises(errors.PreconditionFailed, match=f"several queues .* {qualified('a.ids', 'order-7')}"):
             act("order-7")
+    root.txn(then=[txn.signal("order-7", "s")])  # as in earlier releases: the task that has exactly this id
+    assert len(a.tasks.journal("order-7")) == 1
     assert b.tasks.cancel("order-7") == "cancelled"
     b.tasks.retry("order-7")
     assert root.tasks.cancel(qualified("a.ids", "order-7")) == "cancelled"

@@ -38,6 +38,7 @@ async def task_signal(
     from kvstore.client import txn
 
     signal = txn.signal(id_, name, json_value("task signal", value))
+    signal.is_exact = False  # refuse an id that several queues have
     await session.client.txn(then=[signal], idempotency_key=idempotency_key)
     session.show({"id": id_, "signal": name}, "OK")
 
@@ -49,7 +50,7 @@ async def task_cancel(session: SimpleOrJson, id_: TaskId, force: Force = False) 
 
     kvctl task cancel 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
-    state = await session.client.tasks.cancel(id_, force=force)
+    state = await session.client.tasks.cancel(id_, force=force, exact=False)
     word = state_word(state) if session.is_for_people else state
     session.show({"id": id_, "state": state}, "running; its worker has been told" if state == "running" else word)
 

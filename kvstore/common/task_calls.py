@@ -1,0 +1,17 @@
+"""Reads the arguments in a task's payload. It imports no protobuf, so that kvctl starts quickly."""
+
+import json
+from contextlib import suppress
+from typing import Any
+
+
+def call_arguments(payload: bytes) -> tuple[list[Any], dict[str, Any]] | None:
+    """Return a task's positional and keyword arguments, or None if the payload has another format.
+
+    A keyword with a dot, such as "django.tasks", cannot name a parameter. It holds a library's data, and is left out.
+    """
+    with suppress(ValueError, RecursionError):
+        match json.loads(payload or b"[[],{}]"):
+            case [list(positional), dict(named), *_]:
+                return positional, {name: value for name, value in named.items() if "." not in name}
+    return None
