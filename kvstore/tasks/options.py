@@ -1,6 +1,7 @@
 """The options of tasks, and their conversion to the fields of a `Task`."""
 
 import math
+import re
 from collections.abc import Callable, Mapping
 from copy import copy
 from datetime import datetime
@@ -40,6 +41,7 @@ class TaskOptions(TypedDict, total=False):
 _DURATIONS: Final = {option for option, hint in TaskOptions.__annotations__.items() if hint == Duration}
 _DEFAULTED: Final = ("backoff", "backoff_max", "keep")  # 0 would select the default, so these are sent as 1 ms or more
 _COUNTS_MAX: Final = {"priority": 255, "retries": 2**32 - 1}
+_QUALIFIED: Final = re.compile(f"^{QUALIFIED_ID}[0-9a-f]{{16}}/")
 _RESERVED: Final = {"queue": SUBSCRIPTION_QUEUE, "id": QUALIFIED_ID}
 
 
@@ -55,6 +57,9 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
             task.start_time_ms = time_ms(option, value)
         elif option in _COUNTS_MAX:
             setattr(task, option, _count(option, value))
+        elif option == "id" and isinstance(value, str):
+            # An id that is derived from `current().id` must work even if that id has been qualified.
+            task.id = _name(option, _QUALIFIED.sub("", value))
         elif option in ("queue", "id", "unique_key"):
             setattr(task, option, _name(option, value))
         elif option == "on_failure":

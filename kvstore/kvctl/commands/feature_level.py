@@ -51,7 +51,10 @@ async def _explain(session: Session) -> None:
     try:
         await session.client.check_feature_level(levels.NEWEST)
     except UpgradeRequired as error:
-        say(f"The level stays as it is: {error.message}")
+        _, has_reason, reason = error.message.partition(" yet: ")
+        say(
+            f"The level stays as it is: {reason.removesuffix(')') if has_reason else 'this member runs an older release'}"
+        )
     except ClientError as error:
         say(f"Could not check whether the level is held: {error.message}")
     else:

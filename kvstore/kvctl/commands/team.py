@@ -6,7 +6,7 @@ from typing import Annotated, Final
 import typer
 
 from kvstore.client.types import prefix_end
-from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
+from kvstore.common.reserved import QUEUE_KEYS, STREAM_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.kvctl.commands.quota import BYTES_MAX, COUNT_MAX, byte_limit
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, quote
@@ -53,6 +53,7 @@ async def team_set(
     prefixes = [
         f"{name}/".encode(),
         *[keys + f"{name}.".encode() for keys in (QUEUE_KEYS, TOPIC_KEYS, SUBSCRIPTION_KEYS)],
+        STREAM_KEYS + f"{name}/".encode(),
     ]
     changes: list[str] = []
     try:

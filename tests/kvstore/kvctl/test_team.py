@@ -14,6 +14,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, Worker
+from kvstore.tasks.function import make_task
 from kvstore.tasks.workflows import child, wait_for
 from tests.kvstore.backup.test_load import load_file
 from tests.kvstore.client.clusters import Cluster
@@ -204,3 +205,14 @@ def test_snapshot_keeps_the_permission_that_workers_need(alone: Cluster, users: 
         store.engine._db.flush()
     with closing(MvccStore.open(tmp_path / "store")) as store:
         assert store.auth.workers_need_write
+
+
+def test_kvctl_says_whose_schedule_it_replaces(alone: Cluster, users: Clients) -> None:
+    users["a"].tasks.set_schedule("monthly", Task(queue="a.q"), every=3600)
+    moved = kvctl(alone, ROOT, "task", "schedule", "monthly", "f", "--every=1h", "--queue=b.q")
+    assert "replaces the schedule monthly of the queue a.q" in moved.error
+    users["b"].tasks.delete_schedule("monthly")
+
+
+def test_an_id_can_be_derived_from_a_qualified_id() -> None:
+    assert make_task("f", [], {}, {"id": qualified("b.q", "order-7") + "-mail"}).id == "order-7-mail"

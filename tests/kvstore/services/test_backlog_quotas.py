@@ -227,7 +227,7 @@ async def test_full_queue_refuses_new_tasks_but_accepts_a_txn_that_creates_none(
     await client.set_prefix_quota("kvstore/tasks/mail", max_bytes=1000)
 
     async def order() -> bool:
-        operations = [txn.put("order"), txn.submit(Task(queue="mail", payload=bytes(2000)))]
+        operations = [txn.put("order"), txn.submit(Task(queue="mail", payload=bytes(1000)))]
         return (await client.txn([txn.version("order").equals(0)], operations)).succeeded
 
     assert await order()

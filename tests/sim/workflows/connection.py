@@ -67,8 +67,8 @@ class Connection:
         self._records.checkpointed(request, response, was_replaced=was_replaced)
         return response
 
-    async def cancel(self, id_: str) -> None:
-        await self._call(_TASKS + "Cancel", pb.TaskCancelRequest(id=id_))
+    async def cancel(self, id_: str, exact: bool | None = None) -> None:
+        await self._call(_TASKS + "Cancel", pb.TaskCancelRequest(id=id_, is_exact=exact))
 
     async def retry(self, id_: str) -> None:
         await self._call(_TASKS + "Retry", pb.TaskRetryRequest(id=id_))

@@ -1,14 +1,17 @@
 """`kvctl task queue` and `kvctl task schedule`."""
 
+import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from kvstore.client.errors import PermissionDenied
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.commands.task.arguments import Workflow, parse_arguments
 from kvstore.kvctl.commands.task.output import show_record
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import escaped, size, write_table
+from kvstore.kvctl.formats import escaped, say, size, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
@@ -150,6 +153,7 @@ async def task_schedule(
 
         made = make_task(task, *parse_arguments("task schedule", arguments or []), {"queue": queue})
         made.is_workflow = workflow
+        await _confirm_move(session, name, queue or "default")
         await client.tasks.set_schedule(
             name,
             made,
@@ -166,6 +170,17 @@ async def task_schedule(
         show_record(session, schedule, "\t".join(_schedule_row(schedule)))
     if session.write_out is WriteOut.TABLE:
         write_table(SCHEDULE_TITLES, [_schedule_row(schedule) for schedule in found])
+
+
+async def _confirm_move(session: Session, name: str, queue: str) -> None:
+    """A schedule of this name in another queue would be replaced, and it may be another team's."""
+    found: list[ScheduleInfo] = []
+    with suppress(PermissionDenied):  # setting a schedule needs no permission to read it
+        found = await session.client.tasks.schedules(name=name)
+    if len(found) == 1 and found[0].queue != queue:
+        say(f"This replaces the schedule {escaped(name)} of the queue {escaped(found[0].queue)}.")
+        if sys.stdin.isatty() and sys.stdout.isatty():
+            typer.confirm("Replace it?", abort=True, err=True)
 
 
 def _schedule_row(schedule: "ScheduleInfo") -> tuple[str, ...]:
