@@ -57,9 +57,6 @@ def task_template(name: str, options: Mapping[str, Any]) -> Task:
             task.start_time_ms = time_ms(option, value)
         elif option in _COUNTS_MAX:
             setattr(task, option, _count(option, value))
-        elif option == "id" and isinstance(value, str):
-            # An id that is derived from `current().id` must work even if that id has been qualified.
-            task.id = _name(option, _QUALIFIED.sub("", value))
         elif option in ("queue", "id", "unique_key"):
             setattr(task, option, _name(option, value))
         elif option == "on_failure":
@@ -118,6 +115,8 @@ def _count(option: str, value: Any) -> int:
 
 
 def _name(option: str, value: object) -> str:
+    if option == "id" and isinstance(value, str):
+        value = _QUALIFIED.sub("", value)  # an id may be derived from `current().id`, which may have been qualified
     if not isinstance(value, str) or not value.isprintable() or len(value.encode()) > NAME_BYTES_MAX:
         raise InvalidOption(f"{option} must be printable text of at most {NAME_BYTES_MAX} bytes, not {value!r:.200}")
     if option in _RESERVED and value.startswith(_RESERVED[option]):

@@ -52,9 +52,8 @@ async def _explain(session: Session) -> None:
         await session.client.check_feature_level(levels.NEWEST)
     except UpgradeRequired as error:
         _, has_reason, reason = error.message.partition(" yet: ")
-        say(
-            f"The level stays as it is: {reason.removesuffix(')') if has_reason else 'this member runs an older release'}"
-        )
+        reason = reason.removesuffix(")") if has_reason else "this member runs an older release"
+        say(f"The level stays as it is: {reason}")
     except ClientError as error:
         say(f"Could not check whether the level is held: {error.message}")
     else:

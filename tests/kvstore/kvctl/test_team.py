@@ -58,7 +58,7 @@ def test_team_set_prints_only_what_it_changes(alone: Cluster, users: Clients) ->
     kvctl(alone, ROOT, "team", "set", "c", "nobody").failed(1, "no user nobody")
     assert "1 to 64 letters" in kvctl(alone, ROOT, "team", "set", "a.b").error
     assert users["root"].auth.status().revision == revision
-    assert [one.max_bytes for one in users["a"].quotas().prefixes] == [10**7] * 4
+    assert [one.max_bytes for one in users["a"].quotas().prefixes] == [10**7] * 5
 
 
 def test_lists_of_keys_changes_and_leases_omit_the_other_team(alone: Cluster, users: Clients) -> None:
