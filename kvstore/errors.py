@@ -217,9 +217,12 @@ def unimplemented(method: str) -> KvError:
     return KvError(Code.UNIMPLEMENTED, f"{method} is not served by this version")
 
 
+TOKEN_REFUSED: Final = "kvstore: the token was refused: "
+
+
 def token_refused(reason: str) -> KvError:
     """Return the refusal of an OpenID Connect token."""
-    return KvError(Code.UNAUTHENTICATED, f"kvstore: the token was refused: {reason}")
+    return KvError(Code.UNAUTHENTICATED, TOKEN_REFUSED + reason)
 
 
 TOKEN_EXPIRED: Final = token_refused("it has expired")

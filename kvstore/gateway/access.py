@@ -49,7 +49,7 @@ class Access:
             scope = {**scope, "path": V3 + scope["path"].removeprefix(OLD_V3)}
         headers = dict(scope["headers"])
         # A proxy may also send Basic credentials, which mean nothing to a member.
-        if self._token_header in headers and headers.get(b"authorization", b"Basic ").startswith(b"Basic "):
+        if self._token_header in headers and headers.get(b"authorization", b"basic ")[:6].lower() == b"basic ":
             scope = {**scope, "headers": [*scope["headers"], (b"authorization", headers[self._token_header])]}
         host = headers.get(b"host", b"").decode("latin-1")
         origin = headers.get(b"origin", b"").decode("latin-1")

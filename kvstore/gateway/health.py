@@ -4,7 +4,7 @@
                           ignores an alarm
     /livez                fails if a restart may help; checks serializable_read
     /readyz               fails if clients should not be sent here; checks data_corruption, serializable_read,
-                          linearizable_read and non_learner
+                          linearizable_read, non_learner and, with --audit-log-on-failure=refuse, audit_log
     /livez/NAME ...       one check only
 
 `verbose` lists the checks, `exclude=NAME` skips one. Bodies are the same as etcd's, because scripts compare them.
@@ -21,6 +21,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from kvstore.errors import KvError
+from kvstore.server.audit.record import STREAM
 from kvstore.server.maintenance.alarms import name_of
 
 if TYPE_CHECKING:
@@ -54,6 +55,9 @@ class Health:
                 "non_learner": self._non_learner,
             },
         }
+        self._audit = STREAM.get()
+        if self._audit is not None and self._audit.settings.refuses:
+            self._checks["readyz"]["audit_log"] = self._audit_log
 
     def routes(self) -> Iterable[Route]:
         yield Route("/health", self.health)
@@ -121,6 +125,9 @@ class Health:
         except TimeoutError:
             return "context deadline exceeded"
         return ""
+
+    async def _audit_log(self) -> str:
+        return "the audit log cannot be written" if self._audit is not None and self._audit.is_failing else ""
 
     async def _non_learner(self) -> str:
         return "not supported for learner" if self._server.is_learner else ""

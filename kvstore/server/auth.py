@@ -56,7 +56,7 @@ WAITING_MAX: Final = 1000  # maximum number of calls waiting for the entry that 
 HELD_MESSAGES_MAX: Final = 1000  # maximum number of messages that a stream buffers during that wait
 TOKEN_WAIT_SECONDS: Final = 5.0  # how long a call waits for this member to apply the entry that issued its token
 POLL_SECONDS: Final = 1.0  # how often the key files and the OIDC tokens of open streams are checked
-BEARER: Final = "Bearer "
+BEARER: Final = "bearer "  # in any case (RFC 9110)
 
 # The code is UNAVAILABLE so that etcd's clients open another stream, for which they log in again.
 LOGGED_OUT: Final = KvError(
@@ -134,6 +134,11 @@ class Auth:
             name = caller.common_name
             return Identity(name, table.revision) if name else NOBODY
         return NOBODY
+
+    def signed_name(self, caller: Caller) -> str:
+        """Return the user that the issuer has signed in the caller's token, even if `identify` refuses it, or ""."""
+        found = None if self._issuer is None else self._issuer.tokens.verdict(_token(caller))
+        return "" if found is None or isinstance(found, KvError) else found.user
 
     def delegate(self, caller: Caller) -> "tuple[str, Login] | None":
         """Return a token for calls that this member makes on the caller's behalf, or None if the caller has no token.
@@ -451,4 +456,5 @@ def jwt_tokens(options: JwtOptions | None) -> "JwtTokens | None":
 
 
 def _token(caller: Caller) -> str:
-    return (caller.text("token") or caller.text("authorization")).removeprefix(BEARER)
+    token = caller.text("token") or caller.text("authorization")
+    return token[len(BEARER) :].lstrip() if " " in token and token.lower().startswith(BEARER) else token

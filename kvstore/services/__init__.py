@@ -52,7 +52,7 @@ class Services:
         self.waiters = Waiters()
         self._dispatchers = Dispatchers(server, background)
         self._jobs = MemberJobs(server)
-        self.auditor = Auditor(server.auth)
+        self.auditor = Auditor(server)
         self._server = server
 
     def start(self) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import lru_cache
 from json.encoder import encode_basestring_ascii as quoted
-from typing import Any, Final, final
+from typing import TYPE_CHECKING, Any, Final, final
 
 import structlog
 from google.protobuf.message import DecodeError
@@ -24,8 +24,14 @@ from kvstore.rpc.server.base import Call, Stream, StreamHandler, StreamHandlerFa
 from kvstore.rpc.server.rate_limits import Sender
 from kvstore.server.audit.describe import TEXT_MAX, Description, kind_of, outcome_of, request_type
 from kvstore.server.audit.record import STREAM, address_of, record
+from kvstore.server.audit.record import log as member_log
 from kvstore.server.audit.stream import encode, timestamp
-from kvstore.server.auth import Auth
+from kvstore.state.tasks.ids import id_to_change
+from kvstore.state.tasks.reads import queue_of
+from kvstore.state.tasks.rows import TaskRows
+
+if TYPE_CHECKING:
+    from kvstore.server.server import KvServer
 
 log = structlog.get_logger(__name__)
 
@@ -37,6 +43,7 @@ SEEN_MAX: Final = 10_000  # the distinct requests that a stream remembers
 # A request of these methods is administrative if it names the queue of backup jobs.
 STARTS_BACKUPS: Final = ("/kvstore.v1.Tasks/Submit", "/kvstore.v1.Tasks/SetSchedule")
 _BACKUP_QUEUE: Final = BACKUP_QUEUE.encode()
+NAMES_TASK: Final = tuple(f"/kvstore.v1.Tasks/{name}" for name in ("Cancel", "Retry", "Get", "Journal"))
 FORWARDED_FOR: Final = "x-forwarded-for"
 CANNOT_AUDIT: Final = KvError(
     Code.UNAVAILABLE, errors.NOT_APPLIED + "this member cannot write its audit log (--audit-log-on-failure=refuse)"
@@ -45,8 +52,9 @@ CANNOT_AUDIT: Final = KvError(
 
 @final
 class Auditor:
-    def __init__(self, auth: Auth) -> None:
-        self.auth = auth
+    def __init__(self, server: "KvServer") -> None:
+        self.server = server
+        self.auth = server.auth
         self.stream = STREAM.get()
         self.rules = () if self.stream is None else self.stream.settings.rules
         self.open: set[Event] = set()
@@ -56,6 +64,13 @@ class Auditor:
         """Return the auditor of a method, or None if none of its requests is ever logged."""
         is_needed = self.stream is not None or kind_of(path) == "admin" or path in STARTS_BACKUPS
         return MethodAuditor(self, path) if is_needed else None
+
+    def user_of(self, caller: Any) -> str:
+        """Return the caller's verified name, even if its token is refused, or ""."""
+        try:
+            return self.auth.identify(caller).user
+        except KvError:
+            return self.auth.signed_name(caller) or (caller.user if isinstance(caller, _AuditedStream) else "")
 
     def flush(self) -> None:
         ended, self.ended = self.ended, []
@@ -101,17 +116,20 @@ class MethodAuditor:
         # If this is false, only a denial can be logged.
         self.may_log = any(rule.log and kind in rule.kinds for rule in auditor.rules for kind in kinds)
         self.may_log |= self.kind == "admin" or path in STARTS_BACKUPS
+        self.names_task = path in NAMES_TASK
+        # A worker's event is described at once, while its subscriptions have the keys that it receives.
+        self.is_urgent = self.kind == "admin" or path == "/kvstore.v1.Tasks/Work"
         self.head_bytes = None if path.endswith("/CompleteMany") else HEAD_BYTES  # how much of a response is kept
         first = next((rule for rule in auditor.rules if "write" in rule.kinds), None)
         logs_all = first is not None and first.log and not first.users and not first.prefixes
         self.logs_every_put = logs_all and path == "/etcdserverpb.KV/Put"
 
     def refuses(self, event: "Event") -> bool:
-        """Whether to refuse a request because it cannot be logged. Administrative ones are in the member's log."""
+        """Whether to refuse a request because it cannot be logged. The member's log has logins and admin requests."""
         stream = self.auditor.stream
-        if stream is None or not (stream.settings.refuses and stream.is_failing) or self.kind in ("admin", "status"):
+        if stream is None or not (stream.settings.refuses and stream.is_failing):
             return False
-        if not self.may_log or not event.is_wanted(Description(self.request_type, event.request, self.kind)):
+        if self.kind not in ("read", "write") or not self.may_log or not event.is_wanted(event.describe()):
             return False
         stream.refused += 1
         event.end(CANNOT_AUDIT, is_logged=False)
@@ -123,6 +141,9 @@ class MethodAuditor:
             return calls
         ts = timestamp()
         audited: list[Any] = [_AuditedCall(self, call, call.request, ts) for call in calls]
+        if self.names_task and self.may_log:  # now, because the request may delete the task
+            for call in audited:
+                call.find_queue()
         if stream is not None and stream.settings.refuses and stream.is_failing:
             for call in filter(self.refuses, audited):
                 call.fail(CANNOT_AUDIT)
@@ -144,7 +165,19 @@ class MethodAuditor:
 class Event:
     """One request, from its arrival until its line is made."""
 
-    __slots__ = ("_caller", "_error", "_had_auth", "_head", "_key", "_method", "_ts", "_who", "has_ended", "request")
+    __slots__ = (
+        "_caller",
+        "_error",
+        "_had_auth",
+        "_head",
+        "_key",
+        "_method",
+        "_queue",
+        "_ts",
+        "_who",
+        "has_ended",
+        "request",
+    )
 
     def __init__(self, method: MethodAuditor, caller: Any, request: bytes, ts: str) -> None:
         self._method = method
@@ -163,14 +196,32 @@ class Event:
         self._key = caller.text(IDEMPOTENCY_KEY)
 
     def _user(self) -> str:
-        auth = self._method.auditor.auth
+        auditor = self._method.auditor
+        if self._method.kind != "login":
+            return auditor.user_of(self._caller)
         try:
-            if self._method.kind != "login":
-                return auth.identify(self._caller).user
             name = AuthenticateRequest.FromString(self.request).name
-        except (KvError, DecodeError):
+        except DecodeError:
             return ""
-        return name if name in auth.table.users else ""  # any other name may be a password in the wrong field
+        return name if name in auditor.auth.table.users else ""  # any other name may be a password in the wrong field
+
+    def find_queue(self) -> str:
+        """Return the queue of the task whose id is in the request, or "". The first queue that is found is kept."""
+        store, queue = self._method.auditor.server.store, getattr(self, "_queue", "")
+        with suppress(DecodeError):
+            if not queue and self._method.request_type is not None:
+                request: Any = self._method.request_type.FromString(self.request)
+                rows, id_ = TaskRows(store), request.id
+                with suppress(KvError):
+                    if not getattr(request, "is_exact", False):
+                        id_ = id_to_change(rows, store.auth, self._who[0], id_, False)
+                queue = self._queue = queue_of(rows, id_) or ""
+        return queue
+
+    def describe(self) -> Description:
+        method = self._method
+        sources, queue = method.auditor.server.tasks.ledger.sources, self.find_queue() if method.names_task else ""
+        return Description(method.request_type, self.request, method.kind, sources, queue)
 
     def end(self, error: KvError | None, response: bytes = b"", *, is_logged: bool = True) -> None:
         """Only the first call has an effect."""
@@ -192,7 +243,7 @@ class Event:
             self._error = error and error.fresh()  # a traceback would keep the handler's data alive
             self._head = response[: method.head_bytes]
             auditor.ended.append(self)
-            if method.kind == "admin" or auditor.stream is None or len(auditor.ended) >= FLUSH_EVENTS:
+            if method.is_urgent or auditor.stream is None or len(auditor.ended) >= FLUSH_EVENTS:
                 auditor.flush()
             elif len(auditor.ended) == 1:
                 asyncio.get_running_loop().call_later(FLUSH_SECONDS, auditor.flush)
@@ -253,7 +304,7 @@ class Event:
 
     def _line(self, result: dict[str, Any]) -> str:
         method = self._method
-        request = Description(method.request_type, self.request, method.kind)
+        request = self.describe()
         if request.kind == "read" and result["outcome"] == "unknown":
             result = outcome_of(self._error, "read")
         if request.kind != "admin" and not self.is_wanted(request, is_denied=result["outcome"] == "denied"):
@@ -268,9 +319,12 @@ class Event:
         if request.kind == "admin":
             record(method.action, **fields)
             return ""
-        assert method.auditor.stream is not None
+        stream = method.auditor.stream
+        assert stream is not None
         event = {"kind": request.kind, "action": method.action, **fields}
-        return method.auditor.stream.line(self._ts or timestamp(), event)
+        if request.kind == "login" and stream.settings.refuses and stream.is_failing:  # served so that root can get in
+            member_log.info("audit", **event)
+        return stream.line(self._ts or timestamp(), event)
 
 
 def _outcome_of_attempts(response: bytes) -> dict[str, Any]:
@@ -352,6 +406,7 @@ class _AuditedStream(_Proxy):
     """
 
     handler: StreamHandler
+    user = ""
 
     def __init__(self, method: MethodAuditor, stream: Stream) -> None:
         self._method = method
@@ -360,6 +415,7 @@ class _AuditedStream(_Proxy):
         self._seen: set[int] = set()
         self._waiting: list[Event] = []  # the requests that have had no response
         self._last = b""  # the last request that was an event
+        self.user = method.auditor.user_of(stream)  # kept for the time when the token is no longer valid
 
     @property
     def queued_bytes(self) -> int:
@@ -370,7 +426,7 @@ class _AuditedStream(_Proxy):
             for message in messages:
                 if self._is_new(message):
                     self._last = message
-                    self._waiting.append(self._method.begin(self._caller, message))
+                    self._waiting.append(self._method.begin(self, message))
                 if self._is_watch:  # the handler responds at once, so each response belongs to the one waiting request
                     self.handler.received([message])
         except KvError as error:
@@ -400,9 +456,12 @@ class _AuditedStream(_Proxy):
         self._caller.send(messages)
 
     def close(self, error: KvError | None = None) -> None:
-        if not self._waiting and outcome_of(error, "read")["outcome"] == "denied":  # a permission was revoked
+        # A token that runs out on an open stream is routine: the client opens another stream with a new token.
+        has_run_out = error in (errors.TOKEN_EXPIRED, errors.INVALID_AUTH_TOKEN)
+        is_routine = has_run_out and bool(self._last) and self.user in self._method.auditor.auth.table.users
+        if not (self._waiting or is_routine) and outcome_of(error, "read")["outcome"] == "denied":  # a revocation
             with suppress(KvError):
-                self._waiting.append(self._method.begin(self._caller, self._last))
+                self._waiting.append(self._method.begin(self, self._last))
         self._end(error)
         self._caller.close(error)
 

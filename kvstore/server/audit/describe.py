@@ -5,6 +5,8 @@ Likewise, a method that is not listed here counts as a write or as administrativ
 """
 
 from base64 import b64encode
+from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Final, final
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -14,9 +16,12 @@ from google.protobuf.message_factory import GetMessageClass
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.redaction import redact_urls
-from kvstore.common.reserved import BACKUP_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS
+from kvstore.common.reserved import BACKUP_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
+from kvstore.common.topics import pattern_prefix
 from kvstore.errors import Code, KvError
 from kvstore.pb import POOL
+from kvstore.pb.tasks_pb2 import Subscription
+from kvstore.state.tasks.permissions import permission_key
 
 MESSAGES_MAX: Final = 1000  # of one request; describing more would block the event loop
 TEXT_MAX: Final = 1024  # bytes of a key, or characters of a name
@@ -40,7 +45,7 @@ _DATA_SERVICES: Final = ("KV", "Keys", "Lease", "Lock", "Election", "Tasks")
 _TEXTS: Final = frozenset(
     (
         *("key", "keys", "range_end", "prefix", "name", "names", "id", "queue", "queues", "group", "topic", "owner"),
-        *("user", "role", "peerURLs", "peer_urls", "version"),
+        *("pattern", "user", "role", "peerURLs", "peer_urls", "version"),
     )
 )
 _HIDDEN: Final = frozenset(
@@ -58,6 +63,7 @@ _DENIALS: Final = frozenset(
         *(errors.AUTH_OLD_REVISION, errors.AUTH_FAILED, errors.NO_PASSWORD_USER),
     )
 )
+_SAFE_PREFIXES: Final = (errors.RATE_LIMITED, errors.QUOTA_EXCEEDED, errors.TOKEN_REFUSED)
 _UNCERTAIN: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.INTERNAL, Code.UNKNOWN)
 
 
@@ -86,14 +92,15 @@ def outcome_of(error: KvError | None, kind: str) -> dict[str, Any]:
     if error is None or error.message.startswith(errors.APPLIED):
         return {"outcome": "ok"}
     outcome, text = "failed", error.message
-    if text in _DENIALS or error.code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED):
+    has_denial_text = text in _DENIALS or text.startswith(errors.TOKEN_REFUSED)
+    if has_denial_text or error.code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED):
         outcome = "denied"
     elif kind in ("write", "admin") and error.code in _UNCERTAIN and not text.startswith(errors.NOT_APPLIED):
         outcome = "failed" if error == errors.MALFORMED else "unknown"
     elif error.code is Code.CANCELLED:
         outcome = "cancelled"
     # Other errors may quote a value, as that of an increment does.
-    is_safe = kind == "admin" or text in _FIXED_TEXTS or text.startswith((errors.RATE_LIMITED, errors.QUOTA_EXCEEDED))
+    is_safe = kind == "admin" or text in _FIXED_TEXTS or text.startswith(_SAFE_PREFIXES)
     return {"outcome": outcome, "code": error.code.name, **({"error": redact_urls(text[:TEXT_MAX])} if is_safe else {})}
 
 
@@ -101,8 +108,17 @@ def outcome_of(error: KvError | None, kind: str) -> dict[str, Any]:
 class Description:
     """The fields of a request that may be logged, its kind, and the keys that it names."""
 
-    def __init__(self, message_type: type[Message] | None, request: bytes, kind: str) -> None:
+    def __init__(
+        self,
+        message_type: type[Message] | None,
+        request: bytes,
+        kind: str,
+        sources: Mapping[str, Subscription] | None = None,
+        queue: str = "",
+    ) -> None:
+        """`sources` has the subscriptions by queue. `queue` is that of the task whose id is in the request."""
         self.kind = kind
+        self._sources = sources or {}
         self.fields: dict[str, Any] = {}
         self.ranges: list[tuple[str, bytes, bytes | None]] = []  # the kind of access, and [low, high)
         self.is_truncated = False
@@ -114,6 +130,11 @@ class Description:
         except DecodeError:
             return
         self.fields = self._describe(message)
+        if queue:
+            self.fields["queue"] = queue
+            self.ranges.append((kind, *range_bounds(permission_key(queue), b"")))
+        elif message.DESCRIPTOR.name == "TaskWorkRequest":
+            self._add_work(message)
         if not self.is_truncated and self._only_reads(message.DESCRIPTOR.name):
             self.kind = "read"
         elif kind == "write" and any(low == QUEUE_KEYS + BACKUP_QUEUE.encode() for _, low, _ in self.ranges):
@@ -166,6 +187,12 @@ class Description:
     def _add_ranges(self, message: Any) -> None:
         """Add the keys of one message. A queue or a subscription counts as the key that controls access to it."""
         type_name = message.DESCRIPTOR.name
+        if type_name == "Subscription":
+            self.ranges.append((self.kind, *range_bounds(SUBSCRIPTION_KEYS + message.name.encode(), b"")))
+            self._add_source(
+                message if message.key or message.pattern else self._sources.get(SUBSCRIPTION_QUEUE + message.name)
+            )
+            return
         key = getattr(message, "key", None) or getattr(message, "name", None)
         kind = "read" if type_name in _READING_OPS else self.kind
         end = getattr(message, "range_end", b"")
@@ -174,7 +201,7 @@ class Description:
         if isinstance(key, bytes) or end:
             bounds = range_bounds(key if isinstance(key, bytes) else b"", end)
             self.ranges.append((kind, *bounds))
-            if getattr(message, "prev_kv", False):
+            if type_name == "IncrementRequest" or getattr(message, "prev_kv", False):
                 self.ranges.append(("read", *bounds))
         if type_name == "PutManyRequest":
             self.ranges += [(kind, *range_bounds(one, b"")) for one in message.keys[:MESSAGES_MAX]]
@@ -186,7 +213,30 @@ class Description:
             if isinstance(queue, str):
                 # Without a name, a task goes to the default queue and a list covers all queues.
                 everything = b"" if queue else QUEUE_KEYS[:-1] + b"0"
-                self.ranges.append((kind, *range_bounds(QUEUE_KEYS + queue.encode(), everything)))
+                self.ranges.append((kind, *range_bounds(permission_key(queue), everything)))
+
+    def _add_work(self, registration: Any) -> None:
+        """A worker receives the payloads of its queues, and a consumer the values of its subscription's keys."""
+        for queue in registration.queues[:MESSAGES_MAX] or ["default"]:
+            self.ranges += [(kind, *range_bounds(permission_key(queue), b"")) for kind in ("write", "read")]
+            if queue.startswith(SUBSCRIPTION_QUEUE):
+                self._add_source(source := self._sources.get(queue))
+                if source is not None:
+                    keys = Subscription(
+                        name=source.name, key=source.key, range_end=source.range_end, pattern=source.pattern
+                    )
+                    self.fields.setdefault("subscriptions", []).append(self._describe(keys))
+
+    def _add_source(self, source: Subscription | None) -> None:
+        """Count the keys of a subscription as read. One that does not exist yet may get any keys."""
+        if source is None:
+            self.ranges.append(("read", b"", None))
+        elif source.pattern:
+            with suppress(ValueError):  # the request fails
+                prefix = pattern_prefix(source.pattern)
+                self.ranges.append(("read", prefix, prefix[:-1] + bytes([prefix[-1] + 1])))
+        else:
+            self.ranges.append(("read", *range_bounds(source.key, source.range_end)))
 
 
 def _is_utf8(data: bytes) -> bool:

@@ -19,15 +19,18 @@ from typer.testing import CliRunner
 
 from kvstore import errors
 from kvstore.auth import methods
+from kvstore.auth.settings import AuthSettings, OidcOptions
 from kvstore.cli.commands import app
-from kvstore.client import SyncClient
-from kvstore.common.reserved import BACKUP_QUEUE
+from kvstore.client import Client, SyncClient
+from kvstore.common.reserved import BACKUP_QUEUE, SUBSCRIPTION_QUEUE
 from kvstore.embedded import Member
 from kvstore.gateway.json.routes import ROUTES
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb import tasks_pb2
 from kvstore.pb.peer_pb2 import JoinRequest
-from kvstore.pb.rpc_pb2_grpc import KVStub
+from kvstore.pb.rpc_pb2_grpc import KVStub, LeaseStub
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.tasks_pb2_grpc import TasksStub
 from kvstore.rpc import FRONTS, make_channel
 from kvstore.server.audit import record
 from kvstore.server.audit import stream as stream_module
@@ -37,8 +40,9 @@ from kvstore.settings.audit import AuditRule, AuditSettings
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
 from tests.kvstore.services import rbac
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.services.member import AUTH, RunningMember
 from tests.kvstore.services.test_rbac import PASSWORD, Simple, came_to
+from tests.support.issuer import SUBJECT, Signer
 from tests.support.ports import free_ports
 from tests.support.waiting import until, wait_for
 from tests.support.websocket import WebSocket
@@ -46,7 +50,7 @@ from tests.support.websocket import WebSocket
 SECRET = "s3cr3t"
 EVERYTHING = (AuditRule(),)
 # The fields of requests that are names. The test fills every other text with SECRET, including those added later.
-NAMES = "key keys range_end prefix name names id queue queues group topic owner user role version peerURLs"
+NAMES = "key keys range_end prefix name names id queue queues group topic pattern owner user role version peerURLs"
 
 
 def events(path: Path) -> list[dict[str, Any]]:
@@ -54,12 +58,14 @@ def events(path: Path) -> list[dict[str, Any]]:
 
 
 @asynccontextmanager
-async def audited(folder: Path, settings: AuditSettings, front: str | None = None) -> AsyncIterator[Simple]:
+async def audited(
+    folder: Path, settings: AuditSettings, front: str | None = None, auth: AuthSettings = AUTH
+) -> AsyncIterator[Simple]:
     """Run a member with an audit stream, which is complete when the block ends."""
     stream = AuditStream(settings, "m1")
     record.STREAM.set(stream)
     try:
-        async with RunningMember(folder / "state", front=front) as member:
+        async with RunningMember(folder / "state", front=front, auth=auth) as member:
             channel = make_channel(member.url)
             yield Simple(channel, member.server)
             await channel.close()
@@ -222,6 +228,87 @@ async def test_policy_cannot_be_escaped_by_a_wide_range_or_a_long_request(tmp_pa
     *found, long = events(tmp_path / "audit")
     assert [one["request"]["key"] for one in found] == ["s/1", "s/noise/", "a", "s/3"]
     assert long["truncated"]
+
+
+async def test_read_policy_covers_writes_that_return_values(tmp_path: Path) -> None:
+    rules = (AuditRule(("read",), prefixes=(b"s/", b"kvstore/topics/secret/", b"kvstore/tasks/secret")),)
+    async with audited(tmp_path, AuditSettings(tmp_path / "audit", rules)) as proofs:
+        tasks: Any = TasksStub(proofs.channel)
+        for name, keys in {"key": {"key": b"s/1"}, "topic": {"pattern": "secret"}, "other": {"key": b"t"}}.items():
+            for source in (keys, {}):  # the second request is a seek, which names no keys
+                request = tasks_pb2.TaskSetSubscriptionRequest(subscription={"name": name, **source}, only_new=True)
+                await tasks.SetSubscription(request)
+        for queue in (*[SUBSCRIPTION_QUEUE + name for name in ("key", "topic", "other")], "secret", "other"):
+            lease = await LeaseStub(proofs.channel).LeaseGrant(pb.LeaseGrantRequest(TTL=60))
+            work = tasks.Work(iter([tasks_pb2.TaskWorkRequest(worker=lease.ID, queues=[queue])]))
+            await anext(aiter(work))
+            work.cancel()
+        async with Client(proofs._server.url) as client:
+            await client.increment("s/counter")
+            await client.tasks.submit([Task(id=queue, queue=queue) for queue in ("secret", "other")])
+        for id_ in ("secret", "other"):
+            await tasks.Get(tasks_pb2.TaskGetRequest(id=id_))
+    found = events(tmp_path / "audit")
+    actions = [one["action"].partition("/")[2] for one in found]
+    assert actions == [*["SetSubscription"] * 4, *["Work"] * 3, "Increment", "Get"]
+    assert found[2]["request"]["subscription"]["pattern"] == "secret"
+    assert found[4]["request"]["subscriptions"] == [{"name": "key", "key": "s/1"}]
+    assert found[5]["request"]["subscriptions"][0]["pattern"] == "secret"
+
+
+async def test_event_of_a_task_names_its_queue(tmp_path: Path) -> None:
+    rules = (AuditRule(("write",), prefixes=(b"kvstore/tasks/mail",)),)
+    async with audited(tmp_path, AuditSettings(tmp_path / "audit", rules)) as proofs:
+        tasks: Any = TasksStub(proofs.channel)
+        await tasks.Submit(tasks_pb2.TaskSubmitRequest(tasks=[Task(id="t", queue="mail")]))
+        await tasks.Retry(tasks_pb2.TaskRetryRequest(id="t"))
+        for dismiss in (False, True):
+            await tasks.Cancel(tasks_pb2.TaskCancelRequest(id="t", dismiss=dismiss))
+    assert [one["request"].get("queue") for one in events(tmp_path / "audit")[1:]] == ["mail"] * 3
+
+
+async def test_refused_token_names_its_user_and_expiry_of_a_stream_is_no_denial(tmp_path: Path) -> None:
+    signer, user = Signer("https://127.0.0.1:1"), f"oidc:{SUBJECT}"
+    auth = AuthSettings(bcrypt_cost=4, oidc=OidcOptions(signer.url, ("kvstore",)))
+    async with audited(tmp_path, AuditSettings(tmp_path / "audit"), auth=auth) as proofs:
+        server, leases = proofs._server, LeaseStub(proofs.channel)
+        server.auth._issuer.tokens.use_keys(signer.key_set())
+        await rbac.set_up(proofs.as_root, PASSWORD)
+        token = (("authorization", "bearer " + signer.token(nbf=0, exp=2000)),)
+        with pytest.raises(grpc.aio.AioRpcError, match="there is no user"):
+            await leases.LeaseGrant(pb.LeaseGrantRequest(TTL=60), metadata=token)
+        await proofs.as_root(rbac.AUTH, "UserAdd", pb.AuthUserAddRequest(name=user, options={"no_password": True}))
+        renewal = pb.LeaseKeepAliveRequest(ID=1)
+        stream = leases.LeaseKeepAlive(metadata=token)
+        await stream.write(renewal)
+        await stream.read()
+        server.clock = 3000
+        await stream.write(renewal)
+        with pytest.raises(grpc.aio.AioRpcError, match="it has expired"):
+            await stream.read()
+        with pytest.raises(grpc.aio.AioRpcError, match="it has expired"):
+            await anext(aiter(leases.LeaseKeepAlive(iter([renewal]), metadata=token)))
+    found = events(tmp_path / "audit")
+    unknown, expired = [one for one in found if (one["kind"], one["outcome"]) == ("write", "denied")]
+    assert (unknown["user"], expired["user"]) == (user, user)
+    assert "there is no user" in unknown["error"]
+
+
+def test_refusing_member_is_not_ready_but_lets_root_log_in(tmp_path: Path, logged: list[Any]) -> None:
+    (path := tmp_path / "audit").symlink_to("/dev/full")
+    with Member(bcrypt_cost="4", audit_log=str(path), audit_log_on_failure="refuse") as member:
+        wait_for(lambda: post(member.address, "/readyz/audit_log", None)[0] == 503)
+        assert [post(member.address, page, None)[0] for page in ("/readyz", "/livez")] == [503, 200]
+        with SyncClient(member.address) as client:
+            client.auth.user_add("root", SECRET)
+            client.auth.role_add("root")
+            client.auth.user_grant_role("root", "root")
+            client.auth.enable()
+        with SyncClient(f"kvstore://root:{SECRET}@{member.address}") as client:
+            client.auth.role_add("other")
+        wait_for(lambda: [one for one in logged if one.get("kind") == "login" and one["user"] == "root"])
+        path.unlink()
+        wait_for(lambda: post(member.address, "/readyz", None)[0] == 200)
 
 
 @pytest.fixture
