@@ -547,6 +547,7 @@ class Checkpoint(_message.Message):
     DROP_FIELD_NUMBER: _builtins.int
     IS_STATUS_FIELD_NUMBER: _builtins.int
     RECEIVED_SIGNALS_FIELD_NUMBER: _builtins.int
+    READS_CHILD_ID_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """Number of the last entry that a worker has written with the same key, or 0. If there is a later one, the request
     counts as repeated. So the transaction of a step commits only once.
@@ -555,6 +556,8 @@ class Checkpoint(_message.Message):
     """The entry's data, of at most 4 KiB, becomes TaskStatus.status. Needs feature level 6."""
     received_signals: _builtins.int
     """With `entry`: as in Suspension."""
+    reads_child_id: _builtins.bool
+    """The worker reads `child_id` in the response. Otherwise, a child whose id is taken in another queue is refused."""
     @_builtins.property
     def entry(self) -> Global___JournalEntry:
         """The entry to append, atomically with the request's transaction and tasks. Unset: the request can have neither.
@@ -574,10 +577,11 @@ class Checkpoint(_message.Message):
         drop: _abc.Iterable[_builtins.int] | None = ...,
         is_status: _builtins.bool = ...,
         received_signals: _builtins.int = ...,
+        reads_child_id: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "drop", b"drop", "entry", b"entry", "is_status", b"is_status", "received_signals", b"received_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "drop", b"drop", "entry", b"entry", "is_status", b"is_status", "reads_child_id", b"reads_child_id", "received_signals", b"received_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

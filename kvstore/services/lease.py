@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 from kvstore.auth.table import NOBODY, Identity
 from kvstore.common.reserved import WORKER_LEASE
 from kvstore.errors import TOO_MANY_REQUESTS, KvError
+from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.schema import LEVEL_DELIVERY
 from kvstore.mvcc.store import ReadView
@@ -191,7 +192,15 @@ class LeaseService:
                     await check_leases(view, who, [id_], write=False)
                     found.append(id_)
             await budget.pause_if_spent()
-        return found
+        if len(found) == len(ids):
+            return found  # LeaseLeases would show the same
+        # A lease without keys may be anybody's, and any user who knows its id can revoke it.
+        workers, used = self._server.tasks.ledger.workers, []
+        for id_ in found:
+            if id_ in workers or view.scan(*schema.leased_rows(id_)).first() is not None:
+                used.append(id_)
+            await budget.pause_if_spent()
+        return used
 
     def open(self, stream: Stream) -> "KeepAliveHandler":
         self._leader_streams.opened(stream)

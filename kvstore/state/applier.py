@@ -293,6 +293,10 @@ class Applier:
         refused = await auth.refuse(group, request, txn_in(request), self.tasks.ledger)
         if refused is None and request.HasField("task"):
             who = Identity(request.user, request.auth_revision)
+            # These responses hold no values, and the name that they were for may now be another team's.
+            is_by_name = request.task.WhichOneof("command") in ("cancel", "retry", "set_schedule", "delete_schedule")
+            if is_by_name and self.tasks.lifecycle.has_index:
+                return group.auth.table.refuse_stale(who)
             return refuse_isolated(group.auth.table, request.task, who, self.tasks.lifecycle.rows, self.tasks.ledger)
         return refused
 

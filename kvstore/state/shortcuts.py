@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeAlias
 
 from kvstore.auth.requests import refuse_op, refuse_put, refuse_txn
-from kvstore.auth.table import AuthTable, Identity
+from kvstore.auth.table import NOBODY, AuthTable, Identity
 from kvstore.common.transactions import AnyPut
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
@@ -253,8 +253,8 @@ def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity |
         or full_prefix(lifecycle, group, growing_queues(lifecycle, command))
     ):
         return None
-    if who is not None:
-        tasks.check(group, command, who)
+    if who is not None or group.quotas is not None:
+        tasks.check(group, command, who or NOBODY)
     if isinstance(wanted, TaskSubmitRequest):
         response = None if wanted.HasField("part") else _try_submit(group, lifecycle, listed[0])
     else:

@@ -18,7 +18,7 @@ from kvstore.state.space_cost import task_cost
 from kvstore.state.tasks.attempts import is_completed
 from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import read_schedule
+from kvstore.state.tasks.schedules import read_schedule, stored_name
 
 
 def admit(
@@ -59,5 +59,6 @@ def _growth(server: KvServer, wanted: TaskSchedule) -> int:
 
     Only growth is charged, so that a program can still pause a schedule, or set it again, when the store is full.
     """
-    stored = read_schedule(TaskRows(server.store), wanted.name)
+    rows = TaskRows(server.store)
+    stored = read_schedule(rows, stored_name(wanted.name, wanted.task.queue)) or read_schedule(rows, wanted.name)
     return wanted.ByteSize() if stored is None else max(0, wanted.task.ByteSize() - stored.task.ByteSize())

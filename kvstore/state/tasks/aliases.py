@@ -1,7 +1,7 @@
 """An index from the id that a submitter has chosen to the tasks that got a qualified id instead (ids.py).
 
 A ID                  -> the number of such tasks, so that most look-ups need no scan
-A ID 0x00 QUEUE
+A ID 0x00 QUEUE       -> the queue that had the plain id at the time, if that is known
 """
 
 from typing import Final
@@ -10,6 +10,7 @@ from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import asked_id, qualified
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.state.tasks.consumer_groups import is_subscription
+from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
 
 _ALIASES: Final = b"A"
@@ -29,4 +30,4 @@ def count_alias(rows: TaskRows, task: Task, change: int) -> None:
         row = _ALIASES + asked.encode()
         count = int(rows.get(row) or 0) + change
         rows.put(row, b"%d" % count if count else None)
-        rows.put(row + b"\0" + task.queue.encode(), b"" if change > 0 else None)
+        rows.put(row + b"\0" + task.queue.encode(), (queue_of(rows, asked) or "").encode() if change > 0 else None)

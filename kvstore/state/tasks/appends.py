@@ -110,7 +110,8 @@ def _adopt(tasks: Lifecycle, wanted: TaskCompleteRequest, head: JournalHead) -> 
         raise TOO_DEEP.fresh()
     for task in wanted.tasks:
         is_qualified = task.id.startswith(QUALIFIED_ID)
-        if tasks.is_known(task.id) or (is_qualified and not tasks.has_index) or tasks.unique_key_owner(task):
+        may_qualify = tasks.has_index and wanted.checkpoint.reads_child_id
+        if tasks.is_known(task.id) or (is_qualified and not may_qualify) or tasks.unique_key_owner(task):
             raise CHILD_EXISTS.fresh()
         if is_qualified:
             wanted.checkpoint.entry.data = task.id.encode()

@@ -53,7 +53,7 @@ def isolate(rows: TaskRows, request: TaskSubmitRequest | TaskCompleteRequest) ->
 
 def id_to_change(rows: TaskRows, table: AuthTable, user: str, id_: str, must_be_unique: bool) -> str:
     """Return the stored id of the task that the user means. Raises KvError."""
-    found = _tasks(rows, table, user, id_)
+    found = _tasks(rows, table, user, id_, must_be_unique)
     return id_ if id_ in found.values() and not must_be_unique else _only("task", id_, found)
 
 
@@ -75,7 +75,7 @@ def resolve(rows: TaskRows, table: AuthTable, user: str, command: TaskCommand) -
         name, owner = command.delete_schedule.name, command.delete_schedule.owner
         found = _schedules(rows, table, user, name)
         owned = {queue: one for queue, one in found.items() if owner and _schedule(rows, one).owner == owner}
-        command.delete_schedule.name = _only("schedule", name, owned or found)
+        command.delete_schedule.name = _only("schedule", name, owned or _changeable(table, user, found) or found)
     elif kind == "set_schedule":
         wanted = command.set_schedule.schedule
         wanted.name = _schedule_to_set(rows, table, user, wanted.name, wanted.task.queue)
@@ -87,11 +87,15 @@ def _schedule_to_set(rows: TaskRows, table: AuthTable, user: str, name: str, que
     if has_schedule(rows, other):
         return other
     found = _schedules(rows, table, user, name)
-    who = Identity(user, table.revision)
-    movable = {one: stored for one, stored in found.items() if refuse_change(table, who, one) is None}
+    movable = _changeable(table, user, found)
     if queue in found or movable:
         return found.get(queue) or _only("schedule", name, movable)
     return other if has_schedule(rows, name) else name
+
+
+def _changeable(table: AuthTable, user: str, found: dict[str, str]) -> dict[str, str]:
+    who = Identity(user, table.revision)
+    return {queue: stored for queue, stored in found.items() if refuse_change(table, who, queue) is None}
 
 
 def _schedule(rows: TaskRows, stored: str) -> TaskSchedule:
@@ -101,10 +105,14 @@ def _schedule(rows: TaskRows, stored: str) -> TaskSchedule:
 # The next two functions return the stored ids or names that the user can mean, keyed by queue.
 
 
-def _tasks(rows: TaskRows, table: AuthTable, user: str, id_: str) -> dict[str, str]:
+def _tasks(rows: TaskRows, table: AuthTable, user: str, id_: str, wants_all: bool) -> dict[str, str]:
     found = _exact(table, user, id_, partial(queue_of, rows))
     if (prefix := alias_prefix(rows, id_)) is not None:
-        found |= {queue: qualified(queue, id_) for queue in _queues_under(rows, table, user, prefix)}
+        for queue in _queues_under(rows, table, user, prefix):
+            # If the plain id was in one of the user's own queues, a program may still hold it after it has expired.
+            first = (rows.get(prefix + queue.encode()) or b"").decode() or queue_of(rows, id_)
+            if wants_all or (first is not None and not _may_use(table, user, first)):
+                found[queue] = qualified(queue, id_)
     return found
 
 

@@ -145,6 +145,8 @@ class Journal:
         If an earlier request has appended another entry with this key in the meantime, that entry counts instead.
         """
         checkpoint = Checkpoint(entry=entry, after=self._last.get(entry.key, 0), is_status=is_status)
+        if entry.kind == JournalEntry.CHILD:
+            checkpoint.reads_child_id = True
         checkpoint.received_signals = self.received_signals
         response = await self.store.write(checkpoint, txn, tasks)
         if response.number == self.seen + 1:

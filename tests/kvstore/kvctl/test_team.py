@@ -12,7 +12,7 @@ from kvstore.client import CaughtUp, Client, SyncClient, errors, txn
 from kvstore.common.task_rules import qualified
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.keys_pb2 import SignalRequest
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.tasks_pb2 import Task, TaskCancelRequest
 from kvstore.tasks import App, Worker
 from kvstore.tasks.function import make_task
 from kvstore.tasks.workflows import child, wait_for
@@ -216,3 +216,31 @@ def test_kvctl_says_whose_schedule_it_replaces(alone: Cluster, users: Clients) -
 
 def test_an_id_can_be_derived_from_a_qualified_id() -> None:
     assert make_task("f", [], {}, {"id": qualified("b.q", "order-7") + "-mail"}).id == "order-7-mail"
+
+
+def test_an_id_that_has_expired_does_not_select_the_task_of_another_own_queue(users: Clients) -> None:
+    a, b = users["a"], users["b"]
+    for client, queue in ((a, "a.first"), (a, "a.second"), (b, "b.third")):
+        client.tasks.submit([Task(id="o9", queue=queue)])
+    a.tasks.cancel("o9")
+    a.tasks.dismiss("o9")
+    for client in (a, users["root"]):
+        with pytest.raises(errors.NotFound):
+            client.tasks.cancel("o9")
+    assert b.tasks.get("o9").queue == "b.third"
+    assert a.tasks.get("o9", exact=False).queue == "a.second"
+
+
+async def test_a_repeated_request_for_a_shared_id_is_not_denied(alone: Cluster, users: Clients) -> None:
+    for team in "ab":
+        users[team].tasks.submit([Task(id="again", queue=f"{team}.q")])
+    async with Client(alone.endpoints, user="b", password="pw") as client:
+        for _ in range(2):
+            await client._calls.mutate(lambda e: e.tasks.Cancel, TaskCancelRequest(id="again"), None, "cancel again")
+    assert [users[team].tasks.get("again").state for team in "ab"] == ["waiting", "cancelled"]
+
+
+def test_a_team_does_not_see_a_lease_without_keys_beside_hidden_ones(users: Clients) -> None:
+    fresh, used = users["a"].lease_grant(600).id, users["a"].lease_grant(600).id
+    users["a"].put("a/leased", "", lease=used)
+    assert not {fresh, used} & set(users["b"].leases(only_readable=True).ids)

@@ -136,3 +136,14 @@ async def test_child_is_refused_if_its_queue_has_the_id_in_qualified_form(runs):
     await runs.cancel("c", is_exact=True, dismiss=True)
     with pytest.raises(KvError, match="id or unique key of the child"):
         await runs.child(run("c"))
+
+
+async def test_a_child_gets_a_qualified_id_only_from_a_worker_that_reads_it(runs):
+    runs.user = "root"
+    await runs.submit(Task(id="c", queue="other"))
+    request = runs.checkpoint("start", entry={"kind": Kind.CHILD}, tasks=[run("c")])
+    with pytest.raises(KvError, match="id or unique key of the child"):
+        await runs.must(request)
+    request.complete.checkpoint.reads_child_id = True
+    await runs.must(request)
+    assert runs.journal()[-1].data.decode() == qualified("q", "c")
