@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ b64c28582c9ff0a2
+# Written by `make manifests` from chart/ 77ae0a5b5829f0b9
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

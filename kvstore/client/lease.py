@@ -72,8 +72,8 @@ class LeaseCalls:
     async def leases(self, *, only_readable: bool = False, timeout: float | None = None) -> LeaseList:
         """Return the ids of all leases.
 
-        only_readable: omit other users' workers, and the leases with keys that the user may not read. Otherwise, such
-            a key raises `PermissionDenied`.
+        only_readable: omit other users' workers, and the leases with keys that the user may not read; if there are
+            such keys, also the leases without keys. Otherwise, such a key raises `PermissionDenied`.
         """
         request = rpc_pb2.LeaseLeasesRequest()
         if only_readable:

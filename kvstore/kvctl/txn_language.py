@@ -110,7 +110,9 @@ def operation(line: str) -> txn.AnyRequest:  # noqa: PLR0911
             ignore_lease=options.ignore_lease,
         )
     if subcommand == "signal":
-        return txn.signal(options.key, options.name, json_value("signal", options.value))
+        signal = txn.signal(options.key, options.name, json_value("signal", options.value))
+        signal.is_exact = False  # refuse an id that several queues have
+        return signal
     if subcommand == "ttl":
         return txn.ttl(key)
     if subcommand == "expire":

@@ -131,7 +131,7 @@ class KeysServicer:
 
     def Leases(self, request, context):
         """Like Lease.LeaseLeases, but omits the leases that have keys which the caller may not read, instead of failing. The
-        leases of other users' workers are omitted too.
+        leases of other users' workers are omitted too, and so are leases without keys if LeaseLeases would fail.
         Permission: none.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -73,7 +73,7 @@ class KeysStub:
     """
     Leases: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.LeaseLeasesRequest, _rpc_pb2.LeaseLeasesResponse]
     """Like Lease.LeaseLeases, but omits the leases that have keys which the caller may not read, instead of failing. The
-    leases of other users' workers are omitted too.
+    leases of other users' workers are omitted too, and so are leases without keys if LeaseLeases would fail.
     Permission: none.
     """
     Txn: _grpc.UnaryUnaryMultiCallable[_keys_pb2.KeysTxnRequest, _keys_pb2.KeysTxnResponse]
@@ -121,7 +121,7 @@ class KeysAsyncStub(KeysStub):
     """
     Leases: _aio.UnaryUnaryMultiCallable[_rpc_pb2.LeaseLeasesRequest, _rpc_pb2.LeaseLeasesResponse]  # type: ignore[assignment]
     """Like Lease.LeaseLeases, but omits the leases that have keys which the caller may not read, instead of failing. The
-    leases of other users' workers are omitted too.
+    leases of other users' workers are omitted too, and so are leases without keys if LeaseLeases would fail.
     Permission: none.
     """
     Txn: _aio.UnaryUnaryMultiCallable[_keys_pb2.KeysTxnRequest, _keys_pb2.KeysTxnResponse]  # type: ignore[assignment]
@@ -214,7 +214,7 @@ class KeysServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_rpc_pb2.LeaseLeasesResponse, _abc.Awaitable[_rpc_pb2.LeaseLeasesResponse]]:
         """Like Lease.LeaseLeases, but omits the leases that have keys which the caller may not read, instead of failing. The
-        leases of other users' workers are omitted too.
+        leases of other users' workers are omitted too, and so are leases without keys if LeaseLeases would fail.
         Permission: none.
         """
 

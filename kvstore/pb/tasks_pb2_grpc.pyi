@@ -51,8 +51,8 @@ class TasksStub:
     role.
 
     From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
-    write. If there are several matches, Get, Journal and List take the task that has exactly this id. All other requests
-    fail with FAILED_PRECONDITION, and the error has a qualified name for each match, which they accept instead.
+    write. If there are several matches, the task that has exactly this id is taken, unless `is_exact` is false. Otherwise
+    the request fails with FAILED_PRECONDITION, and the error has a qualified name for each match, which selects it.
 
     A cluster has at most 10,000 queues, 10,000 workers and 10,000 schedules. A request for more fails with
     INVALID_ARGUMENT. All reads are linearizable.
@@ -195,8 +195,8 @@ class TasksAsyncStub(TasksStub):
     role.
 
     From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
-    write. If there are several matches, Get, Journal and List take the task that has exactly this id. All other requests
-    fail with FAILED_PRECONDITION, and the error has a qualified name for each match, which they accept instead.
+    write. If there are several matches, the task that has exactly this id is taken, unless `is_exact` is false. Otherwise
+    the request fails with FAILED_PRECONDITION, and the error has a qualified name for each match, which selects it.
 
     A cluster has at most 10,000 queues, 10,000 workers and 10,000 schedules. A request for more fails with
     INVALID_ARGUMENT. All reads are linearizable.
@@ -335,8 +335,8 @@ class TasksServicer(metaclass=_abc_1.ABCMeta):
     role.
 
     From feature level 7 on, a task's id and a schedule's name are looked up in the queues that the caller may read or
-    write. If there are several matches, Get, Journal and List take the task that has exactly this id. All other requests
-    fail with FAILED_PRECONDITION, and the error has a qualified name for each match, which they accept instead.
+    write. If there are several matches, the task that has exactly this id is taken, unless `is_exact` is false. Otherwise
+    the request fails with FAILED_PRECONDITION, and the error has a qualified name for each match, which selects it.
 
     A cluster has at most 10,000 queues, 10,000 workers and 10,000 schedules. A request for more fails with
     INVALID_ARGUMENT. All reads are linearizable.

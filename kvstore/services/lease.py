@@ -185,15 +185,16 @@ class LeaseService:
 
     async def _visible(self, view: ReadView, who: Identity, ids: list[int]) -> list[int]:
         check(view.auth.refuse_stale(who))  # otherwise all leases with keys would seem to be hidden
-        found, budget = [], view.budget()
+        found, budget, readable = [], view.budget(), 0
         for id_ in ids:
-            if refuse_worker(view.auth, who, id_, self._server.tasks.ledger) is None:
-                with suppress(KvError):
-                    await check_leases(view, who, [id_], write=False)
+            with suppress(KvError):
+                await check_leases(view, who, [id_], write=False)
+                readable += 1
+                if refuse_worker(view.auth, who, id_, self._server.tasks.ledger) is None:
                     found.append(id_)
             await budget.pause_if_spent()
-        if len(found) == len(ids):
-            return found  # LeaseLeases would show the same
+        if readable == len(ids):
+            return found  # LeaseLeases would show them too
         # A lease without keys may be anybody's, and any user who knows its id can revoke it.
         workers, used = self._server.tasks.ledger.workers, []
         for id_ in found:

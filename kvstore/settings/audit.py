@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from kvstore.settings.file import read_lines
 from kvstore.settings.values import SettingsError, Values
 
 KINDS: Final = ("login", "denied", "write", "read", "status")
@@ -53,6 +52,8 @@ def audit_settings(values: Values) -> AuditSettings | None:
         return None
     if policy is None:
         return AuditSettings(path, refuses=refuses)
+    from kvstore.settings.file import read_lines  # imported lazily, because YAML is slow to load
+
     document = read_lines(policy, "--audit-policy-file")
     rules = document.get("rules")
     if set(document) != {"rules"} or not isinstance(rules, list):

@@ -3,7 +3,6 @@
 import re
 
 from kvstore.auth.settings import OidcOptions
-from kvstore.auth.table import ROOT
 from kvstore.settings.flags import SETTINGS
 from kvstore.settings.values import Values
 
@@ -21,6 +20,8 @@ def oidc_options(values: Values) -> OidcOptions | None:
     for flag in ("oidc-audience", "oidc-username-claim"):
         if not values.listed(flag):
             raise values.error(flag, "is required with --oidc-issuer-url")
+    from kvstore.auth.table import ROOT  # imported lazily, because protobuf is slow to load
+
     if ROOT.startswith(values.text("oidc-username-prefix")):
         raise values.error("oidc-username-prefix", "would let a claim name root; use a prefix such as oidc:")
     if not re.fullmatch(r"[A-Za-z0-9_-]*", values.text("oidc-header")):

@@ -41,7 +41,8 @@ class TaskOptions(TypedDict, total=False):
 _DURATIONS: Final = {option for option, hint in TaskOptions.__annotations__.items() if hint == Duration}
 _DEFAULTED: Final = ("backoff", "backoff_max", "keep")  # 0 would select the default, so these are sent as 1 ms or more
 _COUNTS_MAX: Final = {"priority": 255, "retries": 2**32 - 1}
-_QUALIFIED: Final = re.compile(f"^{QUALIFIED_ID}[0-9a-f]{{16}}/")
+# An id may be derived from `current().id`, which may have been qualified. The queue's hash stays, to keep ids distinct.
+_QUALIFIED: Final = re.compile(f"^{QUALIFIED_ID}(?=[0-9a-f]{{16}}/)")
 _RESERVED: Final = {"queue": SUBSCRIPTION_QUEUE, "id": QUALIFIED_ID}
 
 
@@ -116,7 +117,7 @@ def _count(option: str, value: Any) -> int:
 
 def _name(option: str, value: object) -> str:
     if option == "id" and isinstance(value, str):
-        value = _QUALIFIED.sub("", value)  # an id may be derived from `current().id`, which may have been qualified
+        value = _QUALIFIED.sub("", value)
     if not isinstance(value, str) or not value.isprintable() or len(value.encode()) > NAME_BYTES_MAX:
         raise InvalidOption(f"{option} must be printable text of at most {NAME_BYTES_MAX} bytes, not {value!r:.200}")
     if option in _RESERVED and value.startswith(_RESERVED[option]):

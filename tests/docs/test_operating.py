@@ -18,6 +18,7 @@ LOSE_DISK = "systemctl kill kvstore; rm -r /var/lib/kvstore/data"
 NOT_RUN = {
     "deploy#1-install",  # needs root and a package index
     "upgrade#rolling-upgrade:2",  # needs root and a package index; tests/e2e/test_upgrade.py upgrades real members
+    "upgrade#rolling-upgrade:3",  # needs systemd; tests/e2e/test_rollback.py lifts the hold of real members
     *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make suite WHAT=chart` runs these
     "deploy#use-another-folder",  # needs systemd
 }
@@ -87,7 +88,7 @@ def restore(site: Machines, source: str, token: str, revision: str) -> None:
 
 
 def back_up_and_restore(site: Machines) -> None:
-    site.paste("m1", "upgrade#rolling-upgrade", "Snapshot saved", retry=True)
+    site.paste("m1", "upgrade#rolling-upgrade", "Backup saved", retry=True)
     site.paste("m1", "backup-restore#take-a-backup", r"Backup saved.*\nVerified")
     site.paste("m1", "backup-restore#take-a-backup:2", "restored 1 keys")
     site.paste("m1", "backup-restore#take-a-backup:3", r"kvstore-backup.db \| 20")

@@ -42,8 +42,8 @@ def check_client(member):
 
 def check_new_member(member):
     assert "cannot use workflows yet" in send(member, "Tasks/Submit", SUBMISSION)
-    assert "cannot use workflows yet" in send(member, "Tasks/Complete", COMPLETION + CHECKPOINT)
-    assert "runs an older release" in send(member, "Keys/Txn", encoded(2, SIGNAL))
+    assert "this attempt is over" in send(member, "Tasks/Complete", COMPLETION + CHECKPOINT)
+    assert "no such workflow run" in send(member, "Keys/Txn", encoded(2, SIGNAL))
 
 
 def check_old_member(member):

@@ -22,6 +22,7 @@ _NUMBERS = {
     Field.TYPE_UINT64: (0, (1 << 64) - 1),
     Field.TYPE_FIXED32: (0, (1 << 32) - 1),
     Field.TYPE_FIXED64: (0, (1 << 64) - 1),
+    Field.TYPE_SFIXED64: (-(2**63), 2**63 - 1),
     Field.TYPE_ENUM: (-2, 8),
 }
 

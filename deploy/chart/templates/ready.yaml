@@ -31,7 +31,7 @@ spec:
               down = []
               for pod in sys.argv[1:]:
                   try:
-                      urllib.request.urlopen(f"http://{pod}/readyz?exclude=non_learner", timeout=10).close()
+                      urllib.request.urlopen(f"http://{pod}/readyz?exclude=non_learner&exclude=audit_log", timeout=10).close()
                   except OSError as error:
                       down.append(f"{pod} is not ready ({error})")
                   else:

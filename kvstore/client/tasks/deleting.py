@@ -265,6 +265,7 @@ class _Deletion:
                 await self._delete_with_parts(task, concurrency=1)  # this task is already one of a batch
         except NotFound:
             self._missing.add(task.id)
+            self._reasons.pop(task.id, None)
         except UpgradeRequired:
             raise
         except (PreconditionFailed, PermissionDenied) as error:

@@ -61,4 +61,6 @@ def _growth(server: KvServer, wanted: TaskSchedule) -> int:
     """
     rows = TaskRows(server.store)
     stored = read_schedule(rows, stored_name(wanted.name, wanted.task.queue)) or read_schedule(rows, wanted.name)
-    return wanted.ByteSize() if stored is None else max(0, wanted.task.ByteSize() - stored.task.ByteSize())
+    if stored is None or stored.task.queue != wanted.task.queue:  # the plain name may be another team's
+        return wanted.ByteSize()
+    return max(0, wanted.task.ByteSize() - stored.task.ByteSize())

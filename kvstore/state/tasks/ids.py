@@ -107,6 +107,7 @@ def _schedule(rows: TaskRows, stored: str) -> TaskSchedule:
 
 def _tasks(rows: TaskRows, table: AuthTable, user: str, id_: str, wants_all: bool) -> dict[str, str]:
     found = _exact(table, user, id_, partial(queue_of, rows))
+    wants_all = wants_all and bool(found)  # to report an ambiguous id, never to select another task
     if (prefix := alias_prefix(rows, id_)) is not None:
         for queue in _queues_under(rows, table, user, prefix):
             # If the plain id was in one of the user's own queues, a program may still hold it after it has expired.

@@ -210,12 +210,13 @@ def test_snapshot_keeps_the_permission_that_workers_need(alone: Cluster, users: 
 def test_kvctl_says_whose_schedule_it_replaces(alone: Cluster, users: Clients) -> None:
     users["a"].tasks.set_schedule("monthly", Task(queue="a.q"), every=3600)
     moved = kvctl(alone, ROOT, "task", "schedule", "monthly", "f", "--every=1h", "--queue=b.q")
-    assert "replaces the schedule monthly of the queue a.q" in moved.error
+    assert "replaced the schedule monthly of the queue a.q" in moved.error
     users["b"].tasks.delete_schedule("monthly")
 
 
 def test_an_id_can_be_derived_from_a_qualified_id() -> None:
-    assert make_task("f", [], {}, {"id": qualified("b.q", "order-7") + "-mail"}).id == "order-7-mail"
+    derived = qualified("b.q", "order-7") + "-mail"
+    assert make_task("f", [], {}, {"id": derived}).id == derived.removeprefix("kvstore/id/")
 
 
 def test_an_id_that_has_expired_does_not_select_the_task_of_another_own_queue(users: Clients) -> None:
@@ -225,10 +226,10 @@ def test_an_id_that_has_expired_does_not_select_the_task_of_another_own_queue(us
     a.tasks.cancel("o9")
     a.tasks.dismiss("o9")
     for client in (a, users["root"]):
-        with pytest.raises(errors.NotFound):
-            client.tasks.cancel("o9")
+        for exact in (None, False):
+            with pytest.raises(errors.NotFound):
+                client.tasks.cancel("o9", exact=exact)
     assert b.tasks.get("o9").queue == "b.third"
-    assert a.tasks.get("o9", exact=False).queue == "a.second"
 
 
 async def test_a_repeated_request_for_a_shared_id_is_not_denied(alone: Cluster, users: Clients) -> None:

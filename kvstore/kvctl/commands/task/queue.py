@@ -1,6 +1,5 @@
 """`kvctl task queue` and `kvctl task schedule`."""
 
-import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -144,7 +143,7 @@ async def task_schedule(
         raise usage("task schedule: give only one of --pause, --resume and --delete, and no task with --delete")
     if not name and (paused or resume or delete):
         raise usage("task schedule: name the schedule")
-    client = session.client
+    client, before = session.client, []
     if delete:
         await client.tasks.delete_schedule(name, queue=queue)
         return
@@ -153,7 +152,8 @@ async def task_schedule(
 
         made = make_task(task, *parse_arguments("task schedule", arguments or []), {"queue": queue})
         made.is_workflow = workflow
-        await _confirm_move(session, name, queue or "default")
+        with suppress(PermissionDenied):  # setting a schedule needs no permission to read it
+            before = await client.tasks.schedules(name=name)
         await client.tasks.set_schedule(
             name,
             made,
@@ -166,21 +166,13 @@ async def task_schedule(
     elif paused or resume:
         await client.tasks.pause_schedule(name, paused, queue=queue)
     found = await client.tasks.schedules(name=name)
+    for gone in [one for one in before if one.queue not in {kept.queue for kept in found}]:  # it may be another team's
+        was = " ".join(_schedule_row(gone)[1:3])
+        say(f"Warning: this has replaced the schedule {escaped(name)} of the queue {escaped(gone.queue)} ({was}).")
     for schedule in found:
         show_record(session, schedule, "\t".join(_schedule_row(schedule)))
     if session.write_out is WriteOut.TABLE:
         write_table(SCHEDULE_TITLES, [_schedule_row(schedule) for schedule in found])
-
-
-async def _confirm_move(session: Session, name: str, queue: str) -> None:
-    """A schedule of this name in another queue would be replaced, and it may be another team's."""
-    found: list[ScheduleInfo] = []
-    with suppress(PermissionDenied):  # setting a schedule needs no permission to read it
-        found = await session.client.tasks.schedules(name=name)
-    if len(found) == 1 and found[0].queue != queue:
-        say(f"This replaces the schedule {escaped(name)} of the queue {escaped(found[0].queue)}.")
-        if sys.stdin.isatty() and sys.stdout.isatty():
-            typer.confirm("Replace it?", abort=True, err=True)
 
 
 def _schedule_row(schedule: "ScheduleInfo") -> tuple[str, ...]:
