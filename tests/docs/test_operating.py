@@ -20,6 +20,8 @@ NOT_RUN = {
     "upgrade#rolling-upgrade:2",  # needs root and a package index; tests/e2e/test_upgrade.py upgrades real members
     "upgrade#rolling-upgrade:3",  # needs systemd; tests/e2e/test_rollback.py lifts the hold of real members
     *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make suite WHAT=chart` runs these
+    # These need authentication. tests/kvstore/kvctl/test_team.py and `make single-sign-on` run their commands.
+    *(block for block in page_blocks() if block.startswith(("teams#", "single-sign-on#"))),
     "deploy#use-another-folder",  # needs systemd
 }
 
@@ -65,6 +67,8 @@ def monitor(site: Machines) -> None:
     site.paste("m1", "monitoring#cluster-status", "true")
     site.paste("m1", "quotas#set-quotas", r'prefix "teams/a/": bytes 0 B of 500 MB')
     site.paste("m1", "quotas#remove-quotas", "removed the quota of user")
+    site.paste("m1", "quotas#task-queues", "kvstore/tasks/mail")
+    site.paste("m1", "quotas#subscriptions", "kvstore/subscriptions/shop.")
     site.paste("m1", "monitoring#health-checks", r"\Aok\n")
     site.paste("m1", "troubleshooting#the-disk-is-full", r"\A(\w+_bytes \S+\n){4}\Z")
     site.paste("m1", "troubleshooting#too-many-open-files", r"\A(process_\w+_fds \S+\n){2}\Z")
