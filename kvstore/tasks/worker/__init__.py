@@ -324,6 +324,7 @@ class Worker:
             del self._jobs[job.assigned.token]
             if self._outcome_hooks or job.span is not None:
                 notify(self._outcome_hooks, job)
+            job.call = None  # it refers back to the job, and the cycle would keep the payload until a collection
 
     async def _execute(self, session: Session, stream: WorkStream, job: Job) -> Outcome:
         name, functions = job.task.name, self._app.functions
