@@ -4,11 +4,13 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 
 import grpc
 import pytest
 
 from kvstore.client import Client, SyncClient
+from kvstore.client.errors import UpgradeRequired
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
@@ -76,8 +78,17 @@ def stopped_state(member: Member) -> tuple[int, int, int]:
         store.close()
 
 
+def newest_tasks(client: SyncClient) -> object:
+    with suppress(UpgradeRequired):
+        return client.tasks.find(newest_first=True)
+    return None
+
+
 def check_all_alike(cluster: Cluster) -> int:
     """Write through each member, stop them and compare their states. Return their store format."""
+    with SyncClient(cluster.endpoints, timeout=60) as client:
+        if client.feature_level() >= schema.LEVEL_TASK_INDEX:  # indexing would go on while the members stop
+            wait_for(partial(newest_tasks, client), "the index of tasks")
     for member in cluster.members:
         with SyncClient(member.client_url, timeout=60) as client:
             client.put("through", member.name)
