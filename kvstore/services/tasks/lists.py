@@ -100,7 +100,8 @@ class Lists:
 
     async def _newest_first(self, call: Call, request: TaskListRequest, who: Identity) -> TaskListResponse:
         may_read, wanted = await self._readable_queues(who), min(request.limit or 100, LISTED_MAX)
-        low, high = _bounds(request, read_offset(self._store))
+        offset = read_offset(self._store)
+        low, high = _bounds(request, offset)
         if request.parent:
             request.parent = id_to_read(self._store, who, request.parent)
         parent = read_head(TaskRows(self._store), request.parent) if request.parent else None
@@ -112,7 +113,7 @@ class Lists:
                     response.more = True
                     break
                 # The status is newer than the index. The task may have changed its state, or have been deleted.
-                status = read_status(self._store, id_at(position))
+                status = read_status(self._store, id_at(position), offset)
                 if status is None or not self._may_see(who, status):
                     continue
                 response.after = f"{position[: index.TIME.size].hex()}/{status.task.id}"

@@ -94,9 +94,13 @@ def is_needed(rows: TaskRows, then: str) -> bool:
     return rows.get(TASKS + then.encode()) is not None and (end is None or end.state != TaskState.DONE)
 
 
-def read_status(store: EngineReader, id_: str) -> TaskStatus | None:
+def read_status(store: EngineReader, id_: str, offset: int | None = None) -> TaskStatus | None:
+    """`offset` is the cluster's time offset, which a list reads only once."""
     rows = TaskRows(store)
-    return None if rows.get(TASKS + id_.encode()) is None else _status(rows, id_)
+    found = rows.get_large(TASKS + id_.encode())
+    if found is None:
+        return None
+    return _status(rows, id_, Task.FromString(found), time_offset(rows) if offset is None else offset)
 
 
 def list_tasks(
@@ -108,24 +112,25 @@ def list_tasks(
     """
     rows, kind = TaskRows(store), _LISTED.get(state, TASKS)
     low = max(after.encode() + b"\0", prefix.encode())
-    found: list[TaskStatus] = []
+    found, offset = list[TaskStatus](), time_offset(rows)
     for row, _ in rows.scan(kind + low, kind + prefix.encode() + b"\xff", count):
-        found.append(_status(rows, row[1:].decode()))
+        id_ = row[1:].decode()
+        found.append(_status(rows, id_, read_task(rows, id_), offset))
         if rows.large_bytes >= PAGE_BYTES:
             break
     return found
 
 
-def _status(rows: TaskRows, id_: str) -> TaskStatus:
-    status = _task_status(rows, id_)
+def _status(rows: TaskRows, id_: str, task: Task, offset: int) -> TaskStatus:
+    status = _task_status(rows, id_, task, offset)
     if status.task.is_workflow and (head := read_head(rows, id_)) is not None:
         status.status = read_run_status(rows, head)
         status.has_compensated = head.has_compensated and status.state in (TaskState.FAILED, TaskState.CANCELLED)
     return status
 
 
-def _task_status(rows: TaskRows, id_: str) -> TaskStatus:
-    task, end, offset = read_task(rows, id_), read_end(rows, id_), time_offset(rows)
+def _task_status(rows: TaskRows, id_: str, task: Task, offset: int) -> TaskStatus:
+    end = read_end(rows, id_)
 
     def unix_ms(time: int) -> int:
         return 0 if time in (0, NEVER) else (time - offset) // MILLISECOND
