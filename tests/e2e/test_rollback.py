@@ -68,6 +68,10 @@ async def test_an_upgrade_under_a_hold_can_be_undone(make_cluster):
     async def has_finished():
         return len(await counts()) == len(KINDS) * orders
 
+    async def is_idle():
+        """Completed messages expire after a minute, which would change the state while the members stop."""
+        return not ((await client.tasks.find(prefix="mail/"))[0] or (await client.leases()).ids)
+
     with old_cluster(make_cluster, "62fce67") as cluster:
         old = cluster.members[0].wrapper
         async with App(cluster.endpoints, timeout=60, dial_timeout=60, task_defaults={"retries": 100}) as app:
@@ -93,4 +97,5 @@ async def test_an_upgrade_under_a_hold_can_be_undone(make_cluster):
             assert set(await counts()) == {b"1"}
             assert len([one async for one in client.tasks.find_all(only_workflows=True)]) == orders
             print(f"each of the {orders} tasks, runs and messages has taken effect once")
+            await until(is_idle, timeout=120)
         assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMATS[-1]
