@@ -103,7 +103,7 @@ def sending(request: _Request, calls: Calls, *, has_own_key: bool = False) -> Ab
     has_own_key: the program may repeat the request under its idempotency key, in another trace. The cluster compares
         the two requests. It ignores only the trace context of tasks, and only from feature level 7 on.
     """
-    if tracer() is None or (has_own_key and calls._keys.level < levels.TASK_INDEX):
+    if tracer() is None or (has_own_key and not calls.is_at_level(levels.TASK_INDEX)):
         return UNTRACED
     batches = _by_destination(request, with_messages=not has_own_key)
     return _sending(batches, (calls.limits.request_bytes or REQUEST_BYTES) - request.ByteSize())

@@ -21,6 +21,7 @@ from typing import Any, Final, final
 
 from kvstore.common.idempotency import BAD_KEY, IDEMPOTENCY_KEY
 from kvstore.common.memory_budget import ResponseBudget
+from kvstore.common.reserved import FORWARDED_FOR
 from kvstore.errors import STOPPED, UPLOAD_DROPPED, Code, KvError, retry_after
 from kvstore.gateway.json.documents import Documents
 from kvstore.gateway.json.mapping import MappingError, message_of
@@ -38,7 +39,6 @@ Send = Any
 # A body may be this many times the message limit. Base64 adds a third, and escapes and spaces add more.
 BODY_FACTOR: Final = 2
 METADATA_PREFIX: Final = "grpc-metadata-"
-FORWARDED_FOR: Final = "x-forwarded-for"  # for the audit log
 TRACE_HEADERS: Final = ("traceparent", "tracestate")  # W3C Trace Context; gRPC metadata has the same names
 
 HTTP_STATUS: Final = {

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore import errors
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_LENGTH_MAX
-from kvstore.common.reserved import BACKUP_QUEUE
+from kvstore.common.reserved import BACKUP_QUEUE, FORWARDED_FOR
 from kvstore.errors import REQUEST_CANCELED, Code, KvError
 from kvstore.pb.rpc_pb2 import AuthenticateRequest, PutRequest, ResponseHeader, WatchResponse
 from kvstore.pb.tasks_pb2 import TaskCompleteManyResponse
@@ -44,7 +44,6 @@ SEEN_MAX: Final = 10_000  # the distinct requests that a stream remembers
 STARTS_BACKUPS: Final = ("/kvstore.v1.Tasks/Submit", "/kvstore.v1.Tasks/SetSchedule")
 _BACKUP_QUEUE: Final = BACKUP_QUEUE.encode()
 NAMES_TASK: Final = tuple(f"/kvstore.v1.Tasks/{name}" for name in ("Cancel", "Retry", "Get", "Journal"))
-FORWARDED_FOR: Final = "x-forwarded-for"
 CANNOT_AUDIT: Final = KvError(
     Code.UNAVAILABLE, errors.NOT_APPLIED + "this member cannot write its audit log (--audit-log-on-failure=refuse)"
 )

@@ -214,7 +214,7 @@ class FeatureGate:
         try:
             await self.catch_up()
             if replica.store.feature_level < level:
-                await replica.linearizable()  # judge by the current permissions
+                await replica.linearizable()  # the check needs the current permissions
                 refusals = [
                     (one, refuse_raising(replica.store, replica.tasks.ledger, _request_of(one))) for one in waiting
                 ]
