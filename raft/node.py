@@ -172,10 +172,7 @@ class Node(Copyable):
             return
         await asyncio.gather(*tasks)
         if self._unsaved is not None and self._ended is not None and self._ended.result() is None:
-            # If a node has voted for itself, recovery treats its saved commit index as final (see `_notify`).
-            is_own_vote = self._unsaved.vote == self._config.core.node_id
-            if not is_own_vote or (self._raw.role is Role.LEADER and _knows_all_commits(self._raw)):
-                self._storage.save(self._unsaved, [], False)
+            self._storage.save(self._unsaved, [], False)
         self._storage.close()
         self._runtime.close()
 
@@ -484,10 +481,6 @@ class Node(Copyable):
         seen = (raw.role, raw.term, raw.leader_id)
         if seen != self._seen:
             status = raw.status()
-            if self._seen == (Role.LEADER, raw.term, self._config.core.node_id) and _knows_all_commits(raw):
-                # This node has stepped down because it lost its quorum. Save the commit index, so that a recovery from
-                # this log can tell which entries were never committed.
-                self._storage.save(HardState(raw.term, self._config.core.node_id, status.commit), [], False)
             self._seen = seen
             self._round_trip.reset()
             for listener in list(self.on_change):
@@ -527,11 +520,6 @@ class Node(Copyable):
     def _on_unreachable(self, node_id: NodeId) -> None:
         self._unreachable.add(node_id)
         self.wake()
-
-
-def _knows_all_commits(raw: RawNode) -> bool:
-    """Whether this (former) leader knows of every entry that a follower may have committed (follower_commit.py)."""
-    return raw.raft.announced_index <= raw.commit_index
 
 
 def _successor(status: Status, connected: frozenset[NodeId]) -> NodeId:

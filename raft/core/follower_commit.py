@@ -10,8 +10,8 @@ forwarded proposals, and they count the replicas themselves, by the leader's rul
     leader                  append, send --> save, announce
 
 A follower may then have responded to a client before the leader knows that the entry is committed. So the leader must
-take every announced entry as possibly committed: a read includes it (reads.py), and so does a recovery from the
-leader's log (node.py). With lease reads nothing is announced, since such reads must not wait for the network.
+take every announced entry as possibly committed: a read includes it (reads.py). With lease reads nothing is
+announced, since such reads must not wait for the network.
 """
 
 from raft.core import quorum, replication

@@ -18,7 +18,6 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-import grpc
 import pytest
 
 from kvstore.backup.complete.bucket import Bucket
@@ -26,7 +25,7 @@ from kvstore.backup.complete.timeline import Timeline, spans, timeline_names
 from kvstore.client import Client, SyncClient, txn
 from kvstore.client.errors import ClientError
 from kvstore.client.types import Change
-from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvstore.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.server.recovery.support import put_shipped, restore, running, timelines
 from tests.support.builds import build_of, commit_of
@@ -314,13 +313,6 @@ def test_force_new_cluster_recovers_a_survivor_at_new_addresses(
     for member in followers:
         member.kill()
     assert ["k"] in [restore(tmp_path, member.data_dir).keys() for member in followers], "a majority has the write"
-    # For two ticks after a follower has forwarded a request, as each does at its start, it may commit by itself. The
-    # leader then cannot rule out that the next entry was committed. This read fails only after that time.
-    with pytest.raises(grpc.RpcError):
-        old.kv(survivor).Range(RangeRequest(key=b"k"), timeout=0.4)
-    with pytest.raises(grpc.RpcError):
-        old.kv(survivor).Put(PutRequest(key=b"k", value=b"never acknowledged"), timeout=0.5)
-    wait_for(lambda: "lost leadership" in survivor.log(), "the leader steps down")
     survivor.kill()
     new = make_cluster(1, flags=["--force-new-cluster"])
     new.members[0].name = survivor.name

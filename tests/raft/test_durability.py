@@ -263,22 +263,6 @@ async def test_follower_applies_its_write_before_the_leader_knows_of_the_commit(
         assert (judge.broken, leader.machine.commands) == ([], [])
 
 
-@pytest.mark.parametrize("ending", ["stop", "step down"])
-async def test_leader_saves_no_final_commit_index_if_a_follower_may_have_committed_more(ending: str) -> None:
-    """A recovery from the leader's log would leave out the entries after that index."""
-    async with Cluster(3, clock=True, storage=Disk, election_ticks=10) as cluster:
-        leader, _ = await forward_without_acknowledgements(cluster)
-        saves: list[list[Entry]] = []
-        disk_of(leader).before_save = saves.append
-        if ending == "stop":
-            leader.node._unsaved = disk_of(leader).state
-            await cluster.stop(ident(leader))
-        else:
-            while leader.node.status().role is Role.LEADER:
-                await cluster.tick()
-        assert saves == []
-
-
 async def test_vote_is_sent_only_after_it_is_saved() -> None:
     async with Cluster(3, clock=True, hold=True, storage=Disk, election_ticks=10) as cluster:
         await turns()

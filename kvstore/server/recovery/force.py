@@ -1,7 +1,7 @@
 """--force-new-cluster: makes a stopped member the only one of its cluster, within its own data directory.
 
 As in etcd, the ids of the cluster and the member stay, and all other members are removed. Unlike in etcd, the member
-takes the peer URLs of its settings, and keeps the last entries if they may have been acknowledged (rescue.py). If the
+takes the peer URLs of its settings, and keeps the last entries, which may have been acknowledged (rescue.py). If the
 flag was also set at the previous start, the member refuses to remove others, since they may hold the only copies of
 acknowledged writes.
 
@@ -92,7 +92,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
     async with opened(folders.state(index)) as store:
         await replay(store, [tail.entries])
         before, own = ClusterTable(store).members(), _own_member(config, identity, store)
-        if before == [own] and not (tail.entries or tail.abandoned):
+        if before == [own] and not tail.entries:
             return  # Nothing would change. The next start removes the unused copy of the store.
         if len(before) > 1 and (path / FORCED_FILE).exists():
             raise BootstrapError(
@@ -111,7 +111,6 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         "forced a new cluster of this member alone; remove --force-new-cluster before you add members",
         removed=[member.name or f"{member.id:x}" for member in before if member.id != own.id],
         peer_urls=list(own.peer_urls),
-        dropped_entries=tail.abandoned,
     )
 
 

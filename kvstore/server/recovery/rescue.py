@@ -4,16 +4,15 @@ The store is copied and checked. Then the entries that it lacks are replayed, as
 
 The commit index in a log always lags: a follower learns it after the client has its response, and every member saves it
 only with the next entry. So the last entries are replayed even if they are not marked as committed, just as this member
-would commit them if it won an election. The exception is a leader that has stepped down for lack of a quorum. Such a
-leader has saved its final commit index, and no later entry was acknowledged. It saves that index only if no follower
-can have committed more (raft/core/follower_commit.py).
+would commit them if it won an election. That also holds for a leader that has lost its quorum, since a follower or the
+next leader may have committed its entries.
 """
 
 import fcntl
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import count, takewhile
 from pathlib import Path
 from typing import Final
@@ -23,14 +22,7 @@ from kvstore.common.times import shown_ns
 from kvstore.debug.directory import NotThere, state_directory
 from kvstore.mvcc.history.records import last_time
 from kvstore.mvcc.store import MvccStore, StoreCorrupt
-from kvstore.server.data.directory import (
-    LOCK_FILE,
-    LOG_DIRECTORY,
-    LOST_ENTRIES_FILE,
-    MEMBER_FILE,
-    BootstrapError,
-    read_identity,
-)
+from kvstore.server.data.directory import LOCK_FILE, LOG_DIRECTORY, LOST_ENTRIES_FILE, MEMBER_FILE
 from kvstore.server.data.folders import CURRENT_FILE
 from kvstore.server.data.repair import is_marked_corrupt
 from kvstore.server.data.restore import RestoreError
@@ -51,7 +43,6 @@ class LogTail:
 
     entries: list[Entry] = field(default_factory=list)  # all entries that may have been acknowledged
     commit: int = 0  # the last index that is known to be committed
-    abandoned: int = 0  # number of later entries that this member wrote as the leader but never committed
     problems: list[str] = field(default_factory=list)
 
 
@@ -136,8 +127,6 @@ async def _catch_up(path: Path, store: MvccStore, before: int) -> list[str]:
     ]
     if replayed < len(tail.entries):
         notes.append(f"left out entries {before} to {tail.entries[-1].index}, as --before-index says")
-    elif tail.abandoned:
-        notes.append(f"left out entries {last + 1} to {last + tail.abandoned}, which this leader could not commit")
     if last > tail.commit and len(configuration_of(store)[0].members()) > 1:
         notes.append(
             f"the entries from {tail.commit + 1} on are not marked as committed, but were kept because they may have "
@@ -164,10 +153,7 @@ def read_tail(path: Path, store: MvccStore) -> LogTail:
     # Stop at an entry of an older term: after a snapshot, the log may still hold entries that the cluster replaced.
     term = entries[-1].term if entries else store.applied_term
     rest = list(takewhile(lambda entry: entry.term >= term, _run(pending, tail.commit + 1)))
-    if _ends_with_step_down(path, image) and all(entry.term == image.hard_state.term for entry in rest):
-        tail.abandoned = len(rest)
-    else:
-        entries += rest
+    entries += rest
     if not image.segments:
         tail.problems.append(f"{image.path} has no readable segment")
     elif image.last_index < store.applied_index:
@@ -197,22 +183,6 @@ def _sort_entries(image: LogImage, after: int) -> tuple[dict[int, Entry], dict[i
         for index in list(takewhile(commit.__ge__, pending)):
             committed[index] = pending.pop(index)
     return committed, pending
-
-
-def _ends_with_step_down(path: Path, image: LogImage) -> bool:
-    """Whether the log ends like that of a leader that stepped down.
-
-    Such a member has voted for itself, and has saved a commit index after its last entry.
-    """
-    try:
-        identity = read_identity(path)
-    except BootstrapError:
-        return False
-    if identity is None or image.problems or image.hard_state.vote != identity.member_id:
-        return False
-    records = replace(image, segments=image.segments[-1:]).records()
-    kinds = [record.type for record in records if record.type is not RecordType.COMPACT]
-    return kinds[-1] is RecordType.STATE
 
 
 def _run(entries: dict[int, Entry], first: int) -> list[Entry]:

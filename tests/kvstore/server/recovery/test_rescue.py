@@ -84,19 +84,30 @@ def test_restore_replays_the_log_and_leaves_the_source_unchanged(source: Path, t
     assert files_of(source) == before
 
 
-def test_uncommitted_entries_are_restored_unless_the_source_was_their_leader(source: Path, tmp_path: Path) -> None:
+def test_entries_that_are_not_marked_as_committed_are_restored(source: Path, tmp_path: Path) -> None:
     first = append(source, put("sure", 1), put("unsure", 2), committed=1)
     done = restore(tmp_path, source)
     assert done.keys() == [*first_keys(20), "sure", "unsure"]
     assert f"the entries from {first + 1} on are not marked as committed" in done.said
     assert "writes that only other members had received are missing" in done.said
-    for vote, kept in ((8, ["sure", "unsure"]), (read_identity(source).member_id, ["sure"])):
-        storage = SegmentedStorage(source / "log")
-        storage.save(HardState(storage.load().hard_state.term, vote, first), [], True)
-        storage.close()
-        done = restore(tmp_path, source)
-        assert done.keys() == [*first_keys(20), *kept]
-    assert f"left out entries {first + 1} to {first + 1}, which this leader could not commit" in done.said
+
+
+@pytest.mark.parametrize("is_torn", [False, True])
+def test_last_entries_of_a_leader_are_kept_even_if_a_commit_index_follows_them(
+    source: Path, tmp_path: Path, is_torn: bool
+) -> None:
+    """A follower, or the next leader, may have committed and acknowledged them."""
+    first = append(source, put("sure", 1), put("unsure", 2), committed=0)
+    storage = SegmentedStorage(source / "log")
+    state = HardState(storage.load().hard_state.term, read_identity(source).member_id, first)
+    storage.save(state, [Entry(first + 2, state.term, put("torn", 3))] * is_torn, True)
+    storage.close()
+    if is_torn:
+        *_, record = read_log(source / "log").records()
+        flip_byte(record.path, record.offset)
+    assert restore(tmp_path, source).keys() == [*first_keys(20), "sure", "unsure"]
+    with running(source, force_new_cluster="true") as client:
+        assert [kv.key.decode() for kv in client.get("", prefix=True).kvs] == [*first_keys(20), "sure", "unsure"]
 
 
 def test_before_index_flag_leaves_out_an_entry_that_cannot_be_applied(source: Path, tmp_path: Path) -> None:
