@@ -4,7 +4,9 @@ python replicated_sqlite.py DIRECTORY ADDRESS [PEER...] [--join ADDRESS]
 """
 
 import argparse
+import functools
 import hashlib
+import itertools
 import sqlite3
 import sys
 from contextlib import closing
@@ -19,6 +21,11 @@ UNREPEATABLE = {
 }
 # These statements reach beyond the replicated database, or would end the command's transaction.
 FORBIDDEN = {sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_PRAGMA, sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_SAVEPOINT}
+# These pragmas are harmless. SQLite runs the first three itself, for full-text tables, R*Trees and ALTER TABLE.
+PRAGMAS = {
+    *("page_size", "data_version", "quick_check", "user_version", "defer_foreign_keys", "foreign_key_check"),
+    *("table_info", "table_xinfo", "index_list", "index_info", "index_xinfo", "foreign_key_list"),
+}
 STEPS_MAX = 10_000_000  # an endless query would stall every member, again after each restart
 
 
@@ -47,7 +54,9 @@ class Database(State):
 
     def query(self, sql, parameters):
         self.db.set_authorizer(authorize)
-        self.db.set_progress_handler(lambda: True, STEPS_MAX)
+        # Count the calls, since a full-text table keeps statements of its own, whose steps add up from query to query.
+        calls = itertools.count(1)
+        self.db.set_progress_handler(lambda: next(calls) >= 1000, STEPS_MAX // 1000)
         try:
             with closing(self.db.execute(sql, parameters)) as rows:
                 return [[value.hex() if isinstance(value, bytes) else value for value in row] for row in rows]
@@ -62,13 +71,29 @@ class Database(State):
         self.db.deserialize(dump)
 
     def digest(self):
-        """Compare the content, because equal databases may have different pages."""
-        return hashlib.sha256("\n".join(self.db.iterdump()).encode()).digest()
+        return functools.partial(hash_content, self.dump())  # the member calls this in a thread
+
+
+def hash_content(dump):
+    """Hash the rows and the schema, because equal databases may have different pages."""
+    with closing(sqlite3.connect(":memory:")) as copy:
+        copy.deserialize(dump)
+        copy.text_factory = lambda text: text.decode(errors="replace")
+        # Some virtual tables cannot be listed. Their content is in ordinary tables.
+        copy.executescript("""PRAGMA writable_schema = ON; DELETE FROM sqlite_master WHERE sql LIKE 'CREATE VIRTUAL %';
+            PRAGMA writable_schema = RESET""")
+        digest = hashlib.sha256()
+        for number, line in enumerate(copy.iterdump()):
+            digest.update(b"\n" * (number > 0) + line.encode())
+        return digest.digest()
 
 
 def authorize(action, first, second, database, trigger):
+    if action == sqlite3.SQLITE_PRAGMA and first.lower() in PRAGMAS and database != "temp":
+        return sqlite3.SQLITE_OK
     is_temporary = database == "temp" and action == sqlite3.SQLITE_INSERT  # a dump lacks temporary tables
-    return sqlite3.SQLITE_DENY if action in FORBIDDEN or is_temporary else sqlite3.SQLITE_OK
+    is_local = action == sqlite3.SQLITE_READ and first.lower() == "pragma_data_version"  # it differs between members
+    return sqlite3.SQLITE_DENY if action in FORBIDDEN or is_temporary or is_local else sqlite3.SQLITE_OK
 
 
 def main():

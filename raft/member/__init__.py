@@ -4,6 +4,7 @@ state.py      State, and the encoding of commands, results and dumps
 lifecycle.py  starts the member, runs its background tasks, and stops it
 outbox.py     the commands of local callers, until their results are known
 machine.py    applies each command once, and saves the state at save points
+attributes.py compares and restores a state by attribute, across versions of its class
 directory.py  the member's identity and log on disk
 cluster.py    bootstrap, membership changes by address, and the comparison of digests
 sync.py       SyncMember, the blocking twin
@@ -200,14 +201,16 @@ class Member(Generic[S]):
                         await asyncio.sleep(self._life.tick_seconds)
                     node_id = found
         except TimeoutError:
-            raise self._deadline(f"{method}({address!r}) has not completed, and can be repeated", True) from None
+            raise self._deadline(
+                f"{method}({address!r}) has not completed, and can be repeated", True, address
+            ) from None
 
     async def _catch_up(self) -> None:
         node = (await self._life.ready()).node
         await node.wait_applied(await node.read_index())
         self._life.check()
 
-    def _deadline(self, what: str, outcome_unknown: bool) -> DeadlineExceeded:
+    def _deadline(self, what: str, outcome_unknown: bool, address: str = "") -> DeadlineExceeded:
         cluster = self._life.cluster
         if not cluster.is_running:
             situation = (
@@ -219,8 +222,7 @@ class Member(Generic[S]):
             situation = "this member has not been added yet, which needs `join` or `add`, and a leader that reaches it"
         else:
             situation = f"the leader is {self.leader}" if self.leader else "there is no leader"
-        details = "".join([f"; {address} is unreachable: {why}" for address, why in cluster.unreachable.items()])
-        error = DeadlineExceeded(f"timed out, and {what}: {situation}{details}")
+        error = DeadlineExceeded("; ".join([f"timed out, and {what}: {situation}", *cluster.obstacles(address)]))
         error.outcome_unknown = outcome_unknown
         return error
 

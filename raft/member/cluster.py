@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar, final
 
 from raft.changes import Configurations
 from raft.errors import ChangeRefused, ConfigError, PeerRefused, ProposalDropped, Removed, Stopped
+from raft.member.attributes import Hashes, differences
 from raft.member.directory import Directory
 from raft.member.machine import Machine
 from raft.node import Node
@@ -49,6 +50,17 @@ class Report:
     roster: Roster
     removed: list[NodeId]  # the members whose removal is known to be committed; `roster.removed` may list more
     digests: list[tuple[int, str]]
+    hashes: dict[str, Hashes] = field(default_factory=dict)  # by digest
+    unreachable: dict[str, str] = field(default_factory=dict)  # why the member cannot reach these addresses
+
+
+def contradiction(own: tuple[str, Hashes | None], other: tuple[str, Hashes | None]) -> str:
+    """Return why two states differ, given the digest and the attributes of each, or an empty string if they agree."""
+    if own[0] == other[0]:
+        return ""
+    if own[1] and other[1]:
+        return differences(own[1], other[1])
+    return "`apply` is not deterministic, or an upgrade has changed the dump and `digest` does not hide that"
 
 
 def _parse(kind: type[T], fields: dict[str, Any]) -> T:
@@ -75,6 +87,8 @@ class Cluster:
         self.roster = Roster()  # the newest roster in the local log
         self.is_running = False  # whether `node` has started
         self.unreachable: dict[str, str] = {}  # why each address was unreachable in the last `survey`
+        self._reports: dict[str, Report] = {}  # of the last `survey`
+        self._candidate: dict[str, str] = {}  # the address that this member last tried to add, if it was unreachable
         self._own = directory.identity
         self._directory = directory
         self._machine = machine
@@ -84,6 +98,7 @@ class Cluster:
         self._call_seconds = max(timeout, CALL_SECONDS_MIN)
         self._reported = Roster()  # the newest roster that any member has reported
         self._linked: dict[NodeId, list[str]] = {}
+        self._strangers: set[str] = set()
         self._differing: list[str] = []
         self._diverged_at = 0
         self._seeds = {self._own.address, *peers, join or self._own.address}
@@ -93,11 +108,25 @@ class Cluster:
         return self._addresses().get(self.node.status().leader_id) if self.is_running else None
 
     def _addresses(self) -> dict[NodeId, str]:
-        tables = (self._reported.members, self.roster.removed, self.roster.members)
+        older, newer = sorted([self._reported, self.roster], key=lambda roster: roster.version)
+        tables = (self.roster.removed, older.members, newer.members)
         return {node_id: address for table in tables for address, node_id in table.items()}
+
+    def obstacles(self, address: str) -> list[str]:
+        """Describe what this member cannot reach, and who cannot reach this member or `address`."""
+        return [f"{target} is unreachable: {why}" for target, why in self.unreachable.items()] + [
+            f"{target} is unreachable from {source}: {why}"
+            for source, report in self._reports.items()
+            for target, why in report.unreachable.items()
+            if target in {address, self._own.address} and target not in self.unreachable
+        ]
 
     def on_configuration(self, configurations: Configurations) -> None:
         self.roster = _parse(Roster, json.loads(configurations[-1][2] or b"{}"))
+        own, members = self._own, self.roster.members
+        if [*members.values()] == [own.node_id] and own.address not in members:
+            # A cluster of one has moved. The next change of its members writes the new address into the log.
+            self.roster = Roster(self.roster.version + 1, {own.address: own.node_id}, self.roster.removed)
         self.link()
 
     def link(self) -> None:
@@ -121,9 +150,15 @@ class Cluster:
         if method == "report":
             if cluster_id and not own.cluster_id:
                 self._seeds.add(address)  # the caller's cluster lists us as a member, so do not bootstrap a new one
+            elif cluster_id not in {0, own.cluster_id} and address not in self._strangers:
+                self._strangers.add(address)
+                logger.error("%s is in another cluster that lists %s; has it lost its directory?", address, own.address)
             removed = [*json.loads(self._machine.context).get("removed", {}).values()]
-            digests = self._machine.digests
-            return asdict(Report(own.address, own.node_id, own.cluster_id, self._peers, self.roster, removed, digests))
+            report = Report(
+                own.address, own.node_id, own.cluster_id, self._peers, self.roster, removed, self._machine.digests
+            )
+            report.hashes, report.unreachable = self._machine.hashes, self._candidate | self.unreachable
+            return asdict(report)
         try:
             return self.is_running and cluster_id == own.cluster_id and await self._change(method, address, node_id)
         except (ConfigError, OSError) as error:
@@ -151,6 +186,7 @@ class Cluster:
             self.unreachable[address] = str(error)
             return None
         self.unreachable.pop(address, None)
+        self._candidate.pop(address, None)
         return _parse(Report, fields | {"roster": _parse(Roster, fields["roster"])})
 
     async def survey(self) -> dict[str, Report]:
@@ -163,6 +199,7 @@ class Cluster:
                     reports[address] = report
             self._reported = max([report.roster for report in reports.values()], key=lambda roster: roster.version)
         self.unreachable = {address: why for address, why in self.unreachable.items() if address in asked}
+        self._reports = reports
         if any(own.node_id in report.removed for report in reports.values()):
             raise Removed(f"{own.address} was removed from its cluster; to return, it needs an empty directory")
         if self._reported.members.get(own.address, own.node_id) != own.node_id:
@@ -217,7 +254,12 @@ class Cluster:
         "find" returns the node ID at `address`. "add" and "remove" take one step and return whether the change is done.
         "remove" names the node ID, so that a repeated request cannot remove a new member at the same address.
         """
-        report = await self._report_of(address) if method == "add" and self.leader == self._own.address else None
+        report = None
+        if method == "add" and self.leader == self._own.address:
+            # The caller may give up first, and so cancel this call.
+            self._candidate = {address: self._candidate.get(address, "no response")}
+            if (report := await self._report_of(address)) is None:
+                self._candidate = {address: self.unreachable[address]}
         status, roster = self.node.status(), self.roster
         if status.role is not Role.LEADER or status.pending_change:
             return False
@@ -268,10 +310,15 @@ class Cluster:
         whether a majority agrees on a digest that differs from ours.
         """
         voters = self.node.status().configuration.voters
-        tables = {report.address: dict(report.digests) for report in reports if report.node_id in voters}
+        tables = {
+            report.address: {index: (digest, report.hashes.get(digest)) for index, digest in report.digests}
+            for report in reports
+            if report.node_id in voters
+        }
         for index, own in reversed(self._machine.digests):
             digests = {address: table[index] for address, table in tables.items() if index in table}
-            differing = [address for address, digest in digests.items() if digest != own]
+            causes = {at: contradiction((own, self._machine.hashes.get(own)), other) for at, other in digests.items()}
+            differing = [address for address, cause in causes.items() if cause]
             if differing and differing != self._differing:
                 self._differing = differing
                 logger.error(
@@ -282,9 +329,8 @@ class Cluster:
                 return False
             if differing and 2 * len(differing) >= len(voters):
                 self._diverged_at = max(index, self._diverged_at)
-                self._machine.divergence = (
-                    f"at entry {index}, the state differs from that of {differing}: `apply` is not deterministic"
-                )
+                cause = causes[differing[0]]
+                self._machine.divergence = f"at entry {index}, the state differs from that of {differing}: {cause}"
                 others = [digests[address] for address in differing]
-                return any(2 * others.count(digest) > len(voters) for digest in others)
+                return any(2 * sum(not contradiction(one, other) for other in others) > len(voters) for one in others)
         return False

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final, final
 
-from raft.core.membership import encode_configuration
+from raft.core.membership import decode_configuration, encode_configuration
 from raft.core.ports import Loaded, Rng
 from raft.errors import ConfigError, Corrupt, LostEntries, UnknownFormat
 from raft.storage.file_system import FileSystem
@@ -18,6 +18,7 @@ from raft.storage.small_files import read_file, replace_file
 from raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, NodeId
 
 FORMAT: Final = 1
+_ADVICE: Final = "call remove({!r}) at another member, then `join` with an empty directory"
 
 
 @dataclass
@@ -36,7 +37,7 @@ class Directory:
         """Lock and check the directory. Raises StorageError, LostEntries, ConfigError."""
         self.path = path
         self.files = files
-        self.advice = f"call remove({address!r}) at another member, then `join` with an empty directory"
+        self.advice = _ADVICE.format(address)
         files.make_directory(path)
         self.log = SegmentedStorage(path / "log", segment_bytes=segment_bytes, file_system=files)
         try:
@@ -68,7 +69,13 @@ class Directory:
         if identity.has_lost_entries or (identity.cluster_id and not self.loaded.hard_state.term):
             raise LostEntries(f"{self.path} lacks entries that this member has acknowledged: {self.advice}")
         if identity.cluster_id and identity.address != address:
-            raise ConfigError(f"{self.path} belongs to the member at {identity.address}, not to {address}")
+            changes = self.loaded.configuration_entries
+            configuration = decode_configuration(changes[-1].data)[0] if changes else self.loaded.configuration
+            if [*configuration.members()] != [identity.node_id]:  # other members would look for it at the old address
+                raise ConfigError(
+                    f"{self.path} belongs to the member at {identity.address}, not to {address}; "
+                    f"to move it, {_ADVICE.format(identity.address)}"
+                )
         identity.address = address
 
     def save_identity(self) -> None:

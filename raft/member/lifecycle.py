@@ -160,6 +160,7 @@ class Lifecycle:
                 self._changed.set()
                 for sequence in self.outbox.waiting:
                     self.outbox.resolve(sequence, self.stopped("; the outcome of the command is unknown"))
+                tasks += filter(None, [self.machine.digesting])
                 for task in tasks:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)

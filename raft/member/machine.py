@@ -9,21 +9,22 @@ import json
 import logging
 import zlib
 from collections import OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from hashlib import sha256
 from pathlib import Path
-from typing import Final, final
+from typing import Any, Final, final
 
 from raft.config import MIB
 from raft.core.membership import decode_configuration
 from raft.errors import Diverged, UnknownFormat
+from raft.member.attributes import Attributes, Hashes, hashed
 from raft.member.outbox import BATCH, COMMANDS, SAVE_POINT, Outbox, record, records
 from raft.member.state import State, decode, encode, encode_error
 from raft.runtime import Runtime
 from raft.snapshot import SnapshotReader
 from raft.state_machine import FileStateMachine
 from raft.storage.file_system import FileSystem
-from raft.types import Entry, EntryKind, NodeId
+from raft.types import NO_NODE, Entry, EntryKind, NodeId
 
 logger = logging.getLogger("raft.member")
 
@@ -31,6 +32,8 @@ STATE_BYTES_MAX: Final = 1024 * MIB
 KEYS_MAX: Final = 100_000  # maximum number of idempotency keys to remember; KEYED_BYTES_MAX limits their total size
 KEYED_BYTES_MAX: Final = 32 * MIB
 DIGESTS_MAX: Final = 8
+EXTRAS: Final = b"00 00"  # an earlier release that passes this record on, outdated, writes "0 0"
+NO_EXTRAS: Final = record(0, b"", b"{}")
 SLICE_NS: Final = 10_000_000  # applying yields to the event loop this often, so that heartbeats are not delayed
 
 
@@ -48,13 +51,22 @@ class Machine(FileStateMachine):
     def __init__(self, state: State, outbox: Outbox, path: Path, files: FileSystem, runtime: Runtime) -> None:
         self.sessions: dict[NodeId, Session] = {}  # one for each member, so the table needs no expiry
         self.digests: list[tuple[int, str]] = []  # the index and digest of the latest save points
+        self.hashes: dict[str, Hashes] = {}  # the attributes behind those digests that are of a dump of attributes
+        self.digesting: asyncio.Task[None] | None = None  # runs the function that `State.digest` has returned
+        self.save_error: Exception | None = None  # the latest failure at a save point
+        self.apply_command = state.apply  # `raft_cluster` wraps this
         self.context = "{}"  # the roster (JSON) of the latest applied configuration that is not joint
         self.divergence = ""  # why this member's state cannot be trusted
         self.dump_bytes = 0
         # Maps each idempotency key to a record of the command's CRC, the key and the outcome.
         self._keyed: OrderedDict[bytes, bytes] = OrderedDict()
         self._keyed_bytes = 0
+        # The second lines of the exceptions among those outcomes. They have a budget of their own, because members of
+        # earlier releases lack them, and all members must forget the same keys.
+        self._details: OrderedDict[bytes, bytes] = OrderedDict()
+        self._details_bytes = 0
         self._state = state
+        self._attributes = Attributes(state)
         self._outbox = outbox
         self._runtime = runtime
         super().__init__(path, state_bytes_max=STATE_BYTES_MAX, file_system=files)
@@ -102,7 +114,7 @@ class Machine(FileStateMachine):
     def _run(self, command: bytes) -> tuple[bytes, Exception | None]:
         """Apply a command. Return its encoded outcome, and the exception if it has raised one."""
         try:
-            result = self._state.apply(decode(command))
+            result = self.apply_command(decode(command))
             try:
                 return encode(result), None
             except (TypeError, ValueError) as error:
@@ -116,30 +128,62 @@ class Machine(FileStateMachine):
         if key in self._keyed:
             [(crc, _, outcome)] = records(self._keyed[key])
             if crc != zlib.crc32(command):
-                outcome = encode_error(ValueError(f"the idempotency key {key.decode()!r} was used for another command"))
-            return outcome, None
-        outcome, error = self._run(command)
-        self._keyed[key] = record(zlib.crc32(command), key, outcome)
+                error = ValueError(f"the idempotency key {key.decode()!r} was used for another command")
+                return encode_error(error), None
+            return outcome + self._details.get(key, b""), None
+        outcome, raised = self._run(command)
+        brief = outcome.partition(b"\n")[0] if outcome.startswith(b"e") else outcome
+        if details := outcome[len(brief) :]:
+            self._details[key] = details
+            self._details_bytes += len(details)
+        self._keyed[key] = record(zlib.crc32(command), key, brief)
         self._keyed_bytes += len(self._keyed[key])
         while len(self._keyed) > KEYS_MAX or (self._keyed_bytes > KEYED_BYTES_MAX and len(self._keyed) > 1):
-            self._keyed_bytes -= len(self._keyed.popitem(last=False)[1])
-        return outcome, error
+            oldest, forgotten = self._keyed.popitem(last=False)
+            self._keyed_bytes -= len(forgotten)
+            self._details_bytes -= len(self._details.pop(oldest, b""))
+        while self._details_bytes > KEYED_BYTES_MAX:
+            self._details_bytes -= len(self._details.popitem(last=False)[1])
+        return outcome, raised
 
     # Save points and snapshots
 
     async def _save_point(self) -> None:
         """Hash and save the state. Every member does so at the same index, so the digests must be equal."""
         self.save_point_index = self._applied
+        if self.digesting is not None:
+            await self.digesting
         try:
-            dump, digest = encode(self._state.dump()), self._state.digest()
-            hashed = dump if digest is None else encode(digest)
-        except Exception:  # nothing is lost, since the log is kept
+            dump, compute, is_slow = self.capture()
+        except Exception as error:  # nothing is lost, since the log is kept
             logger.exception("the state cannot be saved, so the log grows and no member can catch up by a snapshot")
+            self.save_error = error
             return
-        hexdigest = await self._runtime.run_aside(lambda: sha256(hashed).hexdigest()[:32])
-        self.digests = [*self.digests, (self._applied, hexdigest)][-DIGESTS_MAX:]
+        if not is_slow:
+            await self._add_digest(self._applied, compute)
         await self._runtime.run_aside(self._store, self._with_sessions(dump))
         self.saved_index = self._applied
+        if is_slow:
+            self.digesting = asyncio.create_task(self._add_digest(self._applied, compute))
+
+    def capture(self) -> tuple[bytes, Callable[[], tuple[str, Hashes]], bool]:
+        """Return the dump, a function that hashes the present state, and whether that function runs the user's code."""
+        (dump, parts), digest = self._attributes.dump(), self._state.digest()
+        if callable(digest):
+            return dump, lambda: (hashed(encode(digest())), {}), True
+        data, parts = (dump, parts) if digest is None else (encode(digest), None)
+        return dump, lambda: (hashed(data), {} if parts is None else self._attributes.hashes(parts)), False
+
+    async def _add_digest(self, index: int, compute: Callable[[], tuple[str, Hashes]]) -> None:
+        try:
+            digest, hashes = await self._runtime.run_aside(compute)
+        except Exception as error:
+            logger.exception("the digest has failed, so the members cannot compare their states")
+            self.save_error = error
+            return
+        self.digests = sorted((dict(self.digests) | {index: digest}).items())[-DIGESTS_MAX:]
+        known = self.hashes | {digest: hashes}
+        self.hashes = {one: known[one] for _, one in self.digests if known.get(one)}
 
     async def take_snapshot(self) -> SnapshotReader:
         if self.divergence:
@@ -156,6 +200,10 @@ class Machine(FileStateMachine):
         for node_id, session in self.sessions.items():
             outcomes = b"".join([record(sequence, b"", outcome) for sequence, outcome in session.outcomes.items()])
             parts.append(record(node_id, b"%d %d" % (session.number, session.floor), outcomes))
+        # Earlier releases take the last record for the session of a member that does not exist, and so ignore it.
+        tables = json.dumps({"hashes": self.hashes, "layout": self._attributes.layout()}).encode()
+        extras = [record(0, b"", tables), *[record(1, key, details) for key, details in self._details.items()]]
+        parts.append(record(NO_NODE, EXTRAS, b"".join(extras)))
         self.dump_bytes = sum(map(len, parts))
         return b"".join(parts)
 
@@ -164,7 +212,12 @@ class Machine(FileStateMachine):
         self.context, self.digests = json.loads(tables)
         self._keyed = OrderedDict({key: record(crc, key, outcome) for crc, key, outcome in records(keyed)})
         self._keyed_bytes = len(keyed)
-        self._state.restore(decode(dump))
+        (_, _, extras), *details = records(sessions.pop()[2] if sessions and sessions[-1][1] == EXTRAS else NO_EXTRAS)
+        self._details = OrderedDict({key: one for _, key, one in details})
+        self._details_bytes = sum(map(len, self._details.values()))
+        found: dict[str, Any] = json.loads(extras)
+        self.hashes = found.get("hashes", {})
+        self._attributes.restore(decode(dump), found.get("layout"))
         self.sessions = {}
         for node_id, numbers, outcomes in sessions:
             number, floor = map(int, numbers.split())

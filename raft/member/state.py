@@ -4,8 +4,10 @@ import json
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import MutableMapping, MutableSequence, MutableSet
+from contextlib import suppress
 from typing import Any, Final
 
+from raft.error_records import VALUE_LENGTH_MAX, dump_error, restore_error
 from raft.errors import RaftError
 
 _to_json: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
@@ -35,7 +37,10 @@ class State(ABC):
         vars(self).update(dump)
 
     def digest(self) -> Any:
-        """Return bytes or JSON to compare instead of the dump. Override this if equal states can dump differently."""
+        """Return bytes or JSON to compare instead of the dump. Override this if equal states can dump differently.
+
+        If that takes long, return a function that computes it from a copy. It runs in a thread, while commands go on.
+        """
         return None
 
 
@@ -65,18 +70,24 @@ def decode(data: bytes) -> Any:
 
 
 def encode_error(error: Exception) -> bytes:
+    """Encode the class and `args` on one line, which is all that earlier releases read, and the details on a second."""
     name = [type(error).__module__, type(error).__qualname__]
-    try:
-        return (
-            b"e" + _to_json([*name, [a if isinstance(a, str | int | None) else repr(a) for a in error.args]]).encode()
-        )
-    except Exception:  # applying must not fail, whatever the arguments are
-        return b"e" + _to_json([*name, []]).encode()
+    brief, details = _to_json([*name, []]), b""
+    with suppress(Exception):  # applying must not fail, whatever the exception holds
+        brief = _to_json([*name, [a if isinstance(a, str | int | None) else repr(a) for a in error.args]])
+        details = b"\n" + dump_error(error)
+    return b"e" + brief.encode() + details
 
 
 def decode_error(data: bytes) -> Exception:
-    """Rebuild an exception from its class and `args`. This imports no module and calls no `__init__`."""
+    """Rebuild an exception. This imports no module and calls no `__init__`."""
     module, name, args = decode(data)
+    if details := data.partition(b"\n")[2]:
+        error = restore_error(details, RaftError)
+        # In place of arguments that are too long or not JSON, the details have the beginning of the message.
+        if type(error) is not RaftError and len(error.args) == 1 and (args[1:] or len(str(args)) > VALUE_LENGTH_MAX):
+            error.args = tuple(args)
+        return error
     kind: Any = sys.modules.get(module)
     for part in name.split("."):
         kind = getattr(kind, part, None)

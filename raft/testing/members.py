@@ -4,11 +4,17 @@ Time passes only while a method waits, and takes no real time. The same seed giv
 """
 
 import asyncio
+import functools
+import itertools
+import sys
 from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
+from types import FrameType
 from typing import Any, Final, Generic, final
 
+from raft.errors import Diverged
 from raft.member import Environment, Member, S, T
+from raft.member.cluster import contradiction
 from raft.messages import Message
 from raft.runtime import Runtime, SeededRng
 from raft.snapshot import PIECE_BYTES, SnapshotFailed, SnapshotHeader, SnapshotReader, SnapshotReceiver, pieces
@@ -19,12 +25,19 @@ from raft.types import NodeId
 
 SEGMENT_BYTES: Final = 512  # small enough that a member two save points behind needs a snapshot
 RUN_SECONDS_MAX: Final = 600  # `run` fails after this much simulated time, instead of hanging
+CLOCKS: Final = {"time", "time_ns", "datetime.now", "datetime.utcnow", "datetime.today", "date.today"}
+LOGGERS: Final = {"logging", "structlog", "loguru", "opentelemetry", "prometheus_client", "sentry_sdk"}
 
 
 class SimulatedCluster(Generic[S]):
-    """Starts `size` members, at "node1:7000" and so on. `options` are passed to each Member."""
+    """Starts `size` members, at "node1:7000" and so on. `options` are passed to each Member.
 
-    def __init__(self, new_state: Callable[[], S], size: int = 3, *, seed: int = 0, **options: Any) -> None:
+    Unless `check` is false, `close` fails if `apply` has read the clock, or if the states differ or cannot be saved.
+    """
+
+    def __init__(
+        self, new_state: Callable[[], S], size: int = 3, *, seed: int = 0, check: bool = True, **options: Any
+    ) -> None:
         self.addresses = [f"node{number}:7000" for number in range(1, size + 1)]
         self.members: dict[str, Member[S]] = {}  # the latest member at each address, unless it was killed
         self.loss = 0.0  # the share of Raft messages that is lost
@@ -36,6 +49,8 @@ class SimulatedCluster(Generic[S]):
         self._is_one_way = False
         self._new_state = new_state
         self._options = options
+        self._checks = check
+        self._mistake: Exception | None = None
         self._disks: dict[str, SimFileSystem] = {}
         for address in self.addresses:
             self.start(address)
@@ -89,6 +104,9 @@ class SimulatedCluster(Generic[S]):
         member = Member(self._new_state(), Path("/data"), address, environment=environment, **options)
         await self.at(address, member.start())
         self.members[address] = member
+        if self._checks:
+            machine = member._life.machine
+            machine.apply_command = functools.partial(self._apply, machine.apply_command)
 
     async def at(self, address: str, work: Coroutine[Any, Any, T], caller: str = "") -> T:
         """Run a coroutine in a member's process, which a test may pause. Raises ConnectionError if it is killed."""
@@ -106,7 +124,8 @@ class SimulatedCluster(Generic[S]):
 
     def kill(self, address: str, *, lose_disk: bool = False) -> None:
         """Cut the power of a member's machine. Writes that were not synced are lost or torn."""
-        self.members.pop(address, None)
+        if member := self.members.pop(address, None):
+            self._mistake = self._mistake or member._life.machine.save_error
         self.listeners.pop(address, None)
         if address in self.processes:
             self.processes[address].kill()
@@ -130,7 +149,15 @@ class SimulatedCluster(Generic[S]):
             process.resume()
 
     def close(self) -> None:
-        """End the simulation. Raises the first exception that has escaped from a task or callback."""
+        """End the simulation. Raises the first exception that has escaped from a task or callback, or from a check."""
+        try:
+            if self._checks:
+                self._checks = False
+                self._check_states()
+        finally:
+            self._bury()
+
+    def _bury(self) -> None:
         errors = [error.get("exception") or RuntimeError(error["message"]) for _, error in self.loop.errors]
         asyncio._set_running_loop(self.loop)  # `finally` blocks may need the loop while their coroutines are closed
         try:
@@ -139,6 +166,39 @@ class SimulatedCluster(Generic[S]):
             asyncio._set_running_loop(None)
         if errors:
             raise errors[0]
+
+    # Checks of the State
+
+    def _apply(self, apply: Callable[[Any], Any], command: Any) -> Any:
+        """Watch for the clock, because all members run within moments here, and could read the same second or day."""
+
+        def watch(frame: FrameType, event: str, function: Any) -> None:
+            is_clock = event == "c_call" and function.__qualname__ in CLOCKS
+            if is_clock and frame.f_globals.get("__name__", "").partition(".")[0] not in LOGGERS:
+                where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+                self._mistake = Diverged(f"`apply` reads the clock at {where}; put the time into the command")
+
+        if sys.getprofile() is not None:
+            return apply(command)
+        sys.setprofile(watch)
+        try:
+            return apply(command)
+        finally:
+            sys.setprofile(None)
+
+    def _check_states(self) -> None:
+        self.sleep(0.5)  # lets the followers apply the last command
+        machines = {address: member._life.machine for address, member in self.members.items()}
+        for error in filter(None, [self._mistake, *[machine.save_error for machine in machines.values()]]):
+            raise error
+        digests = {address: machine.capture()[1]() for address, machine in machines.items()}
+        for one, other in itertools.permutations(machines, 2):
+            logs = {
+                (self.members[at]._life.directory.identity.cluster_id, machines[at].applied_index)
+                for at in (one, other)
+            }
+            if len(logs) == 1 and (cause := contradiction(digests[one], digests[other])):
+                raise Diverged(f"the state of {one} differs from that of {other}: {cause}")
 
     # The network
 

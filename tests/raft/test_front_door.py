@@ -7,12 +7,14 @@ import itertools
 import runpy
 import sqlite3
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 import raft
 from raft import ChangeRefused, ConfigError, DeadlineExceeded, Diverged, Member, NotLeader, PeerRefused, State
 from raft.member import machine, outbox
+from raft.member.state import decode_error, encode_error
 
 A, B, C, D = (f"node{number}:7000" for number in (1, 2, 3, 4))
 
@@ -20,6 +22,7 @@ A, B, C, D = (f"node{number}:7000" for number in (1, 2, 3, 4))
 class Overdrawn(Exception):
     def __init__(self, *, missing):
         super().__init__("overdrawn", missing)
+        self.missing = missing
 
 
 class Account(State):
@@ -87,6 +90,30 @@ def test_member_that_catches_up_by_a_snapshot_gets_the_outcome_of_its_command(ra
         assert call.result() == cluster.read(follower, balance) == 7
     else:
         assert (type(call.exception()), call.exception().args) == (Overdrawn, ("overdrawn", 7))
+        assert call.exception().missing == 7
+
+
+def test_replayed_exception_keeps_its_attributes_across_restarts_within_a_budget(raft_cluster, monkeypatch):
+    monkeypatch.setattr(machine, "KEYED_BYTES_MAX", 500)
+    cluster = raft_cluster(Account, size=1, checkpoint_seconds=1)
+
+    def refusal(amount):
+        with pytest.raises(Overdrawn) as raised:
+            cluster.execute(A, amount, idempotency_key=amount)
+        return raised.value
+
+    for amount in (-1, -2, -3):
+        refusal(amount)
+    cluster.execute(A, 10)
+    cluster.sleep(3)
+    cluster.start(A)
+    assert vars(refusal(-3)) == {"missing": 3}
+    assert (vars(refusal(-1)), refusal(-1).args) == ({}, ("overdrawn", 1))
+
+
+@pytest.mark.parametrize("args", [(1.5, [2]), ("x" * 20_000,), ("set", {1})], ids=["json", "long", "other"])
+def test_replayed_exception_keeps_its_arguments(args):
+    assert decode_error(encode_error(ValueError(*args))).args == tuple("{1}" if one == {1} else one for one in args)
 
 
 def test_deadline_says_whether_the_outcome_is_unknown(raft_cluster):
@@ -170,6 +197,52 @@ def test_initial_member_that_lost_its_disk_is_refused_by_members_that_joined_lat
     cluster.kill(A, lose_disk=True)
     cluster.start(A)
     assert isinstance(stop_cause(cluster, A), PeerRefused)
+
+
+def test_member_that_has_begun_a_second_cluster_logs_an_error_when_the_first_reaches_it(raft_cluster, caplog):
+    cluster = raft_cluster(Account, size=1)
+    cluster.start(B, join=A)
+    cluster.execute(B, 1)
+    cluster.kill(A, lose_disk=True)
+    cluster.partition([A])
+    cluster.start(A)
+    assert (cluster.execute(A, 5), "another cluster" in caplog.text) == (5, False)
+    cluster.heal()
+    cluster.sleep(3)
+    assert f"{B} is in another cluster that lists {A}" in caplog.text
+
+
+def test_address_that_only_the_leader_fails_to_reach_is_named_at_every_member(raft_cluster):
+    cluster = raft_cluster(Account)
+    leader, follower = cluster.leader(), follower_of(cluster)
+    with pytest.raises(DeadlineExceeded, match=f"{D} is unreachable from {leader}: no route"):
+        cluster.run(cluster.members[follower].add(D, timeout=3))
+    cluster.start(D, join=follower)
+    cluster.listeners[D].respond = mock.AsyncMock(side_effect=ConnectionError)  # a firewall lets only its own calls out
+    with pytest.raises(DeadlineExceeded, match=f"not been added.*{D} is unreachable from {leader}"):
+        cluster.read(D, balance, timeout=3)
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_cluster_of_one_moves_and_grows_at_its_new_address(raft_cluster, is_compacted):
+    cluster = raft_cluster(Account, size=1, checkpoint_seconds=1 if is_compacted else 1000)
+    for _ in range(20):
+        cluster.execute(A, 1)
+        cluster.sleep(0.3)
+
+    def move(old, new):
+        cluster.kill(old)
+        cluster._disks[new] = cluster._disks.pop(old)
+        cluster.start(new, peers=[])
+
+    for old, new in ((A, D), (D, B)):
+        move(old, new)
+        assert (cluster.leader(), cluster.members[new].members, cluster.read(new, balance)) == (new, [new], 20)
+    cluster.start(A, join=B)
+    cluster.run(cluster.members[A].add(A))
+    assert (cluster.execute(A, 1), cluster.members[A].members) == (21, [A, B])
+    with pytest.raises(ConfigError, match=rf"belongs to the member at {B}.*remove\('{B}'\)"):
+        move(B, C)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -326,7 +399,7 @@ def drifting(errors):
 
 
 def test_member_with_a_different_state_keeps_refusing_calls(raft_cluster, caplog):
-    cluster = raft_cluster(drifting(iter([1, 0, 0, 1])))
+    cluster = raft_cluster(drifting(iter([1, 0, 0, 1])), check=False)
     for amount in (1, 7):
         cluster.execute(B, amount)
         cluster.sleep(15)
@@ -358,7 +431,7 @@ def test_state_that_does_not_survive_json_is_reported_and_the_log_is_kept(raft_c
         def apply(self, key):
             self.rows = {key: True}
 
-    cluster = raft_cluster(Table, size=1, checkpoint_seconds=1)
+    cluster = raft_cluster(Table, size=1, checkpoint_seconds=1, check=False)
     for _ in range(4):
         cluster.execute(A, 1)
         cluster.sleep(2)
@@ -399,6 +472,53 @@ def test_sqlite_example_has_atomic_and_deterministic_transactions(raft_cluster):
     cluster.execute(B, [[insert, [2]]])
     cluster.sleep(5)
     assert [cluster.read(at, lambda db: db.select("select n from t")) for at in (A, B, C)] == [[[1], [2]]] * 3
+
+
+def test_sqlite_example_replicates_full_text_tables_and_schema_changes(raft_cluster):
+    example = runpy.run_path(str(Path(raft.__file__).parents[1] / "examples/sqlite/replicated_sqlite.py"))
+    cluster = raft_cluster(example["Database"], checkpoint_seconds=1)
+    tables = {"a": "fts4(body)", "b": "fts5(body)", "c": "fts4(body, content='')"}
+    schema = [f"create virtual table {name} using {module}" for name, module in tables.items()]
+    schema += ["create table t (n)", "alter table t add column m check (m > 0)", "pragma user_version = 2"]
+    cluster.execute(A, [[sql, []] for sql in schema])
+    cluster.sleep(3)
+    cluster.start(C)
+    text = " ".join(f"word{number}" for number in range(400))
+    cluster.execute(A, [[f"insert into {name} (rowid, body) values (1, ?)", [text]] for name in tables])
+    cluster.sleep(3)
+    for name in tables:
+        query = f"select rowid from {name} where {name} match 'word7'"
+        assert cluster.read(C, lambda database, query=query: database.select(query)) == [[1]]
+    for sql in ("pragma foreign_keys = off", "select * from pragma_data_version"):
+        with pytest.raises(sqlite3.DatabaseError):
+            cluster.execute(A, [[sql, []]])
+
+
+def test_digest_that_is_a_function_is_compared_and_does_not_hold_up_commands(raft_cluster):
+    events = []
+
+    def new(errors=iter([1, 0, 0])):  # noqa: B008
+        state = drifting(errors)()
+        type(state).digest = lambda self: lambda copy=self.balance: events.append("hashed") or copy
+        return state
+
+    cluster = raft_cluster(new, check=False, checkpoint_seconds=20)
+    cluster.execute(B, 7)
+    runtime = cluster.members[B]._life.machine._runtime
+    run_aside, resumed = runtime.run_aside, asyncio.Event()
+
+    async def slowly(function, *arguments):
+        if not arguments:
+            await resumed.wait()
+        return await run_aside(function, *arguments)
+
+    runtime.run_aside = slowly
+    cluster.sleep(25)
+    assert (cluster.execute(B, 1), len(events)) == (8, 2)
+    resumed.set()
+    cluster.sleep(3)
+    with pytest.raises(Diverged):
+        cluster.read(A, balance)
 
 
 def test_stopping_a_member_interrupts_both_holding_and_awaiting_leadership(raft_cluster):

@@ -98,7 +98,5 @@ def use_blocking_members(folder, address, other):
         member.execute(1)
     with pytest.raises(ConfigError, match="create a new state"):
         SyncMember(state, tmp_path / "a", address).start()
-    with pytest.raises(ConfigError, match="belongs to the member at"):
-        SyncMember(Account(), tmp_path / "a", other).start()
-    with SyncMember(Account(), tmp_path / "a", address) as member:
-        assert member.read(balance, timeout=60) == 3
+    with SyncMember(Account(), tmp_path / "a", other) as member:
+        assert (member.read(balance, timeout=60), member.leader) == (3, other)

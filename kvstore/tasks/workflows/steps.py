@@ -25,7 +25,8 @@ from kvstore.tasks.options import task_template
 from kvstore.tasks.signature import Signature
 from kvstore.tasks.workflows.deliveries import Want
 from kvstore.tasks.workflows.dry import Unknown, is_invented
-from kvstore.tasks.workflows.errors import RunStopped, StepFailed, dump_error, load_error
+from kvstore.tasks.workflows.error_records import dump_error
+from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Kind
 from kvstore.tasks.workflows.replay import Operation

@@ -68,7 +68,7 @@ class World:
         self.random = random.Random(outcome.seed)
         size = self.random.choice([3, 3, 5])
         self.cluster = SimulatedCluster(
-            Tokens, size, seed=outcome.seed, checkpoint_seconds=self.random.choice([0.5, 3])
+            Tokens, size, seed=outcome.seed, check=False, checkpoint_seconds=self.random.choice([0.5, 3])
         )
         self.addresses = list(self.cluster.addresses)
         self.positions: dict[int, int] = {}  # by token, as `execute` has returned them

@@ -11,7 +11,8 @@ import pytest
 
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.workflows import StepFailed
-from kvstore.tasks.workflows.errors import dump_error, load_error
+from kvstore.tasks.workflows.error_records import dump_error
+from kvstore.tasks.workflows.errors import load_error
 from kvstore.tasks.workflows.identity import digest
 
 

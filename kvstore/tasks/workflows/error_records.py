@@ -1,0 +1,1 @@
+../../../raft/error_records.py

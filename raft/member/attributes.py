@@ -1,0 +1,81 @@
+"""Compares and restores a State attribute by attribute, so that a new version of its class may add or drop some.
+
+Members of two versions compare only the attributes that both use. A dropped attribute is never deleted from the state,
+because it cannot be told from one that `apply` creates, and because the earlier version may return.
+"""
+
+from hashlib import sha256
+from typing import Any, Final, TypeAlias, final
+
+from raft.errors import ConfigError
+from raft.member.state import State, encode
+
+Hashes: TypeAlias = dict[str, str]  # by attribute; the entry VERSION lists the attributes that the class declares
+VERSION: Final = ""
+UNUSED: Final = ""  # stands for the hash of an attribute that the class does not declare, and no command has changed
+ADDED: Final = "+"  # precedes the hash of an attribute that an upgrade has added, and a command has changed
+
+
+def hashed(data: bytes) -> str:
+    return sha256(data).hexdigest()[:32]
+
+
+@final
+class Attributes:
+    def __init__(self, state: State) -> None:
+        """`state` must be new, so that its attributes are those of `__init__`."""
+        self._state = state
+        self._initial = set(vars(state))
+        defaults = [(name, value) for kind in type(state).__mro__[:-1] for name, value in vars(kind).items()]
+        names = {name for name, value in defaults if not (callable(value) or hasattr(value, "__get__"))}
+        self._declared = self._initial | {name for name in names if not (name.isupper() or name.startswith("__"))}
+        self._restored: Hashes = {}  # the undeclared attributes of the restored dump
+        self._added: dict[str, str | None] = {}  # the attributes that the dump's writer lacked, with their first hashes
+
+    def layout(self) -> dict[str, list[str]]:
+        """Return what `restore` must know beside the dump."""
+        return {"declared": sorted(self._declared), "deleted": sorted(self._initial - vars(self._state).keys())}
+
+    def restore(self, dump: Any, layout: dict[str, list[str]] | None) -> None:
+        """Restore the state. A dump of an earlier release of the library has no `layout`. Raises ConfigError."""
+        state, values = self._state, vars(self._state)
+        if layout is not None and type(state).restore is State.restore:
+            added = self._declared - {*layout["declared"], *dump}
+            dropped = dump.keys() & set(layout["declared"]) - self._declared
+            if dropped and added:
+                raise ConfigError(
+                    f"{type(state).__name__} drops the saved attributes {sorted(dropped)} and adds {sorted(added)}. "
+                    "To rename one, override `restore` to move its value; otherwise deploy the two changes separately"
+                )
+            for name in (values.keys() - self._initial - dump.keys()) | (values.keys() & layout["deleted"]):
+                del values[name]
+            self._added |= {name: hashed(encode(values[name])) if name in values else None for name in added}
+        state.restore(dump)
+        names = values.keys() & dump.keys() - self._declared if isinstance(dump, dict) else ()
+        self._restored = {name: hashed(encode(dump[name])) for name in names}
+
+    def dump(self) -> tuple[bytes, dict[str, bytes] | None]:
+        """Return the encoded dump, and the encoding of each attribute if the dump consists of attributes."""
+        dump = self._state.dump()
+        if type(dump) is not dict or not dump.keys() <= vars(self._state).keys():
+            return encode(dump), None
+        parts = {name: encode({name: value})[2:-1] for name, value in dump.items()}
+        return b"j{%b}" % b",".join(parts.values()), parts
+
+    def hashes(self, parts: dict[str, bytes]) -> Hashes:
+        found = {VERSION: " ".join(sorted(self._declared))}
+        for name, part in parts.items():
+            one = hashed(b"j" + part[len(encode(name)) :])
+            is_new = self._added.get(name, one) != one
+            found[name] = UNUSED if self._restored.get(name) == one else ADDED * is_new + one
+        return found
+
+
+def differences(own: Hashes, other: Hashes) -> str:
+    """Return why two members' attributes contradict each other, or an empty string if they do not."""
+    if early := [name for name in own if own[name].startswith(ADDED) and name not in other]:
+        return f"commands change the new attributes {early}, which must wait until every member has them"
+    names = own.keys() | other.keys() if own[VERSION] == other[VERSION] else own.keys() & other.keys()
+    pairs = {name: {one.get(name, "absent").removeprefix(ADDED) for one in (own, other)} for name in names - {VERSION}}
+    differing = sorted(name for name, pair in pairs.items() if len(pair) > 1 and UNUSED not in pair)
+    return f"`apply` is not deterministic, or an upgrade has changed its effect on {differing}" if differing else ""

@@ -1,0 +1,139 @@
+"""Upgrades of a State's class, and the mistakes in a State that `raft_cluster` finds."""
+
+import datetime
+import itertools
+import logging
+import time
+from contextlib import closing
+
+import pytest
+
+from raft import ConfigError, Diverged, State
+from raft.testing.members import SimulatedCluster
+
+A, B, C = (f"node{number}:7000" for number in (1, 2, 3))
+
+
+class Seats(State):
+    def __init__(self):
+        self.seats = []
+
+    def apply(self, seat):
+        self.seats.append(seat)
+
+
+class Waiting(Seats):
+    def __init__(self):
+        self.waiting = []
+        super().__init__()
+
+    def apply(self, seat):
+        (self.waiting if seat == "wait" else self.seats).append(seat)
+
+
+class Counted(Seats):
+    count = 0
+
+    def apply(self, seat):
+        super().apply(seat)
+        self.count += 1
+
+
+class Renamed(State):
+    def __init__(self):
+        self.places = []
+
+    def apply(self, seat):
+        self.places.append(seat)
+
+
+class Migrated(Renamed):
+    def restore(self, dump):
+        self.places = dump.get("places", dump.get("seats"))
+
+
+@pytest.fixture
+def deploy(raft_cluster):
+    """A function that restarts members with a class, and executes and saves a command after each restart."""
+    kinds, clusters = [], []
+
+    def deploy(kind, addresses=(A, B, C)):
+        kinds.append(kind)
+        if not clusters:
+            clusters.append(raft_cluster(lambda: kinds[-1](), checkpoint_seconds=1, check=False))  # noqa: PLW0108
+        [cluster] = clusters
+        for address in addresses:
+            cluster.start(address)
+            cluster.execute(B, "seat")
+            cluster.sleep(3)
+        return cluster
+
+    return deploy
+
+
+@pytest.mark.parametrize("kinds", [(Seats, Waiting, Seats, Waiting), (Counted, Seats, Waiting)], ids=["add", "drop"])
+def test_rolling_upgrade_adds_or_drops_an_attribute(deploy, kinds, caplog):
+    for kind in kinds:
+        cluster = deploy(kind)
+    cluster.execute(A, "wait")
+    cluster.sleep(3)
+    found = [cluster.read(address, lambda state: (len(state.seats), state.waiting)) for address in (A, B, C)]
+    assert (found, "differs" in caplog.text) == ([(3 * len(kinds), ["wait"])] * 3, False)
+
+
+def test_upgrade_whose_new_attribute_old_commands_change_fails_at_its_first_member(deploy):
+    deploy(Seats)
+    cluster = deploy(Counted, [A])
+    with pytest.raises(Diverged, match=r"new attributes \['count'\]"):
+        cluster.read(A, vars)
+    assert cluster.read(B, lambda state: len(state.seats)) == 4
+    deploy(Seats, [A])
+    assert cluster.read(A, lambda state: len(state.seats)) == 5
+
+
+def test_renamed_attribute_is_refused_unless_restore_moves_it(deploy):
+    deploy(Seats)
+    with pytest.raises(ConfigError, match=r"drops the saved attributes \['seats'\] and adds \['places'\]"):
+        deploy(Renamed, [A])
+    assert deploy(Migrated).read(A, lambda state: len(state.places)) == 6
+
+
+def test_deleted_attribute_stays_deleted(deploy):
+    class Deleting(Waiting):
+        def apply(self, seat):
+            vars(self).pop("waiting", None)
+
+    assert deploy(Deleting).read(C, lambda state: dict(vars(state))) == {"seats": []}
+
+
+def storing(value):
+    return type("Storing", (Seats,), {"apply": lambda self, seat: self.seats.append(value())})
+
+
+def creating_sometimes(turns):
+    return type("Creating", (Seats,), {"apply": lambda self, seat: next(turns) or setattr(self, "flag", True)})
+
+
+@pytest.mark.parametrize(
+    ("kind", "size", "message"),
+    [
+        (storing(lambda: int(time.time()) // 3600), 1, "reads the clock at .*test_state_changes.py"),
+        (storing(lambda: str(datetime.datetime.now(datetime.UTC).date())), 3, "reads the clock"),
+        (storing(itertools.count().__next__), 3, r"not deterministic.*\['seats'\]"),
+        (creating_sometimes(itertools.count()), 3, r"not deterministic.*\['flag'\]"),
+        (storing(lambda: (1, 2)), 1, "cannot restore a tuple in Storing.seats"),
+    ],
+    ids=["hour", "day", "value", "attribute", "tuple"],
+)
+def test_simulated_cluster_fails_for_a_faulty_state(kind, size, message):
+    cluster = SimulatedCluster(kind, size)
+    cluster.execute(cluster.leader(), "seat")
+    with pytest.raises((Diverged, TypeError), match=message):
+        cluster.close()
+
+
+def test_simulated_cluster_accepts_a_state_that_logs_and_a_member_that_lags():
+    with closing(SimulatedCluster(storing(lambda: logging.getLogger("seats").error("booked")))) as cluster:
+        cluster.execute(C, "seat")
+        cluster.partition([C])
+        cluster.execute(A, "seat")
