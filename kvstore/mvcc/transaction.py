@@ -86,7 +86,7 @@ class WriteGroup(Reader):
         # `_hidden` is the range of stale rows from this group's revokes
         self.ended, self._hidden = store.ended, NOWHERE
         self._cluster: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
-        self.tasks: dict[bytes, bytes | None] = {}  # changed rows of tasks; None: deleted
+        self.tasks: dict[bytes, bytes | None] = {}  # changed rows, without `schema.TASK`; None: deleted
         self.has_subscriptions = False  # whether the tasks include a subscription
         self._seen: dict[int, tuple[int, int]] = {}
         self.current_revision = store.current_revision
@@ -585,11 +585,17 @@ class WriteGroup(Reader):
             self.write_receipts(batch)
         self.ttls.write(batch)
         auth_rows = [(schema.AUTH + row, value) for row, value in self.auth.rows.items()]
-        for row, value in (*self._cluster.items(), *auth_rows, *self.tasks.items(), *self.ttl_records.rows.items()):
+        for row, value in (*self._cluster.items(), *auth_rows, *self.ttl_records.rows.items()):
             if value is None:
                 batch.delete(row)
             else:
                 batch.put(row, value)
+        tasks, put, prefix = self.tasks, batch.put, schema.TASK
+        for row in sorted(tasks):  # RocksDB inserts a row much faster if it follows the previous one
+            if (value := tasks[row]) is None:
+                batch.delete(prefix + row)
+            else:
+                put(prefix + row, value)
         for member, (boot, sequence) in self._seen.items():
             batch.put(schema.seen_row(member), schema.pack_pair(boot, sequence))
 

@@ -981,6 +981,7 @@ class TaskAttempt(_message.Message):
     AWAITS_START_FIELD_NUMBER: _builtins.int
     IS_SUSPECT_FIELD_NUMBER: _builtins.int
     RELEASES_FIELD_NUMBER: _builtins.int
+    JOURNAL_FIELD_NUMBER: _builtins.int
     token: _builtins.int
     """The fencing token, which identifies this attempt in all requests. The token of an earlier attempt is rejected."""
     number: _builtins.int
@@ -1001,6 +1002,10 @@ class TaskAttempt(_message.Message):
     def change(self) -> _history_pb2.Change:
         """The message, if the task belongs to a subscription. Unset if retention has pruned it."""
 
+    @_builtins.property
+    def journal(self) -> Global___TaskJournalResponse:
+        """Only for a workflow run whose journal was still empty: saves the worker a call of Tasks.Journal."""
+
     def __init__(
         self,
         *,
@@ -1011,10 +1016,11 @@ class TaskAttempt(_message.Message):
         awaits_start: _builtins.bool = ...,
         is_suspect: _builtins.bool = ...,
         releases: _builtins.int = ...,
+        journal: Global___TaskJournalResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "task", b"task"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "journal", b"journal", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_start", b"awaits_start", "change", b"change", "is_suspect", b"is_suspect", "number", b"number", "releases", b"releases", "task", b"task", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_start", b"awaits_start", "change", b"change", "is_suspect", b"is_suspect", "journal", b"journal", "number", b"number", "releases", b"releases", "task", b"task", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

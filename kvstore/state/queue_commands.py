@@ -31,9 +31,11 @@ from kvstore.pb.tasks_pb2 import (
     Delivery,
     TaskCommand,
     TaskDeleteScheduleRequest,
+    TaskJournalResponse,
     TaskSetQueueRequest,
     TaskSetScheduleRequest,
 )
+from kvstore.state.cluster_time import time_offset
 from kvstore.state.command import UnknownRequest
 from kvstore.state.tasks import appends, attempts, deletion, indexing, quotas, submission, timers
 from kvstore.state.tasks.ids import resolve
@@ -42,7 +44,7 @@ from kvstore.state.tasks.limits import check_room
 from kvstore.state.tasks.permissions import refuse, refuse_isolated
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.timer_rows import TIMERS
+from kvstore.state.tasks.timer_rows import MILLISECOND, TIMERS
 from kvstore.state.topics import dispatch, gaps
 from kvstore.state.topics import quotas as subscription_quotas
 from kvstore.state.topics.subscriptions import (
@@ -80,6 +82,7 @@ class Tasks:
         self.on_events: list[Callable[[TaskEvents], None]] = []  # called after each commit; must not raise
         self.on_assigned: list[Callable[[list[Delivery]], None]] = []  # called by `announce`; must not raise
         self._is_announced = False
+        self._entry_time = 0
         self.mark = 0  # the id of a pending `mark` command (see task_hashes.py), or 0
         self.on_mark: list[Callable[[int], None]] = []  # called with that id right after the commit; must not raise
         # No stored timer sorts before this row key. The leader advances it, so that its scans skip deleted timers.
@@ -99,6 +102,7 @@ class Tasks:
         self._store.task_bytes = self.ledger.totals.bytes
 
     def begin_entry(self, group: WriteGroup) -> None:
+        self._entry_time = group.entry_time
         self.lifecycle.has_isolation = group.feature_level >= schema.LEVEL_ISOLATION
         self.lifecycle.has_delivery = group.feature_level >= schema.LEVEL_DELIVERY
         self.lifecycle.has_transactions = group.feature_level >= schema.LEVEL_TRANSACTIONS
@@ -112,16 +116,24 @@ class Tasks:
         """Return the encoded Task of an unfinished task, even one that the current write group has created."""
         return self._rows.peek_large(TASKS + id_.encode())
 
+    def empty_journal(self, id_: str) -> TaskJournalResponse | None:
+        """Return the journal of a workflow run if it has no entries yet. It includes the current write group."""
+        head = self.lifecycle.journals.head(id_)
+        if head is None or head.last:
+            return None
+        now, offset = max(self._entry_time, self._store.last_entry_time), time_offset(self._rows)
+        return TaskJournalResponse(serial=head.serial, now_ms=now // MILLISECOND, offset_ms=offset // MILLISECOND)
+
     @property
     def changed_bytes(self) -> int:
         return self._rows.size_bytes
 
     def flush(self) -> dict[bytes, bytes | None]:
-        """Return the rows that the write group has changed."""
+        """Return the rows that the write group has changed, without the prefix `schema.TASK`."""
         if not (self._rows.changes or self.ledger.is_changed):
             return {}
         self.ledger.flush()
-        return {schema.TASK + row: value for row, value in self._rows.changes.items()}
+        return self._rows.changes
 
     def announce(self) -> None:
         """Report the write group's assignments to `on_assigned`, at most once. `committed` also calls this."""
@@ -149,8 +161,9 @@ class Tasks:
             self._after_commit.pop()()
         if not self._rows.changes:
             return
-        earlier = [row for row, value in self._rows.changes.items() if value and TIMERS < row < self.timers_from]
-        self.timers_from = min(earlier, default=self.timers_from)
+        if (end := self.timers_from) > TIMERS:  # only on the leader
+            earlier = [row for row, value in self._rows.changes.items() if value and TIMERS < row < end]
+            self.timers_from = min(earlier, default=end)
         self._rows.committed()
         self._count()
         self.announce()

@@ -19,7 +19,7 @@ from kvstore.common.task_rules import PROGRESS_LENGTH_MAX
 from kvstore.common.transactions import TASKS_MAX, AnyPut, AnyTxn, all_ops
 from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, KeysPutRequest, SignalRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.tasks_pb2 import Task, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.connections import Connected, is_outage
 from kvstore.tasks.errors import FailedTask
@@ -344,6 +344,7 @@ class Attempt(Change):
     """One execution of a task, returned by `current()`. Its writes are committed when the task completes."""
 
     _task = Task()  # the source of `headers`, which are decoded only on demand
+    _journal: TaskJournalResponse | None = None  # of a workflow run, if it has come with the assignment
 
     def __init__(
         self,

@@ -102,8 +102,8 @@ class Signature:
         return data
 
     def decode_result(self, data: bytes) -> Any:
-        what = self._result_text
-        return _converted(codec.decode, what, json.loads(data or b"null"), self._result)
+        result = json.loads(data) if data else None
+        return result if self._is_result_plain else _converted(codec.decode, self._result_text, result, self._result)
 
     def _convert(
         self, convert: Callable[[Any, Any], Any], args: Sequence[Any], kwargs: Mapping[str, Any]

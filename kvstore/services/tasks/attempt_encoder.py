@@ -10,6 +10,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import Delivery, TaskAttempt
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.tasks.consumer_groups import is_subscription, message_offset
+from kvstore.state.tasks.index import is_run
 from kvstore.state.tasks.losses import is_suspect
 from raft.varint import varint
 
@@ -32,6 +33,8 @@ class AttemptEncoder:
         parts += [b"\x10", varint(delivery.number), b"\x18", varint(delivery.attempt)]  # `token` and `number`
         if is_subscription(delivery.queue) and (change := self._change(id_)):
             parts.append(field(b"\x22", change))
+        if is_run(delivery.listing) and (journal := self._tasks.empty_journal(id_)) is not None:
+            parts.append(field(b"\x42", journal.SerializeToString()))
         if delivery.awaits_start:
             parts.append(_AWAITS_START)
         if delivery.losses or delivery.HasField("task"):

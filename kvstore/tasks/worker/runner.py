@@ -73,6 +73,8 @@ class Runner:
 
     async def run(self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream) -> Outcome:
         """Wait for a slot, and run the attempt. Cancelling this call stops the attempt."""
+        if job.task.is_workflow and (job.assigned.is_suspect or job.must_confirm or self._slots.locked()):
+            job.assigned.ClearField("journal")  # the run may be cancelled while it waits
         if not job.assigned.is_suspect:
             async with self._slots:
                 return await self._prepare_and_run(job, function, session, stream)
@@ -99,6 +101,8 @@ class Runner:
         attempt.name, attempt._on_append = function.name, job.on_append
         attempt._is_stopping, attempt._run_cache = self._stopping.is_set, self._run_cache
         attempt._task, attempt.failure = task, FailedTask.of(task)
+        if task.is_workflow and assigned.HasField("journal"):
+            attempt._journal = assigned.journal
         call = job.call = Call(self._app, function, attempt, task.payload, ())
         if task.waits_for:
             try:

@@ -4,7 +4,6 @@ import asyncio
 import inspect
 import sys
 import zlib
-from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context, ContextVar, copy_context
 from itertools import count
@@ -45,8 +44,9 @@ def follow_attempt(earlier: Context, later: Context) -> None:
 
 def find_site(outer: Site) -> Site:
     """Return the caller's site. `outer` is where its branch was started."""
-    frames, frame = [], inspect.currentframe()
-    while frame is not None and frame.f_code is not _Watched._resume.__code__:
+    frames, end = [], _Watched._resume.__code__
+    frame: FrameType | None = sys._getframe(1)  # this function's own frame would make a cycle with `frames`
+    while frame is not None and frame.f_code is not end:
         frames.append(frame)
         frame = frame.f_back
     return site_of(frames, outer)
@@ -84,6 +84,7 @@ class Branches:
         del self.live[branch]
         self.live_ids.discard(branch.id)
         self.outside.discard(branch)
+        branch.release()
         is_late = self.root is not None and self.root is not branch and self.root.done()
         # Once an exception is retrieved, asyncio does not log it.
         error = branch.exception() if (is_late or branch.has_failed_before) and not branch.cancelled() else None
@@ -111,7 +112,7 @@ class Branch(asyncio.Task[Any]):
         self._serial = next(branches.serials)
         self._coroutine = coroutine
         self.branches = branches
-        self.counts: Counter[object] = Counter()  # of its equal operations, and of its equal children
+        self.counts: dict[object, int] = {}  # of its equal operations, and of its equal children
         self.id: int = 0 if parent is None else parent.next_id(*_identity(coroutine))
         self.depth: int = 0 if parent is None else parent.depth + 1
         self.site: Site = Site() if parent is None else find_site(parent.site)  # where it was started
@@ -137,8 +138,13 @@ class Branch(asyncio.Task[Any]):
 
     def next_id(self, *identity: object) -> int:
         """Return a number for an operation or a child of this branch, which differs for each call."""
-        self.counts[identity] += 1
-        return short_digest(self.id, identity, self.counts[identity])
+        count = self.counts[identity] = self.counts.get(identity, 0) + 1
+        return short_digest(self.id, identity, count)
+
+    def release(self) -> None:
+        """Break the cycles of a branch that has ended, so that it is freed without the garbage collector."""
+        self.awaited = None
+        del self._watched._branch
 
     def get_coro(self) -> Any:
         return self._coroutine
@@ -228,7 +234,10 @@ class _Watched(Coroutine[Any, Any, Any]):
                 raise
             self._error, awaited = error, next(delay.__await__())
         branch.awaited = awaited
-        (branches.outside.add if type(awaited) is asyncio.Future else branches.outside.discard)(branch)
+        if type(awaited) is asyncio.Future:
+            branches.outside.add(branch)
+        elif branches.outside:
+            branches.outside.discard(branch)
         return awaited
 
     def _await_foreign(self, future: "asyncio.Future[Any]") -> Any:

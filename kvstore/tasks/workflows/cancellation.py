@@ -11,7 +11,7 @@ Only in step 4 does a branch end with `Cancelled`. Earlier, a `TaskGroup` would 
 """
 
 import asyncio
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable
 from math import inf
 from typing import Final, final
@@ -44,7 +44,7 @@ class Cancellation:
         self._journal, self._replay, self._loop = journal, replay, loop
         self._deliveries, self._causes, self._stop = deliveries, causes, stop
         self._work: set[tuple[int, str]] = set()  # the sites and names of the operations that were no compensation
-        self._refusals: Counter[Branch] = Counter()
+        self._refusals: dict[Branch, int] = defaultdict(int)
         # By branch and site: the branch's refusals when a handler first paused there after the cancellation.
         self._pauses: dict[tuple[int, int], int] = {}
         self._ending: dict[Branch, asyncio.Future[None]] = {}  # the branches that have raised `Cancelled`

@@ -5,7 +5,7 @@ they see the same order of events in every replay.
 """
 
 import asyncio
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from contextvars import copy_context
 from heapq import heappop, heappush
@@ -81,7 +81,7 @@ class Deliveries:
         self.wants: dict[Want, None] = {}
         self.waits = 0  # the number of wants with `is_wait`
         self.compensations = 0  # the number of wants with `is_compensation`
-        self.reasons: Counter[str] = Counter()
+        self.reasons: dict[str, int] = defaultdict(int)
         self._listeners: dict[str, dict[Want, None]] = defaultdict(dict)  # by slot
         self._unmatched: dict[str, dict[Want, None]] = defaultdict(dict)  # by identity: those without a record
         self._offers: list[tuple[int, str]] = []  # a heap of the entries that may be wanted: (number, slot)
@@ -103,7 +103,8 @@ class Deliveries:
     def remove(self, want: Want) -> None:
         del self.wants[want]
         self._count(want, -1)
-        _discard(self._unmatched, want.operation.identity, want)
+        if self._unmatched:
+            _discard(self._unmatched, want.operation.identity, want)
         for slot in want.slots:
             _discard(self._listeners, slot, want)
         if want.operation.kind == "timer":

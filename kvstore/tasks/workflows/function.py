@@ -156,6 +156,7 @@ async def _finish(run: Run, attempt: Attempt) -> Any:
         await _close_journal(run, attempt, error)
         raise
     attempt._received_signals = journal.received_signals
+    run.release()
     return result
 
 

@@ -21,7 +21,8 @@ from kvstore.common.codec.models import is_model
 
 def digest(*values: object) -> str:
     """Raises TypeError if a value is not data."""
-    return blake2b(_text(values).encode(), digest_size=16).hexdigest()
+    texts = [encode_basestring_ascii(one) if type(one) is str else _text(one) for one in values]
+    return blake2b(f"[{','.join(texts)}]".encode(), digest_size=16).hexdigest()
 
 
 def short_digest(*values: object) -> int:
@@ -32,12 +33,14 @@ def short_digest(*values: object) -> int:
 def _text(value: Any) -> str:  # noqa: PLR0911
     """Return a text that does not depend on the order of a dict or a set."""
     kind = type(value)  # each step needs several digests, mostly of these types
-    if kind is str:
-        return encode_basestring_ascii(value)
     if kind is int:
         return repr(value)
     if kind is tuple or kind is list:
         return f"[{','.join(map(_text, value))}]"
+    if kind is str:
+        return encode_basestring_ascii(value)
+    if kind is dict and not value:
+        return "{}"
     if isinstance(value, Enum):
         return f"{type(value).__name__}:{_text(value.value)}"
     if value is None or isinstance(value, str | int | float):

@@ -69,7 +69,7 @@ class RunLoop(OrderedLoop):
         """Run callbacks until none is left, or for TURNS_MAX turns. Call this from a task of the host."""
         if not self._ready:
             return
-        ready, task, hooks = self._ready, asyncio.current_task(), sys.get_asyncgen_hooks()
+        ready, task, hooks = self._ready, asyncio.current_task(self.host), sys.get_asyncgen_hooks()
         assert task is not None
         self.branches.outer_error = sys.exception()
         asyncio._leave_task(self.host, task)
@@ -79,8 +79,10 @@ class RunLoop(OrderedLoop):
             for _ in range(TURNS_MAX):
                 for _ in range(len(ready)):
                     if not (handle := ready.popleft()).cancelled():
-                        with suppress(SystemExit, KeyboardInterrupt):  # the branch has it, and only this run ends
+                        try:  # noqa: SIM105 -- `suppress` would take three more calls for each callback
                             handle._run()
+                        except (SystemExit, KeyboardInterrupt):  # the branch has it, and only this run ends
+                            pass
                 if not ready:
                     break
         finally:

@@ -9,7 +9,7 @@ it, or it takes the place of a recorded step and would repeat its effect. The di
 claims the records that come next. The entry of an early step is marked as *inserted*.
 """
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
@@ -62,12 +62,12 @@ class Replay:
         self.guess: Callable[[Operation], str | None] = lambda _: None  # see `dry.Guesses`
         self.harmless: set[str] = set()  # the identities of the added steps that a dry run has found to replace none
         self.effects: dict[str, JournalEntry] = {}  # the unclaimed records of steps and children
-        self._names: Counter[str] = Counter()  # those of `effects`
+        self._names: dict[str, int] = defaultdict(int)  # those of `effects`
         self._patches: dict[str, JournalEntry] = {}  # the unclaimed records of patches that were True
         self._additions: list[Operation] = []  # steps and children without a record, before unclaimed records
         self._open: list[Operation] = []  # the additions that have an entry, and no `before` yet
         self._taken = set(journal.discarded)  # the keys that are in use
-        self._counts: Counter[str] = Counter()
+        self._counts: dict[str, int] = defaultdict(int)
         self.expect_more()
 
     def expect_more(self) -> None:

@@ -385,3 +385,9 @@ class Run:
                         await asyncio.wait(running)
         finally:
             loop.close()
+
+    def release(self) -> None:
+        """Break the cycles of a closed run whose function has returned, which would keep the garbage collector busy."""
+        if not (self.loop.branches.live or self._actions.steps or self._actions.writes):
+            self.loop.branches.root = None
+            del self.journal, self.replay, self.loop, self.deliveries, self.root, self._actions, self._cancellation

@@ -14,10 +14,15 @@ _LIBRARIES: Final = ("asyncio", "threading", "contextlib", "kvstore.tasks", "kvs
 class Site(NamedTuple):
     """A place in the user's code, with the calls that have led there."""
 
-    line: str = "an unknown line"  # FILE:NUMBER
     path: int = 0  # a hash of the calls, which is valid only in this process
-    calls: tuple[tuple[str, int], ...] = ()  # their files and lines
+    calls: tuple[tuple[str, int], ...] = ()  # their files and lines, from the innermost
     is_exiting: bool = False  # one of the calls exits a context manager
+
+    @property
+    def line(self) -> str:
+        """FILE:NUMBER of the innermost call, preferably outside of installed packages."""
+        shown = [call for call in self.calls if "site-packages" not in call[0]] or self.calls
+        return "{}:{}".format(*shown[0]) if shown else "an unknown line"
 
     @property
     def source(self) -> bytes:
@@ -33,17 +38,15 @@ class Site(NamedTuple):
 
 def site_of(frames: list[FrameType], outer: Site) -> Site:
     """`frames` begin with the innermost. `outer` is where their branch was started."""
-    own = [one for one in frames if not one.f_globals.get("__name__", "").startswith(_LIBRARIES)]
-    if not own:
-        return outer
-    shown = next((one for one in own if "site-packages" not in one.f_code.co_filename), None)
-    shown = shown or (None if outer.path else own[0])
-    return Site(
-        outer.line if shown is None else f"{shown.f_code.co_filename}:{shown.f_lineno}",
-        hash((outer.path, *[(id(one.f_code), one.f_lasti) for one in own])),
-        (*outer.calls, *[(one.f_code.co_filename, one.f_lineno) for one in own]),
-        outer.is_exiting or any(one.f_code.co_name in ("__aexit__", "__exit__") for one in frames),
-    )
+    path, is_exiting, calls = outer.path, outer.is_exiting, []
+    for frame in frames:
+        code = frame.f_code
+        if code.co_name in ("__aexit__", "__exit__"):
+            is_exiting = True
+        if not frame.f_globals.get("__name__", "").startswith(_LIBRARIES):
+            path = hash((path, id(code), frame.f_lasti))
+            calls.append((code.co_filename, frame.f_lineno))
+    return Site(path, (*calls, *outer.calls), is_exiting) if calls else outer
 
 
 @cache

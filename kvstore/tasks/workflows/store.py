@@ -45,7 +45,8 @@ class Store:
         return made
 
     async def read(self, after: int) -> TaskJournalResponse:
-        return await self._retry(lambda: self._tasks._journal_page(self.id, after))
+        assigned, self._attempt._journal = self._attempt._journal, None
+        return assigned or await self._retry(lambda: self._tasks._journal_page(self.id, after))
 
     async def write(self, checkpoint: Checkpoint, txn: AnyTxn | None, tasks: Sequence[Task]) -> TaskCompleteResponse:
         request = TaskCompleteRequest(
