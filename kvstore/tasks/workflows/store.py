@@ -46,7 +46,9 @@ class Store:
 
     async def read(self, after: int) -> TaskJournalResponse:
         assigned, self._attempt._journal = self._attempt._journal, None
-        return assigned or await self._retry(lambda: self._tasks._journal_page(self.id, after))
+        if assigned is not None:
+            return assigned
+        return await self._retry(lambda: self._tasks._journal_page(self.id, after))
 
     async def write(self, checkpoint: Checkpoint, txn: AnyTxn | None, tasks: Sequence[Task]) -> TaskCompleteResponse:
         request = TaskCompleteRequest(
