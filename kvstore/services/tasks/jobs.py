@@ -18,8 +18,9 @@ import structlog
 
 from kvstore.auth.table import MEMBER
 from kvstore.backup.complete.codec import BackupError
-from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE
+from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, WORKER_LEASE
 from kvstore.errors import KvError
+from kvstore.mvcc.schema import LEVEL_DELIVERY
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse, LeaseGrantRequest
@@ -67,9 +68,9 @@ class MemberJobs:
 
     # The member acts as an ordinary worker
 
-    async def _propose(self, op: Op, raw: bytes) -> None:
+    async def _propose(self, op: Op, raw: bytes, request_id: str = "") -> None:
         """Propose a request as the member, which has the permissions of root. Raises KvError."""
-        await self._server.propose_one(op, raw, MEMBER.user, MEMBER.revision)
+        await self._server.propose_one(op, raw, MEMBER.user, MEMBER.revision, request_id)
 
     async def _task(self, **command: Any) -> None:
         await self._propose(Op.TASK, pb.TaskCommand(**command).SerializeToString())
@@ -77,7 +78,9 @@ class MemberJobs:
     async def _work(self) -> None:
         lease = self._lease = secrets.randbits(62) + 1
         self._assigned = asyncio.Queue()
-        await self._propose(Op.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=TTL_SECONDS).SerializeToString())
+        # A worker's lease is granted even if the store is full. Below that level, older members would refuse it.
+        mark = WORKER_LEASE if self._server.store.feature_level >= LEVEL_DELIVERY else ""
+        await self._propose(Op.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=TTL_SECONDS).SerializeToString(), mark)
         keeping = asyncio.create_task(self._keep(lease))
         try:
             await self._task(work=pb.TaskWorkRequest(worker=lease, queues=self._queues, capacity=1))
