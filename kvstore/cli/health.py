@@ -17,14 +17,13 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from kvstore.cli import etcd
-from kvstore.common.urls import is_secure, unix_path
+from kvstore.common.urls import ANY_HOSTS, is_secure, unix_path
 from kvstore.settings.config import ServerConfig, resolve
 from kvstore.settings.flags import LOCAL_CLIENT
 from kvstore.settings.tls import TlsFiles
 from kvstore.settings.values import SettingsError
 
 TIMEOUT_SECONDS: Final = 8.0  # longer than the member's own timeout, so that the member's error is shown
-LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 def member_config(words: list[str], environment: Mapping[str, str]) -> ServerConfig:
@@ -70,8 +69,8 @@ def request_health(url: str, config: ServerConfig, environment: Mapping[str, str
             connection.sock.settimeout(TIMEOUT_SECONDS)
             connection.sock.connect(unix_path(url))
         else:
-            host = parts.hostname or ""
-            connection.sock = socket.create_connection((LOOPBACK.get(host, host), parts.port or 0), TIMEOUT_SECONDS)
+            host = "127.0.0.1" if parts.hostname in ANY_HOSTS else parts.hostname
+            connection.sock = socket.create_connection((host, parts.port or 0), TIMEOUT_SECONDS)
         if config.client_tls is not None and is_secure(url):
             connection.sock = _context(config.client_tls, environment).wrap_socket(connection.sock)
         connection.request("GET", "/health", headers={"Host": min(config.host_whitelist, default="localhost")})

@@ -5,7 +5,10 @@ socket's path is everything after the two slashes. So unix:///run/kvstore.sock i
 unix://localhost:2379 is a file in the working directory.
 """
 
+from typing import Final
 from urllib.parse import urlsplit
+
+ANY_HOSTS: Final = ("0.0.0.0", "::")  # each of them stands for all addresses of both families
 
 
 def is_secure(url: str) -> bool:

@@ -14,13 +14,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
 from kvstore.auth.settings import AuthSettings, parse_auth_token
 from kvstore.common.durations import UNIT_SECONDS
 from kvstore.common.locations import parse_location
 from kvstore.common.memory_budget import LIMIT_MIN
 from kvstore.common.redaction import redact_urls
-from kvstore.common.urls import is_secure, peer_url_problem, unix_path, url_problem
+from kvstore.common.urls import ANY_HOSTS, is_secure, peer_url_problem, unix_path, url_problem
 from kvstore.settings.audit import AuditSettings, audit_settings
 from kvstore.settings.compatible import GATES
 from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX, SETTINGS
@@ -341,6 +342,14 @@ CLIENT_LISTENERS: Final = ("listen-client-urls", "listen-client-http-urls", "lis
 PEER_LISTENERS: Final = ("listen-peer-urls",)
 
 
+def _listen_urls(values: Values, flag: str) -> tuple[str, ...]:
+    """Return the flag's URLs, without those that a wildcard URL with the same port already covers."""
+    urls = values.urls(flag)
+    ports = {url: (parts.scheme, parts.port) for url in urls if not unix_path(url) and (parts := urlsplit(url)).port}
+    wildcards = {ports[url]: url for url in reversed(ports) if urlsplit(url).hostname in ANY_HOSTS}
+    return tuple(url for url in urls if url not in ports or wildcards.get(ports[url], url) == url)
+
+
 def _check_listeners(values: Values) -> None:
     seen: dict[str, str] = {}
     for flag in (*CLIENT_LISTENERS, *PEER_LISTENERS):
@@ -386,7 +395,7 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
     joined, discovery = _joined(values), _discovery(values)
     joins = bool(joined or discovery.domain)
     listen_peer_urls = (
-        (ANYWHERE,) if joins and not values.given("listen-peer-urls") else values.urls("listen-peer-urls")
+        (ANYWHERE,) if joins and not values.given("listen-peer-urls") else _listen_urls(values, "listen-peer-urls")
     )
     # A joining member can discover the address at which its peers reach it.
     finds_itself = joins and not values.given("initial-advertise-peer-urls")
@@ -398,10 +407,10 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
     return ServerConfig(
         name=name,
         data_dir=data_dir,
-        listen_client_urls=values.urls("listen-client-urls"),
+        listen_client_urls=_listen_urls(values, "listen-client-urls"),
         listen_peer_urls=listen_peer_urls,
-        listen_client_http_urls=values.urls("listen-client-http-urls"),
-        listen_metrics_urls=values.urls("listen-metrics-urls"),
+        listen_client_http_urls=_listen_urls(values, "listen-client-http-urls"),
+        listen_metrics_urls=_listen_urls(values, "listen-metrics-urls"),
         enable_grpc_gateway=values.boolean("enable-grpc-gateway"),
         enable_ui=values.boolean("enable-ui"),
         enable_grpc_reflection=values.boolean("enable-grpc-reflection"),

@@ -308,3 +308,9 @@ def test_rpc_implementation_is_chosen_by_a_flag_or_a_variable() -> None:
 def test_auto_compaction_retention_uses_etcds_units(mode: str, text: str, retention: float) -> None:
     found = resolve({"auto-compaction-mode": mode, "auto-compaction-retention": text}, {})
     assert (found.auto_compaction_mode, found.auto_compaction_retention) == (mode, retention)
+
+
+def test_a_listen_url_that_a_wildcard_covers_is_not_bound_again() -> None:
+    urls = "http://[::]:1,http://0.0.0.0:1,http://[::1]:1,http://[::1]:2,unix://a"
+    found = resolve({"listen-metrics-urls": urls}, {}).listen_metrics_urls
+    assert found == ("http://0.0.0.0:1", "http://[::1]:2", "unix://a")

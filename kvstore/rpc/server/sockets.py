@@ -6,7 +6,7 @@ import socket
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.common.urls import unix_path
+from kvstore.common.urls import ANY_HOSTS, unix_path
 from kvstore.rpc.address import UNIX, host_port, is_unix, split
 
 NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # errors for an address that this machine lacks
@@ -31,8 +31,8 @@ async def can_listen(address: str) -> None:
 def listen(address: str, backlog: int = 1) -> list[socket.socket]:
     """Return one listening socket for each address of the host, all on the same port.
 
-    Addresses that this machine does not have, such as ::1 without IPv6, are skipped. Raises OSError if an address is in
-    use or none is left.
+    As in etcd, 0.0.0.0 and :: both mean every address of IPv4 and IPv6. Addresses that this machine does not have, such
+    as ::1 without IPv6, are skipped. Raises OSError if an address is in use or none is left.
     """
     if is_unix(address):
         return [_listen_unix(address.removeprefix(UNIX), backlog)]
@@ -41,7 +41,7 @@ def listen(address: str, backlog: int = 1) -> list[socket.socket]:
     absent: OSError | None = None
     try:
         for family, kind, protocol, _, found in socket.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            None if host in ANY_HOSTS else host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         ):
             try:
                 listening = _bound(family, kind, protocol, (found[0], port, *found[2:]))

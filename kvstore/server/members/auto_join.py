@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 import structlog
 from google.protobuf.message import DecodeError
 
-from kvstore.common.urls import is_secure
+from kvstore.common.urls import ANY_HOSTS, is_secure
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.pb.peer_pb2 import Founder, JoinRequest, JoinResponse, MemberView
@@ -32,7 +32,6 @@ log = structlog.get_logger(__name__)
 RESPONSE_SECONDS: Final = 15.0  # timeout of Join; covers the leader's call back and its log write
 POLL_SECONDS: Final = 1.0  # the timeout for probing a URL, and the pause between two attempts to join
 WAIT_SECONDS: Final = 30.0  # how long transient errors are retried, such as those during an election
-ANY_HOST: Final = ("0.0.0.0", "::")
 TRANSIENT_CODES: Final = frozenset((Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED))
 
 ServerFactory = Callable[[list[tuple[str, Any]]], Any]  # creates the server for the peer port
@@ -74,7 +73,7 @@ async def reachable_at(config: ServerConfig) -> tuple[str, ...]:
     for url in config.listen_peer_urls:
         parts = urlsplit(url)
         host = parts.hostname or ""
-        if host in ANY_HOST:
+        if host in ANY_HOSTS:
             host = await asyncio.to_thread(_own_address, config.join[0])
         urls.append(f"{parts.scheme}://{f'[{host}]' if ':' in host else host}:{parts.port}")
     return tuple(sorted(urls))

@@ -81,6 +81,8 @@ class Metrics:
         if not re.fullmatch(r"[^/]*:[0-9]{1,5}", str(address)) or split(address)[1] >= 2**16:
             raise InvalidOption(f"the metrics address must be HOST:PORT, such as 127.0.0.1:9464, not {address!r:.200}")
         host, port = split(address)
+        if host == "0.0.0.0" and socket.has_dualstack_ipv6():  # as for a member, this means IPv6 too
+            host = "::"
 
         class Handler(BaseHTTPRequestHandler):
             timeout = CLIENT_SECONDS

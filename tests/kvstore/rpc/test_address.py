@@ -72,6 +72,17 @@ async def test_grpc_and_http1_listeners_skip_addresses_that_are_not_local(localh
         listener.close()
 
 
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="needs IPv6")
+@pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
+def test_a_wildcard_address_listens_on_ipv4_and_ipv6_as_in_etcd(host: str) -> None:
+    sockets = listen(f"{host}:0")
+    names = {found.getsockname()[:2] for found in sockets}
+    for found in sockets:
+        found.close()
+    [port] = {port for _, port in names}
+    assert names == {("0.0.0.0", port), ("::", port)}
+
+
 def test_accepted_connections_have_tcp_keepalive_enabled() -> None:
     """The connections inherit these options from their listener. tests/jepsen/test_vanished.py tests their effect."""
     [listening] = listen(f"{HERE}:0")
