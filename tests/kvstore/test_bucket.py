@@ -1,6 +1,7 @@
 """Tests backup folders and S3 buckets, with a real S3 server that checks signatures and a fake that injects faults."""
 
 import os
+import ssl
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from kvstore.backup.complete import bucket, disk, drivers
 from kvstore.backup.complete.bucket import Bucket, Link
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
+from tests.support.certificates import Authority
 from tests.support.faulty_s3 import URL, FaultyS3, faulty_s3
 from tests.support.s3 import served_bucket
 
@@ -51,13 +53,45 @@ def test_errors_name_the_wrong_s3_setting(served: Path, monkeypatch: pytest.Monk
         Bucket("s3://backups").list()
 
 
-@pytest.mark.parametrize(("name", "value"), [("AWS_ENDPOINT", "127.0.0.1:1"), ("AWS_ACCESS_KEY_ID", "ann\n")])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("AWS_ENDPOINT", "127.0.0.1:1"),
+        ("AWS_ACCESS_KEY_ID", "ann\n"),
+        ("AWS_TIMEOUT", "30"),
+        ("AWS_SERVER_SIDE_ENCRYPTION", "some"),
+        ("AWS_CA_BUNDLE", "missing.pem"),
+        ("AWS_CA_BUNDLE", __file__),
+    ],
+)
 def test_error_names_a_malformed_environment_variable(
     s3: FaultyS3, monkeypatch: pytest.MonkeyPatch, name: str, value: str
 ) -> None:
     monkeypatch.setenv(name, value)
     with pytest.raises(drivers.BucketError, match=name):
         Bucket(URL).list()
+
+
+def test_variables_for_the_http_client_are_honoured(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_USER_AGENT", "ours")
+    monkeypatch.setenv("AWS_BUCKET", "other")
+    s3.fault = lambda request: request.headers["User-Agent"] != "ours" and request.refuse(400, "Other")
+    Bucket(URL).put("a", b"")
+    assert list(s3.files) == ["prod/a"]
+
+
+def test_an_untrusted_certificate_is_named_and_a_ca_bundle_is_trusted(
+    s3: FaultyS3, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    authority, context = Authority(tmp_path, "ca"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    pair = authority.sign("store")
+    context.load_cert_chain(pair.cert, pair.key)
+    monkeypatch.setattr(s3, "get_request", lambda: (context.wrap_socket(s3.socket.accept()[0], True), ""))
+    monkeypatch.setenv("AWS_ENDPOINT", f"https://127.0.0.1:{s3.server_port}")
+    with pytest.raises(drivers.BucketError, match=r"certificate was rejected \(UnknownIssuer\); set AWS_CA_BUNDLE"):
+        Bucket(URL).put("a", b"")
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(authority.path))
+    Bucket(URL).put("a", b"")
 
 
 def read(folder: Bucket, name: str) -> bytes:
@@ -129,14 +163,17 @@ def test_a_download_resumes_as_long_as_it_makes_progress(s3: FaultyS3) -> None:
 def test_checksums_are_sent_only_to_a_bucket_that_demands_them(s3: FaultyS3) -> None:
     def demand(wanted: bool):
         def fault(request) -> bool:
-            is_wrong = ("x-amz-checksum-sha256" in request.headers) != wanted
+            signed = request.headers["Authorization"]
+            sent = {name in signed for name in ("x-amz-checksum-sha256", "x-amz-sdk-checksum-algorithm")}
+            is_wrong = sent != {wanted and request.verb == "PUT"}
             return is_wrong and request.refuse(400, "MissingContentMD5" if wanted else "NotImplemented")
 
         return fault
 
     for is_locked in (False, True):
         s3.fault = demand(is_locked)
-        Bucket(URL).put(str(is_locked), b"data")
+        (folder := Bucket(URL)).put(str(is_locked), b"data")
+        assert read(folder, str(is_locked)) == b"data"
     assert len(s3.files) == 2
 
 

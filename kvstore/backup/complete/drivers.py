@@ -18,7 +18,7 @@ from kvstore.backup.complete.codec import PIECE_BYTES, BackupError
 from kvstore.common.redaction import redact_urls
 
 if TYPE_CHECKING:
-    from obstore.store import ClientConfig, ObjectStore, RetryConfig
+    from obstore.store import ObjectStore, RetryConfig
 
 CHUNKS_AT_ONCE: Final = 2  # chunks of a multipart upload that are sent in parallel
 _CHUNK_RETRIES: Final = 5
@@ -31,9 +31,17 @@ _WANTS_CHECKSUM: Final = re.compile("checksum|content-?md5", re.IGNORECASE)
 _ADVICE: Final = {  # maps a pattern in an error message to advice on which setting to change
     "NoSuchBucket": "create the bucket, or correct its name",
     "incorrectly configured region|AuthorizationHeaderMalformed": "set AWS_REGION to the region of the bucket",
-    "builder error": "check AWS_ENDPOINT, and set AWS_ALLOW_HTTP=true if it has no TLS",
-    "/latest/api/token": "found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+    "builder error": "check AWS_ENDPOINT and AWS_PROXY_URL, and set AWS_ALLOW_HTTP=true if the store has no TLS",
+    "root_certificate": "check AWS_CA_BUNDLE",
+    "/latest/api/token": "found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (~/.aws is not read)",
 }
+# obstore ignores its variables for these options once a program passes any option, so they are passed on by hand.
+_CLIENT_OPTIONS: Final = """
+    allow_http allow_invalid_certificates connect_timeout default_content_type http1_only http2_keep_alive_interval
+    http2_keep_alive_timeout http2_keep_alive_while_idle http2_max_frame_size http2_only pool_idle_timeout
+    pool_max_idle_per_host proxy_ca_certificate proxy_excludes proxy_url randomize_addresses read_timeout timeout
+    user_agent
+""".split()  # noqa: SIM905
 
 
 class BucketError(BackupError):
@@ -162,7 +170,7 @@ class ObjectDriver:
     def put(self, path: str, pieces: bytes | Iterable[bytes], chunk_bytes: int, seconds: float) -> None:
         with self._errors("s3:PutObject"):
             if isinstance(pieces, bytes):
-                self._client(seconds).put(path, pieces, use_multipart=False)
+                self._client(seconds, is_small_put=True).put(path, pieces, use_multipart=False)
             else:  # let obstore retry a multipart upload, because only obstore can resend a single chunk
                 client = self._client(seconds, retries=_CHUNK_RETRIES)
                 client.put(path, iter(pieces), chunk_size=chunk_bytes, max_concurrency=CHUNKS_AT_ONCE)
@@ -192,19 +200,22 @@ class ObjectDriver:
         with self._errors("s3:DeleteObject"):
             self._client(seconds).delete(path)
 
-    def _client(self, seconds: float, *, retries: int = 0, is_download: bool = False) -> "ObjectStore":
+    def _client(
+        self, seconds: float, *, retries: int = 0, is_download: bool = False, is_small_put: bool = False
+    ) -> "ObjectStore":
         """Return a cached client for this timeout. The timeout is rounded up, so that few clients are needed."""
         from obstore.store import from_url
 
         timeout = timedelta(seconds=2 ** math.ceil(math.log2(seconds)))
-        key = (timeout, retries, is_download, self._sends_checksums)
+        # Object Lock needs this header in PutObject. S3 refuses it in a request that has no checksum.
+        headers = {"x-amz-sdk-checksum-algorithm": "SHA256"} if is_small_put and self._sends_checksums else {}
+        key = (timeout, retries, is_download, self._sends_checksums, *headers)
         if key not in self._clients:
             _check_environment()
-            # Explicit client options override the environment, so AWS_ALLOW_HTTP has to be passed on by hand.
-            allows_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("true", "1")
-            options: ClientConfig = {"timeout": timeout, "connect_timeout": timeout, "allow_http": allows_http}
+            options: Any = {"timeout": timeout, "connect_timeout": timeout, "default_headers": headers}
             if is_download:
                 options |= {"timeout": timedelta(seconds=_DOWNLOAD_SECONDS), "read_timeout": timeout}
+            options |= _options_of_environment()
             retry: RetryConfig = {"max_retries": retries, "retry_timeout": 2 * timeout}
             self._clients[key] = from_url(self._url, client_options=options, retry_config=retry, **self._s3_options())
         return self._clients[key]
@@ -249,8 +260,25 @@ def _check_environment() -> None:
             raise ValueError(f"{name} contains a line break")
 
 
+def _options_of_environment() -> dict[str, str]:
+    """Return the HTTP client's options from the variables AWS_*. Raises ValueError."""
+    options = {name: value for name in _CLIENT_OPTIONS if (value := os.environ.get(f"AWS_{name.upper()}"))}
+    if bundle := os.environ.get("AWS_CA_BUNDLE"):
+        try:
+            options["root_certificate"] = Path(bundle).read_text(errors="replace")
+        except OSError as error:
+            raise ValueError(f"AWS_CA_BUNDLE: {bundle}: {error.strerror}") from None
+    return options
+
+
 def _classified(error: Exception, text: str, details: str, permission: str) -> BucketError:  # noqa: PLR0911
     """Classify an error by its text, since obstore has few exception classes."""
+    if found := re.search(r"InvalidCertificate\(\s*(\w+)", details):
+        advice = "; set AWS_CA_BUNDLE to the file of its CA" * (found[1] == "UnknownIssuer")
+        return Transient(f"{text}; the store's certificate was rejected ({found[1]}){advice}")
+    if found := re.search(r'failed to parse "(.*)" as|Invalid encryption type: (.*?)\. ', text):
+        names = [name for name, value in os.environ.items() if name.startswith("AWS_") and value in found.groups()]
+        return BucketError(f"{text}; check {' and '.join(names) or 'the environment variables'}")
     for sign, advice in _ADVICE.items():
         if re.search(sign, text):
             return BucketError(f"{text}; {advice}")
