@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ 77ae0a5b5829f0b9
+# Written by `make manifests` from chart/ be61fe17b984e6ea
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.
@@ -190,18 +190,29 @@ spec:
               exec kvstore serve
           env:
             - name: KVSTORE_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: KVSTORE_ZONE # empty if Kubernetes does not copy this label from nodes to pods
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            - name: KVSTORE_ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
             - name: KVSTORE_JOIN
               value: kvstore-0.kvstore-peers.default.svc:2380,kvstore-1.kvstore-peers.default.svc:2380,kvstore-2.kvstore-peers.default.svc:2380
-            - {name: KVSTORE_BOOTSTRAP_EXPECT, value: "3"}
-            - {name: KVSTORE_INITIAL_CLUSTER_TOKEN, value: kvstore.default}
-            - {name: KVSTORE_LISTEN_PEER_URLS, value: "http://0.0.0.0:2380"}
-            - {name: KVSTORE_INITIAL_ADVERTISE_PEER_URLS, value: "http://$(KVSTORE_NAME).kvstore-peers.default.svc:2380"}
-            - {name: KVSTORE_LISTEN_CLIENT_URLS, value: "http://0.0.0.0:2379"}
-            - {name: KVSTORE_ADVERTISE_CLIENT_URLS, value: "http://$(KVSTORE_NAME).kvstore-peers.default.svc:2379"}
-            - {name: KVSTORE_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
+            - name: KVSTORE_BOOTSTRAP_EXPECT
+              value: "3"
+            - name: KVSTORE_INITIAL_CLUSTER_TOKEN
+              value: kvstore.default
+            - name: KVSTORE_LISTEN_PEER_URLS
+              value: http://0.0.0.0:2380
+            - name: KVSTORE_INITIAL_ADVERTISE_PEER_URLS
+              value: http://$(KVSTORE_NAME).kvstore-peers.default.svc:2380
+            - name: KVSTORE_LISTEN_CLIENT_URLS
+              value: http://0.0.0.0:2379
+            - name: KVSTORE_ADVERTISE_CLIENT_URLS
+              value: http://$(KVSTORE_NAME).kvstore-peers.default.svc:2379
+            - name: KVSTORE_LISTEN_METRICS_URLS
+              value: http://0.0.0.0:2381
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}

@@ -258,6 +258,29 @@ def rendered(tmp_path: Path, template: str, existing: object, *values: str) -> d
     return {one["kind"]: one for one in yaml.safe_load_all(subprocess.check_output(helm))}
 
 
+@pytest.mark.slow
+def test_a_setting_replaces_the_charts_own_value(tmp_path: Path) -> None:
+    given = "--set=settings.listen-client-urls={http://[::]:2379,unix://a},settings.snapshot-count=1000000"
+    env = container(rendered(tmp_path, "members.yaml", {}, given)["StatefulSet"]["spec"])["env"]
+    values = {one["name"]: one.get("value") for one in env}
+    assert len(values) == len(env)
+    assert values["KVSTORE_LISTEN_CLIENT_URLS"] == "http://[::]:2379,unix://a"
+    assert values["KVSTORE_SNAPSHOT_COUNT"] == "1000000"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("listed", "bump"), [("25", 6_999_975), ("unknown", 7_000_000)])
+def test_a_restore_starts_at_a_revision_that_grows_with_the_time(tmp_path: Path, listed: str, bump: int) -> None:
+    members = rendered(tmp_path, "members.yaml", {}, "--set=replicas=1,restore=b.db")["StatefulSet"]
+    [restore] = members["spec"]["template"]["spec"]["initContainers"]
+    fake(tmp_path, "date", "echo 7")
+    fake(tmp_path, "kvctl", rf"printf '/backup/a.db\tt\t99\n/backup/b.db\tt\t{listed}\n'")
+    environment = fake(tmp_path, "kvstore", 'echo "$@"') | {"KVSTORE_DATA_DIR": "other"}
+    said = subprocess.check_output([*restore["command"], *restore["args"]], cwd=tmp_path, env=environment, text=True)
+    assert "--data-dir other " in said
+    assert f"--bump-revision {bump} --mark-compacted" in said
+
+
 def hook_command(job: dict[str, Any]) -> list[str]:
     found = container(job["spec"])
     return [*found["command"], *found["args"]]

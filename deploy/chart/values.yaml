@@ -14,7 +14,7 @@ resources:
   requests: {cpu: 500m, memory: 512Mi}
   limits: {memory: 2Gi}
 
-# Any setting from docs/reference/settings.md, such as auto-compaction-retention: 1h
+# Any setting from docs/reference/settings.md, such as auto-compaction-retention: 1h. It replaces the chart's own value.
 settings: {}
 
 # Name of a Secret with environment variables. With authentication on, it needs KVCTL_USER=root:password for backups,

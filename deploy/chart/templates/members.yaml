@@ -1,7 +1,13 @@
 {{- $name := .Release.Name }}
-{{- $peers := printf "%s-peers.%s.svc" $name .Release.Namespace }}
-{{- $scheme := include "kvstore.scheme" . }}
-{{- $initialMembers := min 3 .Values.replicas | int }}
+{{- $settings := dict }}
+{{- range $key, $value := .Values.settings }}
+{{- if eq $key "name" }}
+{{- fail "settings.name cannot be set, because each member is named after its pod" }}
+{{- else if not (kindIs "invalid" $value) }}
+{{- $text := kindIs "string" $value | ternary $value (kindIs "slice" $value | ternary (join "," $value) (toJson $value)) }}
+{{- $_ := set $settings (printf "KVSTORE_%s" ($key | upper | replace "-" "_")) $text }}
+{{- end }}
+{{- end }}
 {{- if and .Values.restore (ne (int .Values.replicas) 1) }}
 {{- fail "set replicas to 1 to restore a backup; the other members join afterwards" }}
 {{- end }}
@@ -43,44 +49,13 @@ spec:
           args:
             - | {{- .Files.Get "scripts/member.sh" | trim | nindent 14 }}
           env: {{- if .Values.restore }} &env{{ end }}
-            - name: KVSTORE_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: KVSTORE_ZONE # empty if Kubernetes does not copy this label from nodes to pods
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            - name: KVSTORE_JOIN
-              value: {{ range $n := until $initialMembers }}{{ if $n }},{{ end }}{{ $name }}-{{ $n }}.{{ $peers }}:2380{{ end }}
-            - {name: KVSTORE_BOOTSTRAP_EXPECT, value: {{ $initialMembers | quote }}}
-            - {name: KVSTORE_INITIAL_CLUSTER_TOKEN, value: {{ $name }}.{{ .Release.Namespace }}}
-            - {name: KVSTORE_LISTEN_PEER_URLS, value: "{{ $scheme }}://0.0.0.0:2380"}
-            - {name: KVSTORE_INITIAL_ADVERTISE_PEER_URLS, value: "{{ $scheme }}://$(KVSTORE_NAME).{{ $peers }}:2380"}
-            - {name: KVSTORE_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
-            - {name: KVSTORE_ADVERTISE_CLIENT_URLS, value: "{{ $scheme }}://$(KVSTORE_NAME).{{ $peers }}:2379"}
-            - {name: KVSTORE_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
-            {{- if .Values.tls.issuer }}
-            - {name: KVSTORE_CERT_FILE, value: /etc/kvstore/tls.crt}
-            - {name: KVSTORE_KEY_FILE, value: /etc/kvstore/tls.key}
-            {{- if .Values.tls.clientCertificates }}
-            - {name: KVSTORE_CLIENT_CERT_AUTH, value: "true"}
-            - {name: KVSTORE_TRUSTED_CA_FILE, value: /etc/kvstore/ca.crt}
+            {{- range include "kvstore.ownSettings" . | fromYamlArray }}
+            {{- if not (hasKey $settings .name) }}
+            - {{ toYaml . | indent 14 | trim }}
             {{- end }}
-            - {name: KVSTORE_PEER_CERT_FILE, value: /etc/kvstore/tls.crt}
-            - {name: KVSTORE_PEER_KEY_FILE, value: /etc/kvstore/tls.key}
-            - {name: KVSTORE_PEER_TRUSTED_CA_FILE, value: /etc/kvstore/ca.crt}
-            - {name: KVSTORE_PEER_CLIENT_CERT_AUTH, value: "true"}
-            # The issuer may sign other certificates too, so peers must have this name. Pod addresses change, so they
-            # are not verified.
-            - {name: KVSTORE_PEER_CERT_ALLOWED_HOSTNAME, value: {{ $peers }}}
-            - {name: KVSTORE_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
             {{- end }}
-            {{- if (.Values.serviceAccounts).issuer }}
-            - {name: KVSTORE_OIDC_ISSUER_URL, value: {{ .Values.serviceAccounts.issuer | quote }}}
-            - {name: KVSTORE_OIDC_AUDIENCE, value: {{ .Values.serviceAccounts.audience | default "kvstore" | quote }}}
-            - {name: KVSTORE_OIDC_JWKS_URL, value: "https://kubernetes.default.svc/openid/v1/jwks"}
-            - {name: KVSTORE_OIDC_CA_FILE, value: /etc/kvstore-issuer/ca.crt}
-            - {name: KVSTORE_OIDC_DISCOVERY_TOKEN_FILE, value: /etc/kvstore-issuer/token}
-            {{- end }}
-            {{- range $key, $value := .Values.settings }}
-            - {name: KVSTORE_{{ $key | upper | replace "-" "_" }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
+            {{- range $variable, $value := $settings }}
+            - {name: {{ $variable }}, value: {{ quote $value }}}
             {{- end }}
           {{- with .Values.secret }}
           envFrom: [{secretRef: {name: {{ . }}}}]
@@ -126,10 +101,15 @@ spec:
               {{- if .Values.backup.keySecret }}
               export KVSTORE_BACKUP_KEY_FILE=/etc/kvstore-backup/key
               {{- end }}
-              [ -e data ] || kvstore restore --from /backup/{{ .Values.restore }} --data-dir data --name $KVSTORE_NAME \
+              data=${KVSTORE_DATA_DIR:-data}
+              [ ! -e "$data" ] || { echo "Nothing is restored, because this member has data."; exit; }
+              # Start at the current time in microseconds, which is above the revisions of every earlier restore too.
+              revision=$(kvctl backup list /backup | grep -F /backup/{{ .Values.restore }} | cut -f3 | head -1 | tr -dc 0-9)
+              bump=$(($(date +%s) * 1000000 - ${revision:-0}))
+              kvstore restore --from /backup/{{ .Values.restore }} --data-dir "$data" --name $KVSTORE_NAME \
                 --initial-cluster $KVSTORE_NAME=$KVSTORE_INITIAL_ADVERTISE_PEER_URLS \
                 --initial-advertise-peer-urls $KVSTORE_INITIAL_ADVERTISE_PEER_URLS \
-                --initial-cluster-token $KVSTORE_INITIAL_CLUSTER_TOKEN --bump-revision 1000000000 --mark-compacted
+                --initial-cluster-token $KVSTORE_INITIAL_CLUSTER_TOKEN --bump-revision $bump --mark-compacted
           workingDir: /var/lib/kvstore
           securityContext: {{- include "kvstore.containerSecurity" . | nindent 12 }}
           volumeMounts:
