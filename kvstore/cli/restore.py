@@ -93,8 +93,8 @@ def restore(
     member's own --name and --initial-advertise-peer-urls. Then start each member with the same options. The source is
     never changed.
 
-    If clients may remember newer revisions of the old cluster, as Kubernetes does, pass --bump-revision and
-    --mark-compacted to make them read everything again.
+    Pass --bump-revision and --mark-compacted unless all clients are restarted. Clients that remember a revision then
+    read everything again, and fencing tokens keep growing.
 
     [bold]kvstore restore --from backup.db --data-dir data/a[/bold]
 
@@ -104,7 +104,7 @@ def restore(
     --initial-advertise-peer-urls http://10.0.0.1:2380 --bump-revision 1000000000 --mark-compacted[/bold]
     """
     from kvstore.server.audit.record import record_offline
-    from kvstore.server.data.restore import RestoreError
+    from kvstore.server.data.restore import REPEATS, RestoreError
 
     if bool(bump_revision) != mark_compacted:
         _fail("--bump-revision and --mark-compacted must be given together", _USAGE_ERROR)
@@ -134,6 +134,11 @@ def restore(
     except (BackupError, RestoreError) as error:
         _fail(str(error), _FAILED)
     _report(config, made, notes)
+    if kind == "snapshot" and skip_hash_check:
+        typer.echo("kvstore: warning: a copy of member/snap/db lacks the writes that only etcd's log has", err=True)
+    if not bump_revision:
+        advice = "restart all clients, or restore with --bump-revision 1000000000 --mark-compacted"
+        typer.echo(f"kvstore: warning: {REPEATS.format(revision=made.loaded.revision)}; {advice}", err=True)
 
 
 def _target(at: str | None, before_index: int | None) -> "Target":

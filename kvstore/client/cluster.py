@@ -1,6 +1,7 @@
 """The client's calls that inspect and maintain the cluster: members, feature levels, snapshots and alarms."""
 
 import hashlib
+import warnings
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from typing import Final, Literal
@@ -187,6 +188,10 @@ class ClusterCalls:
         last = b""
         async with aclosing(stream.messages(timeout)) as messages:
             async for message in messages:
+                if not last and message.HasField("header") and not message.header.cluster_id:
+                    warnings.warn(
+                        "the member could not reach a majority, so its snapshot may lack writes", stacklevel=2
+                    )
                 part = SnapshotPart.of(message)
                 digest.update(last)
                 last = part.blob

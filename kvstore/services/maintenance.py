@@ -98,9 +98,10 @@ class MaintenanceService(MaintenanceServicer):
                 yield response
 
     async def _snapshot(self) -> AsyncGenerator[pb.SnapshotResponse, None]:
-        await try_linearizable(self._server)
+        # etcd sends no header here. An empty one tells our clients that this member could not reach a majority.
+        header = None if await try_linearizable(self._server) else pb.ResponseHeader()
         async with self._server.snapshot_files.file() as file:
             async for blob, remaining in blobs(file):
                 yield pb.SnapshotResponse(
-                    remaining_bytes=remaining, blob=blob, version=file.storage_version
-                )  # as in etcd, without a header
+                    header=header, remaining_bytes=remaining, blob=blob, version=file.storage_version
+                )

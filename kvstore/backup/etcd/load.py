@@ -217,6 +217,7 @@ class _Loading:
                 raise BboltError(f"it has feature level {level}: restore it with the version that wrote it")
             self._raise_format(rows.LEVEL_FORMATS[level])
             self._put(rows.FEATURE_LEVEL, rows.pack_u64(level))
+            self._store.feature_level = level
 
     def _load_history(self, meta: dict[bytes, bytes], compact: int) -> None:
         """Load the retention policy and the record of what was pruned. Subscriptions use it to detect gaps."""

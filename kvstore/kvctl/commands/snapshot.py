@@ -1,5 +1,6 @@
 """`kvctl snapshot save` and `status`. `kvctl snapshot restore` is in kvstore/cli/restore.py."""
 
+import warnings
 from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -20,7 +21,8 @@ if TYPE_CHECKING:
 
 LEFT_OUT: Final = (
     "Note: a snapshot leaves out the time and the user of each change, and the history before the last compaction "
-    "except for messages. `kvctl backup create` saves everything in a kvstore cluster."
+    "except for messages. In etcd, keys with a TTL never expire. `kvctl backup create` saves everything in a kvstore "
+    "cluster."
 )
 
 
@@ -43,7 +45,12 @@ async def snapshot_save(
     with reported(str(file)):
         check_output(file)
     size = 0
-    with reported(str(file)), disk.replacing(file) as out, Progress("save", None, in_bytes=True) as progress:
+    with (
+        warnings.catch_warnings(record=True, action="always", category=UserWarning) as warned,
+        reported(str(file)),
+        disk.replacing(file) as out,
+        Progress("save", None, in_bytes=True) as progress,
+    ):
         async with aclosing(session.client.snapshot()) as parts:
             async for piece in parts:
                 if not size:
@@ -54,6 +61,8 @@ async def snapshot_save(
                 progress.advance(len(piece.blob))
     session.show({"file": str(file), "size": size}, f"Snapshot saved at {file}")
     say(LEFT_OUT)
+    for warning in warned:
+        say(f"Warning: {warning.message}.")
 
 
 async def snapshot_status(

@@ -41,11 +41,16 @@ from kvstore.server.data.directory import (
 from kvstore.server.data.folders import StateFolders
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import ClusterTable, Member, cluster_id
+from kvstore.state.tasks.totals import bump_tokens
 from raft.errors import RaftError
 from raft.storage.segmented import SegmentedStorage
 from raft.types import Configuration
 
 ROOM_BYTES: Final = 64 << 20  # disk space that must stay free after the restore
+REPEATS: Final = (
+    "revisions after {revision} will be used again. If clients have seen later ones, their watches and subscriptions "
+    "will skip events, and fencing tokens will repeat"
+)
 # A data directory that contains only these names still counts as empty.
 _LEFTOVERS: Final = frozenset({"lost+found", RESTORED_DIRECTORY + PART, LOCK_FILE})
 
@@ -176,5 +181,6 @@ def _build_store(folder: Path, members: list[Member], path: Path, bump: int, on_
     with file.open_database(path) as reader, closing(MvccStore.open(folder)) as store:
         ClusterTable(store).bootstrap(members)
         loaded = load.load(reader, store, bump, on_progress)
+        bump_tokens(store, bump)
         asyncio.run(store.flush())
     return loaded

@@ -32,7 +32,7 @@ from kvstore.server.data.directory import (
 )
 from kvstore.server.data.folders import FolderError, StateFolders
 from kvstore.server.data.repair import is_marked_corrupt
-from kvstore.server.data.restore import RestoreError
+from kvstore.server.data.restore import REPEATS, RestoreError
 from kvstore.server.recovery.new_cluster import drop_unfinished, next_lineage
 from kvstore.server.recovery.replay import opened, replay
 from kvstore.server.recovery.rescue import read_tail
@@ -103,6 +103,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         group = WriteGroup(store, emit_events=False)
         replace_members(group, identity.cluster_id, [own], next_lineage(store, {}), is_same_cluster=True)
         group.commit(index, term)
+        revision = store.current_revision
     sync_directory(path)
     # Mark the member as `joined`, so that later starts do not check its id against --initial-cluster.
     write_identity(path, replace(identity, joined=True))
@@ -112,6 +113,12 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         removed=[member.name or f"{member.id:x}" for member in before if member.id != own.id],
         peer_urls=list(own.peer_urls),
     )
+    if len(before) > 1:
+        log.warning(
+            f"writes that only the removed members had are lost, and {REPEATS.format(revision=revision)}",
+            what_to_do=f"restart all clients, or stop this member and run `kvstore restore --from {path} "
+            "--bump-revision 1000000000 --mark-compacted` (docs/operations/disaster-recovery.md)",
+        )
 
 
 def _end_of_log(path: Path) -> tuple[int, int]:

@@ -30,6 +30,7 @@ from kvstore.server.recovery.replay import opened
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import alarms
 from kvstore.state.cluster.members import ClusterTable, cluster_id, replace_members
+from kvstore.state.tasks.totals import bump_tokens
 
 _CHUNK: Final = 4096
 # The summary counts at most this many keys, since counting a large store takes longer than unpacking it.
@@ -71,6 +72,8 @@ async def _build(
     members = first_members(config)
     async with opened(folder) as store:
         drop_unfinished(store)
+        if voters := ClusterTable(store).voters_wanted():
+            notes.append(f"the number of voters is not restored; set it again with `kvctl member voters {voters}`")
         # The index must be at least 1, so that a member added later gets this state as a snapshot. At index 0 it would
         # just replay the log, which lacks the restored data.
         index, term = max(store.applied_index, 1), max(store.applied_term, 1)
@@ -81,6 +84,7 @@ async def _build(
         if bump:
             _bump_revision(group, bump, index, term)
         group.commit(index, term)
+        bump_tokens(store, bump)
         loaded = _summary(store)
         notes += _alarm_notes(store)
     folder.rename(StateFolders(part).state(index))

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator
 
+from kvstore.mvcc import schema
+from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import Delivery, LedgerTotals, TaskEnd, TaskSubmitRequest
 from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.journals import ENTRIES, ENTRY_BYTES
@@ -33,3 +35,12 @@ def count_totals(rows: TaskRows) -> LedgerTotals:
 def _values(rows: TaskRows, kind: bytes) -> Iterator[bytes]:
     for row, piece in all_rows(rows, kind):
         yield piece if len(piece) < PIECE_BYTES else rows.get_part(row, 0)
+
+
+def bump_tokens(store: MvccStore, bump: int) -> None:
+    """Raise the counter of fencing tokens in a restored store, so that the tokens of lost attempts do not repeat."""
+    if bump and store.feature_level >= schema.LEVEL_TASK_INDEX:  # earlier releases must restore the same state
+        totals, batch = LedgerTotals.FromString(TaskRows(store).get(TOTALS) or b""), store.engine.batch()
+        totals.number += bump
+        batch.put(schema.TASK + TOTALS, totals.SerializeToString())
+        store.write(batch)

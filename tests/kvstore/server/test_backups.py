@@ -18,7 +18,10 @@ from kvstore.errors import KvError
 from kvstore.kvctl.main import build
 from kvstore.mvcc import schema
 from kvstore.mvcc.engine import Engine, open_read_only
+from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
+from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.data import backups
+from kvstore.state.command import Op
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
 
@@ -161,7 +164,20 @@ async def test_backup_without_a_quorum_succeeds_with_a_warning(
     async with Live(tmp_path, 2) as live:
         await live.members["m2"].stop()
         code, _, err = await kvctl("backup", "create", str(tmp_path / "a.db"), "--endpoints", live.members["m1"].url)
+        saved = await kvctl("snapshot", "save", str(tmp_path / "b.db"), "--endpoints", live.members["m1"].url)
     assert (code, err) == (0, "Warning: member m1 could not reach a majority, so it may lack the newest writes.\n")
+    assert saved[0] == 0
+    assert "Warning: the member could not reach a majority" in saved[2]
+
+
+async def test_a_scheduled_backup_runs_while_the_store_is_full(tmp_path: Path) -> None:
+    async with Live(tmp_path, 1, backup_dir=tmp_path / "backups") as live, Client(live.running[0].url) as client:
+        server = live.running[0].server
+        await until(lambda: server.store.feature_level >= schema.LEVEL_DELIVERY)
+        alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=AlarmType.NOSPACE)
+        await client.tasks.set_schedule("often", Task(queue="kvstore/backup", name="backup"), every=1)
+        await server.propose_one(Op.ALARM, alarm.SerializeToString())
+        await until(lambda: any((tmp_path / "backups").glob("kvstore-*.db")))
 
 
 @pytest.mark.parametrize("turns", range(4))

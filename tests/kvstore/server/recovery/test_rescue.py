@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,8 @@ from kvstore.server.recovery.new_cluster import Meter, restore_from
 from kvstore.server.recovery.rescue import directory_source
 from kvstore.settings.config import ServerConfig
 from kvstore.state.command import Op, encode_batch, encode_request
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.rows import TaskRows
 from raft.core.membership import encode_configuration
 from raft.storage.dump import read_log
 from raft.storage.record import RecordType
@@ -291,3 +294,25 @@ def test_leftover_force_new_cluster_flag_does_not_remove_members_added_later(sou
 def test_restore_warns_if_the_source_had_lost_acknowledged_writes(source: Path, tmp_path: Path) -> None:
     (source / "lost-entries").touch()
     assert "this member had lost acknowledged writes" in restore(tmp_path, source).said
+
+
+def test_a_recovery_that_reuses_revisions_warns(source: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    warning = "revisions after 22 will be used again"
+    assert warning in restore(tmp_path, source).said
+    assert "warning" not in restore(tmp_path, source, "--bump-revision=1000", "--mark-compacted").said
+    with running(source) as client:
+        client.member_add(["http://127.0.0.1:1"], learner=True)
+    with running(source, force_new_cluster="true"):
+        assert warning in caplog.text
+
+
+def test_bump_revision_also_skips_the_fencing_tokens_of_tasks(tmp_path: Path) -> None:
+    with running(tmp_path / "old") as client:
+        client.tasks.submit([Task(id="waits", queue="q", name="n")])
+        client.set_voters(1)
+        (tmp_path / "snapshot").write_bytes(b"".join(part.blob for part in client.snapshot()))
+    for name in ("snapshot", "old"):
+        done = restore(tmp_path, tmp_path / name, "--bump-revision=1000", "--mark-compacted")
+        with closing(open_state(done.data_dir)) as store:
+            assert Ledger(TaskRows(store)).next_number() > 1000
+    assert "set it again with `kvctl member voters 1`" in done.said
