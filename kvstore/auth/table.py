@@ -172,12 +172,6 @@ class AuthTable:
         allowed = self._allowed_of(name)
         return allowed is not None and (allowed.is_root or allowed.write.is_everything)
 
-    def may_write_something(self, name: str) -> bool:
-        roles = (
-            [self.roles[role] for role in self.users[name].roles if role in self.roles] if name in self.users else []
-        )
-        return self.is_root(name) or any(one.permType in WRITES for role in roles for one in role.keyPermission)
-
     def writable_until(self, name: str, key: bytes) -> bytes | None:
         """Return the first key after `key` that the user may not write, or None. `key` itself must be writable."""
         allowed = self._allowed_of(name)

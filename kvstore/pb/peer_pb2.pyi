@@ -48,12 +48,12 @@ class FeaturesRequest(_message.Message):
     NEEDED_LEVEL_FIELD_NUMBER: _builtins.int
     ONLY_CHECK_FIELD_NUMBER: _builtins.int
     needed_level: _builtins.int
-    """The feature level that the caller's next request needs. If the cluster is below it, the cluster is raised to the
-    newest level. An older member ignores this field, so check the response's `level`. 0: none.
+    """The feature level that the caller's next request needs. If the cluster is below it, the member checks that it can
+    be raised, which that request then does. An older member ignores this field, so check the response. 0: none.
     """
     only_check: _builtins.bool
-    """Do not raise the level, but check that it can be raised, and return the result in `usable_level`. The request that
-    needs the level then raises it. This is implied if `needed_level` is above 5.
+    """Return the result of the check only in `usable_level`. This is implied if `needed_level` is above 5. Otherwise
+    `level` is at least `needed_level`, as older clients expect.
     """
     def __init__(
         self,

@@ -884,11 +884,9 @@ class PeersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Features(self, request, context):
-        """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing
-        unless `needed_level` is above the cluster's level.
-        Permission: none, not even a token. A `needed_level` above the cluster's needs an authenticated user, and without
-        `only_check`, one who may write some key.
-        Errors: as for RaiseFeatureLevel, if the level has to be raised.
+        """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing.
+        Permission: none, not even a token. A `needed_level` above the cluster's needs an authenticated user.
+        Errors: as for RaiseFeatureLevel, if `needed_level` is above the cluster's level.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -323,11 +323,9 @@ class PeersStub:
     is unreachable.
     """
     Features: _grpc.UnaryUnaryMultiCallable[_peer_pb2.FeaturesRequest, _peer_pb2.FeaturesResponse]
-    """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing
-    unless `needed_level` is above the cluster's level.
-    Permission: none, not even a token. A `needed_level` above the cluster's needs an authenticated user, and without
-    `only_check`, one who may write some key.
-    Errors: as for RaiseFeatureLevel, if the level has to be raised.
+    """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing.
+    Permission: none, not even a token. A `needed_level` above the cluster's needs an authenticated user.
+    Errors: as for RaiseFeatureLevel, if `needed_level` is above the cluster's level.
     """
     Backup: _grpc.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]
     """Streams a complete, unencrypted backup of the responding member. The backup file is the concatenation of the blobs.
@@ -391,11 +389,9 @@ class PeersAsyncStub(PeersStub):
     is unreachable.
     """
     Features: _aio.UnaryUnaryMultiCallable[_peer_pb2.FeaturesRequest, _peer_pb2.FeaturesResponse]  # type: ignore[assignment]
-    """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing
-    unless `needed_level` is above the cluster's level.
-    Permission: none, not even a token. A `needed_level` above the cluster's needs an authenticated user, and without
-    `only_check`, one who may write some key.
-    Errors: as for RaiseFeatureLevel, if the level has to be raised.
+    """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing.
+    Permission: none, not even a token. A `needed_level` above the cluster's needs an authenticated user.
+    Errors: as for RaiseFeatureLevel, if `needed_level` is above the cluster's level.
     """
     Backup: _aio.UnaryStreamMultiCallable[_peer_pb2.BackupRequest, _rpc_pb2.SnapshotResponse]  # type: ignore[assignment]
     """Streams a complete, unencrypted backup of the responding member. The backup file is the concatenation of the blobs.
@@ -522,11 +518,9 @@ class PeersServicer(metaclass=_abc_1.ABCMeta):
         request: _peer_pb2.FeaturesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.FeaturesResponse, _abc.Awaitable[_peer_pb2.FeaturesResponse]]:
-        """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing
-        unless `needed_level` is above the cluster's level.
-        Permission: none, not even a token. A `needed_level` above the cluster's needs an authenticated user, and without
-        `only_check`, one who may write some key.
-        Errors: as for RaiseFeatureLevel, if the level has to be raised.
+        """Returns the feature level and limits that a client needs to know in order to retry writes. It changes nothing.
+        Permission: none, not even a token. A `needed_level` above the cluster's needs an authenticated user.
+        Errors: as for RaiseFeatureLevel, if `needed_level` is above the cluster's level.
         """
 
     @_abc_1.abstractmethod

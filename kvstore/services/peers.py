@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from kvstore.auth.table import Identity
 from kvstore.common.idempotency import RETENTION_MS
-from kvstore.errors import MEMBER_NOT_FOUND, PERMISSION_DENIED
+from kvstore.errors import MEMBER_NOT_FOUND
 from kvstore.mvcc import schema
 from kvstore.pb import peer_pb2 as pb
 from kvstore.pb.command_pb2 import AccessSettings
@@ -21,8 +21,8 @@ from kvstore.services.downloads import until_stalled
 from kvstore.services.permissions import check, check_root, identify, queue_readers, while_allowed
 from kvstore.state.command import Op
 
-# Clients that predate `only_check` need at most this level, and go on only if their query has raised the cluster to it.
-RAISED_BY_QUERY_MAX: Final = schema.LEVEL_WORKFLOWS
+# Clients that predate `only_check` need at most this level, and look for the result of the check in `level`.
+CHECKED_IN_LEVEL_MAX: Final = schema.LEVEL_WORKFLOWS
 
 
 class PeersService(PeersServicer):
@@ -64,18 +64,13 @@ class PeersService(PeersServicer):
         await server.features.catch_up()
         needed, usable = request.needed_level, 0
         if server.store.feature_level < needed <= schema.LEVEL_NEWEST:
-            table, who = server.store.auth, identify(server, context)
-            check(table.refuse_user(who))
-            if request.only_check or needed > RAISED_BY_QUERY_MAX:
-                await server.features.check_raising(f"feature level {needed}")
-                usable = schema.LEVEL_NEWEST
-            else:
-                check(PERMISSION_DENIED if table.enabled and not table.may_write_something(who.user) else None)
-                await server.features.require_level(f"feature level {needed}", needed, who.user)
+            check(server.store.auth.refuse_user(identify(server, context)))
+            await server.features.check_raising(f"feature level {needed}")
+            usable = schema.LEVEL_NEWEST
         level = server.store.feature_level
         return pb.FeaturesResponse(
             header=server.header_message(0),
-            level=level,
+            level=level if request.only_check or needed > CHECKED_IN_LEVEL_MAX else max(level, needed),
             usable_level=max(level, usable),
             log_time_ms=server.log_time() // 1_000_000,
             retention_ms=RETENTION_MS if level >= schema.LEVEL_WRITES else 0,

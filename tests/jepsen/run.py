@@ -19,10 +19,9 @@ from typing import Any
 
 from tenacity import Retrying, stop_after_delay, wait_fixed
 
-from kvstore.common import levels
 from kvstore.pb import history_pb2_grpc, peer_pb2_grpc, tasks_pb2_grpc
 from kvstore.pb.history_pb2 import HistoryBudget, HistoryBudgetRequest
-from kvstore.pb.peer_pb2 import FeaturesRequest
+from kvstore.pb.peer_pb2 import RaiseFeatureLevelRequest
 from kvstore.pb.tasks_pb2 import Subscription, TaskSetQueueRequest, TaskSetSubscriptionRequest
 from raft.storage.dump import read_log
 from tests.jepsen.backends import BACKENDS
@@ -349,7 +348,7 @@ class Run:
             ask(stub.SetQueue, TaskSetQueueRequest(name="a", concurrency=1000), timeout=CALL_SECONDS)
         elif self.options.workload == "workflows":  # a fault could keep the first client from raising the feature level
             peers = peer_pb2_grpc.PeersStub(system.cluster.members[0].channel)
-            ask(peers.Features, FeaturesRequest(needed_level=levels.WORKFLOWS), timeout=CALL_SECONDS)
+            ask(peers.RaiseFeatureLevel, RaiseFeatureLevelRequest(), timeout=CALL_SECONDS)
         if self.options.workload in PRUNED:
             nothing = HistoryBudgetRequest(budget=HistoryBudget(bytes=0))
             ask(history_pb2_grpc.HistoryStub(system.cluster.members[0].channel).Budget, nothing, timeout=CALL_SECONDS)

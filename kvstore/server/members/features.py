@@ -223,7 +223,10 @@ class FeatureGate:
                     if refused is not None:
                         one.done(refused)
             if waiting:
+                was_below = replica.store.feature_level < level
                 await self.require_level(name, level, waiting[0].user)
+                if was_below:
+                    log.warning("the cluster can no longer be rolled back, because a request has used a new feature")
         except KvError as error:
             for one in waiting:
                 one.done(error)

@@ -55,11 +55,9 @@ async def test_neither_a_request_for_an_unknown_task_nor_a_query_raises_the_leve
         assert (found.level, found.usable_level) == (2, schema.LEVEL_NEWEST)
 
 
-async def test_an_older_client_raises_the_level_by_its_query_only_if_its_user_may_write(member):
-    async def query(user):
-        async with Client(member.url, user=user, password="pw") as client:
-            return await client._calls.read(lambda e: e.peers.Features, FeaturesRequest(needed_level=5), None)
-
-    with pytest.raises(errors.PermissionDenied):
-        await query("guest")
-    assert (await query("a")).level == schema.LEVEL_NEWEST
+async def test_an_older_client_may_go_on_after_its_query_but_only_its_request_raises_the_level(member):
+    async with Client(member.url, user="a", password="pw") as client:
+        found = await client._calls.read(lambda e: e.peers.Features, FeaturesRequest(needed_level=5), None)
+        assert (found.level, await client.feature_level()) == (5, 2)
+        await NEEDS["workflows"](client, "a")
+        assert await client.feature_level() == schema.LEVEL_NEWEST
