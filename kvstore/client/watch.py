@@ -10,21 +10,17 @@ compacted by then, the consumer gets Compacted.
 
 Every watch requests progress notifications, which advance `next_revision` while its keys are quiet. It does not send
 progress requests, because older versions of etcd respond to them ahead of events that are still to come (etcd#15220).
-
-The "hasleader" metadata makes a member without a leader close the stream, since it receives no new events.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from types import TracebackType
 from typing import Final, Literal, Self, TypedDict
 
-import grpc.aio
-
-from kvstore.client.calls.endpoints import Endpoint, EndpointPool, to_client_error
-from kvstore.client.calls.resumption import Resumption
+from kvstore.client.calls.endpoints import Endpoint, EndpointPool
+from kvstore.client.calls.resumption import STREAM_METADATA, Resumption
 from kvstore.client.errors import ClientError, Compacted, Unavailable, WatchCanceled, from_status
 from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
 from kvstore.errors import INVALID_AUTH_TOKEN, Code, KvError
@@ -269,15 +265,13 @@ class WatchHub:
         for watch in self._watches:
             if not watch.paused:
                 stream.create(watch)
-        call = endpoint.watch.Watch(stream.requests(), metadata=(("hasleader", "true"),))
+        call = endpoint.watch.Watch(stream.requests(), metadata=STREAM_METADATA)
         try:
-            async for message in call:
-                self._received(stream, message)  # raises if the token was refused, which is no success
-                self.resumption.succeeded()
-        except grpc.aio.AioRpcError as failure:
-            raise to_client_error(failure, endpoint, mutation=False) from None
+            async with aclosing(self.resumption.messages(call)) as messages:
+                async for message in messages:
+                    self._received(stream, message)  # raises if the token was refused, which is no success
+                    self.resumption.succeeded()
         finally:
-            call.cancel()
             if self._stream is stream:
                 self._stream = None
 

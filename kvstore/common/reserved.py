@@ -31,4 +31,7 @@ def is_internal(key: bytes) -> bool:
 # The metadata of UserChangePassword that holds the current password, percent-encoded. It is not a field of the request,
 # because an older member would write an unknown field into its log.
 CURRENT_PASSWORD: Final = "kvstore-current-password"
+# The metadata with which a client asks for an empty message on its stream, at once and then at this interval.
+HEARTBEATS: Final = "kvstore-heartbeats"
+HEARTBEAT_SECONDS: Final = 5.0
 FORWARDED_FOR: Final = "x-forwarded-for"  # the metadata in which the gateway passes this header on to the audit log

@@ -1,16 +1,23 @@
 """How a long-lived stream reconnects: that of the watches, that of the keep-alives, and a worker's or consumer's."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Final, final
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, final
+
+import grpc.aio
 
 from kvstore.client.calls.credentials import TokenFile
-from kvstore.client.calls.endpoints import Endpoint, EndpointPool, wait_for_quota, with_jitter
+from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error, wait_for_quota, with_jitter
 from kvstore.client.errors import ClientError, NoSpace, Overloaded, QuotaExceeded, RateLimited, Unavailable
+from kvstore.common.reserved import HEARTBEAT_SECONDS, HEARTBEATS
 from kvstore.errors import TOKEN_EXPIRED, Code
 
 OUTAGE_SECONDS: Final = 2.0  # a shorter interruption, such as a proxy's reset or an election, is no outage
 LATE_TOKEN_SECONDS: Final = 60.0  # how long a stream that has worked waits for its expired token file to be replaced
+MISSED_HEARTBEATS: Final = 3  # after this many, the member counts as hung
+# Without a leader, a member has no news, and closes a stream that has "hasleader".
+STREAM_METADATA: Final = (("hasleader", "true"), (HEARTBEATS, "true"))
 
 
 @final
@@ -32,6 +39,7 @@ class Resumption:
         self._failed_at: float | None = None  # the first failure since the last message
         self._refused_at: float | None = None  # the first refusal of a token file since the last message
         self._has_responded = False
+        self._missed_max = MISSED_HEARTBEATS
 
     async def run(self, follow: Callable[[Endpoint], Awaitable[None]], dial_timeout: float) -> ClientError:
         """Call `follow` again whenever its stream ends. Returns the first error that another stream would get too."""
@@ -44,6 +52,48 @@ class Resumption:
             except ClientError as error:
                 if not await self.may_resume(error):
                     return error
+
+    async def messages(self, call: Any) -> AsyncGenerator[Any, None]:
+        """Yield the messages of a call with STREAM_METADATA, and cancel it at the end. Raises ClientError.
+
+        A proxy responds to pings itself, so only the stream's own heartbeats show that its member is alive. etcd and
+        older members send none, and only have to respond once.
+        """
+        loop, endpoint = asyncio.get_running_loop(), self._endpoint
+        wait: asyncio.Timeout | None = None
+        timer: asyncio.TimerHandle
+        missed, has_heartbeats, is_watched = 0, False, True
+
+        def count() -> None:  # not a deadline, which would also pass while this program blocks its event loop
+            nonlocal missed, timer
+            timer, missed = loop.call_later(HEARTBEAT_SECONDS, count), missed + 1
+            if wait is not None and is_watched and missed > self._missed_max and not wait.expired():
+                wait.reschedule(0)
+
+        timer = loop.call_later(HEARTBEAT_SECONDS, count)
+        try:
+            while True:
+                async with asyncio.timeout(None) as wait:
+                    message = await call.read()
+                wait = None
+                if message is EOF:
+                    return
+                if message.ListFields():
+                    yield message
+                elif has_heartbeats:
+                    self._missed_max = MISSED_HEARTBEATS
+                else:
+                    has_heartbeats = True
+                missed, is_watched = 0, has_heartbeats
+        except TimeoutError:
+            self._missed_max *= 2  # a large message may need longer on a slow link
+            raise Unavailable(f"the member at {endpoint.url} has stopped responding on its stream") from None
+        except grpc.aio.AioRpcError as failure:
+            raise to_client_error(failure, endpoint, mutation=False) from None
+        finally:
+            timer.cancel()
+            with suppress(Exception):  # the channel or its event loop may be closed
+                call.cancel()
 
     def pick(self) -> Endpoint:
         self._endpoint = self._pool.pick()

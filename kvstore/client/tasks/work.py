@@ -2,13 +2,11 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
-from typing import Any, Final, final
+from contextlib import aclosing
+from typing import Final, final
 
-import grpc.aio
-
-from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.calls.resumption import Resumption
+from kvstore.client.calls.endpoints import Endpoint, EndpointPool
+from kvstore.client.calls.resumption import STREAM_METADATA, Resumption
 from kvstore.client.errors import ClientError, Unavailable
 from kvstore.common.task_rules import needs_start
 from kvstore.pb import tasks_pb2 as pb
@@ -105,17 +103,12 @@ class WorkStream:
     async def _follow(self, endpoint: Endpoint) -> AsyncIterator[pb.TaskWorkResponse]:
         outbox = self._outbox = asyncio.Queue()
         outbox.put_nowait(self._hello)
-        call: Any = endpoint.tasks.Work(_requests(outbox), metadata=(("hasleader", "true"),))
-        try:
-            while (message := await call.read()) is not EOF:
+        call = endpoint.tasks.Work(_requests(outbox), metadata=STREAM_METADATA)
+        async with aclosing(self.resumption.messages(call)) as messages:
+            async for message in messages:
                 self.resumption.succeeded()
                 yield message
-            raise Unavailable(f"{endpoint.url} closed the worker's stream")
-        except grpc.aio.AioRpcError as failure:
-            raise to_client_error(failure, endpoint, mutation=False) from None
-        finally:
-            with suppress(Exception):
-                call.cancel()
+        raise Unavailable(f"{endpoint.url} closed the worker's stream")
 
 
 async def _requests(outbox: "asyncio.Queue[pb.TaskWorkRequest]") -> AsyncIterator[pb.TaskWorkRequest]:

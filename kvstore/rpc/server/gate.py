@@ -1,5 +1,6 @@
 """Admission checks for each method: availability, rate, leader requirement, permissions and open streams."""
 
+import asyncio
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Protocol, final
@@ -7,6 +8,7 @@ from typing import Protocol, final
 import structlog
 
 from kvstore.common.histogram import Histogram
+from kvstore.common.reserved import HEARTBEAT_SECONDS, HEARTBEATS
 from kvstore.errors import NO_LEADER, PERMISSION_DENIED, KvError
 from kvstore.rpc.server.base import (
     UNEXPECTED,
@@ -113,6 +115,8 @@ class Gate:
                 except KvError as error:
                     stream.close(error.fresh())
                     return _Refused()
+                if stream.text(HEARTBEATS):
+                    stack.callback(asyncio.create_task(_send_heartbeats(stream)).cancel)
                 return _Counted(factory(stream), stack.pop_all())
 
         def audited(stream: Stream) -> StreamHandler:
@@ -123,6 +127,13 @@ class Gate:
             return guard.open(stream, audited) if guard is not None and guard.is_on else audited(stream)
 
         return open_
+
+
+async def _send_heartbeats(stream: Stream) -> None:
+    while True:
+        if not stream.queued_bytes:
+            stream.send([b""])
+        await asyncio.sleep(HEARTBEAT_SECONDS)
 
 
 @final

@@ -447,7 +447,7 @@ class _AuditedStream(_Proxy):
         return len(self._seen) > count
 
     def send(self, messages: list[bytes]) -> None:
-        if self._waiting:
+        if self._waiting and messages != [b""]:  # a heartbeat is no response
             reason = WatchResponse.FromString(messages[0]).cancel_reason if self._is_watch else ""
             name, _, text = reason.removeprefix("rpc error: code = ").rpartition(" desc = ")
             code = next((code for code in Code if code.go_name == name), Code.INVALID_ARGUMENT)
