@@ -46,7 +46,7 @@ from kvstore.rpc import ServerOptions, choose_front, default_front, make_peer_ch
 from kvstore.rpc.address import host_port
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.rpc.server.sockets import can_listen
-from kvstore.server.audit.record import audit_stream
+from kvstore.server.audit.record import audit_stream, report_gap
 from kvstore.server.auth import jwt_tokens
 from kvstore.server.data.directory import BootstrapError, Identity, OpenMember, open_member
 from kvstore.server.data.repair import mark
@@ -148,6 +148,7 @@ async def _run(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[]
     member = await _unless_stopped(opening, stopping)
     if member is None:
         return False
+    report_gap(config.data_dir)
     members += member.cluster.members()
     identity = member.identity
     build = "compiled" if is_compiled() else "plain"

@@ -15,6 +15,7 @@ from urllib.parse import unquote
 
 import structlog
 
+from kvstore.common.fsync import replace_durably
 from kvstore.errors import REQUEST_CANCELED, Code, KvError
 from kvstore.server.audit.describe import outcome_of
 from kvstore.server.audit.stream import AuditStream, timestamp
@@ -23,6 +24,7 @@ from kvstore.settings.config import ServerConfig
 log = structlog.wrap_logger(logging.getLogger("kvstore.audit"))  # never stdout, even if structlog is not configured
 
 OFFLINE_FILE: Final = "audit-event.json"  # in the data directory: what an offline command has done to it
+OPEN_FILE: Final = "audit-open"  # in the data directory until all events are on the disk; it has the time of the start
 
 # A context variable rather than a global, because one process may run several members.
 STREAM: Final[ContextVar[AuditStream | None]] = ContextVar("audit stream", default=None)
@@ -72,12 +74,27 @@ def record_offline(data_dir: Path, action: str, request: dict[str, Any]) -> None
     (data_dir / OFFLINE_FILE).write_text(json.dumps(event))
 
 
+def report_gap(data_dir: Path) -> None:
+    """Record that the previous run may have lost its last events, if it did not close its stream. Raises OSError.
+
+    Call this before serving, and only with the lock of the data directory, whose marker may be another process's.
+    """
+    stream, marker = STREAM.get(), data_dir / OPEN_FILE
+    if stream is None or stream.marker is not None:
+        return
+    with suppress(FileNotFoundError):
+        record("AuditGap", outcome="unknown", request={"previous_start": marker.read_text()})
+        log.warning("the member did not stop cleanly, so the audit stream may lack the last events before this start")
+    replace_durably(marker, timestamp())
+    stream.marker = marker
+
+
 @asynccontextmanager
 async def audit_stream(config: ServerConfig) -> AsyncIterator[None]:
     """Keep the audit stream open, if it is on, for the tasks that are started inside. Raises OSError."""
     stream = None if config.audit is None else AuditStream(config.audit, config.name)
     STREAM.set(stream)
-    if stream is not None:  # a start that follows no stop shows that a crash may have lost the last events
+    if stream is not None:
         record("AuditStart", **operator())
     offline = config.data_dir / OFFLINE_FILE
     with suppress(OSError, ValueError):  # opening the data directory reports why it cannot be used

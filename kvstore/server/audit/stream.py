@@ -9,7 +9,9 @@ import os
 import stat
 import threading
 from collections import deque
+from contextlib import suppress
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any, Final, final
 
 import structlog
@@ -38,6 +40,7 @@ class AuditStream:
         self.written = 0  # lines
         self.dropped = 0  # lines
         self.refused = 0  # requests
+        self.marker: Path | None = None  # a file that is deleted once the stream has been closed without a loss
         self._error = ""  # why the last write failed
         self._chunks: deque[bytes] = deque()
         # Each of the two byte counts is changed by only one thread, so they need no lock.
@@ -108,6 +111,11 @@ class AuditStream:
                     log.error("cannot write the audit stream", reason=error.strerror)
                 self._error = error.strerror or "unknown error"
         if self._file >= 0:
+            with suppress(OSError):  # the marker then stays, and the next start reports a gap
+                if stat.S_ISREG(os.fstat(self._file).st_mode):
+                    os.fsync(self._file)
+                if self.marker is not None and not self._chunks and self.dropped == self._reported:
+                    self.marker.unlink()
             os.close(self._file)
 
     def _write(self, chunk: bytes) -> None:

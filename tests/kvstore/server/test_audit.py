@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shutil
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing, suppress
 from http.client import HTTPConnection
@@ -352,6 +353,17 @@ def logged(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
     with capture_logs() as entries:
         monkeypatch.setattr(record, "log", structlog.get_logger())  # the module's logger may be cached
         yield entries
+
+
+def test_the_start_after_a_crash_records_a_gap_even_in_a_rotated_file(tmp_path: Path) -> None:
+    with Member(tmp_path / "stopped", audit_log=str(tmp_path / "rotated")):
+        marker = shutil.copy(tmp_path / "stopped" / record.OPEN_FILE, tmp_path)
+    for has_crashed in (False, True):
+        if has_crashed:
+            shutil.copy(marker, tmp_path / "stopped")
+        with Member(tmp_path / "stopped", audit_log=str(tmp_path / "audit")):
+            pass
+        assert [one["action"] for one in events(tmp_path / "audit")].count("AuditGap") == has_crashed
 
 
 def test_backup_and_restore_are_logged_without_the_stream(tmp_path: Path, logged: list[Any]) -> None:
