@@ -2,9 +2,10 @@
 
 import { html, nothing } from "../lit-html.js";
 import { ApiError, call } from "../lib/api.js";
+import { fromBase64, fromUtf8 } from "../lib/bytes.js";
 import { record } from "../lib/commands.js";
 import { count, plural } from "../lib/format.js";
-import { attempt, messageOf, update } from "../lib/screen.js";
+import { attempt, messageOf, unfinished, update } from "../lib/screen.js";
 import { FAILED_PRECONDITION, isFinished, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
 import { featureLevel } from "../lib/writes.js";
 
@@ -19,24 +20,47 @@ const refusal = (message) => new ApiError({ message, code: FAILED_PRECONDITION }
 const statusOf = async (id) =>
   (await call("tasks/get", { id, is_exact: true }).catch(unless([NOT_FOUND], {}))).status;
 
+/** Return the tasks for which a final task has waited. Their IDs are assigned as in client/tasks/group_ids.py. */
+async function groupOf({ id, payload, waits_for: size = 0 }) {
+  const [group, tasks] = [id.replace(/^kvstore\/id\/[^/]*\//, ""), []];
+  let chosen = {};
+  try {
+    if (size) chosen = JSON.parse(fromUtf8(fromBase64(payload)))[2] ?? {};
+  } catch {} // a payload need not be JSON
+  for (let number = 0; number < size; number++) {
+    const found = await statusOf(chosen[number] ?? `${group}/${String(number).padStart(6, "0")}`);
+    if (found && found.task.then !== id) throw refusal(`${id} is kept: only kvctl can find all tasks of its group.`);
+    if (found && !isFinished(found)) throw refusal(`${id} is kept: ${found.task.id} of its group is unfinished.`);
+    if (found) tasks.push(found);
+  }
+  return tasks;
+}
+
 /**
  * Delete a finished task unless its state has changed. A run's descendants go first, and the run stays while one of them
  * does, so that a repeated deletion finds them. ancestors: the IDs of the runs above it, because reused IDs may form a cycle.
  */
-export async function deleteTask({ task: { id, is_workflow: isRun, then }, state }, level, ancestors = []) {
+export async function deleteTask({ task, state }, level, ancestors = []) {
+  const [{ id, is_workflow: isRun, then }, path] = [task, [...ancestors, task.id]];
   if (state === "DONE" && level < LISTS) throw refusal(NEEDS_LEVEL);
+  const current = isRun || task.waits_for ? await statusOf(id) : null;
+  if (current && current.state !== state) throw refusal(`The state of ${id} has changed.`);
+  const group = current ? await groupOf(current.task) : [];
+  const deleteGroup = async () => {
+    for (const one of group) await deleteTask(one, level, path);
+  };
   if (isRun && level >= LISTS) {
-    if (((await statusOf(id))?.state ?? state) !== state) throw refusal(`The state of the run ${id} has changed.`);
-    const path = [...ancestors, id];
     const children = new Listing({ parent: id }, (one) => !path.includes(one.task.id));
     const { tasks, refusal: reason } = await children.fill(Infinity, Infinity);
     if (reason) throw refusal(`The run ${id} is kept, because its children cannot be listed: ${reason}`);
-    const unfinished = tasks.find((one) => !isFinished(one));
-    if (unfinished) throw refusal(`The run ${id} is kept, because its child ${unfinished.task.id} is unfinished.`);
+    const open = tasks.find((one) => !isFinished(one));
+    if (open) throw refusal(`The run ${id} is kept, because its child ${open.task.id} is unfinished.`);
     for (const child of tasks) await deleteTask(child, level, path);
   }
   const request = { id, is_exact: true, dismiss: true, if_state: level >= LISTS ? state : undefined };
+  if (state === "DONE") await deleteGroup();
   await call("tasks/cancel", request).catch(unless([NOT_FOUND]));
+  if (state !== "DONE") await deleteGroup(); // the member keeps them while their final task can be retried
   if (then && (await statusOf(id))) throw refusal(`${id} is kept as cancelled, because its group has not completed.`);
 }
 
@@ -63,7 +87,9 @@ export class Deletion {
       return html`<button disabled>Deleted ${count(this.deleted)} …</button> ${stop("Stop")}`;
     if (this.phase === "confirming") {
       const descendants = this.found.some(({ task }) => task.is_workflow) ? " and their descendants" : "";
-      return html`<button class="danger" @click=${() => this.#run(this.#delete)}>Delete ${total}${descendants}</button>
+      const groups = this.found.some(({ task }) => task.waits_for) ? " with their groups" : "";
+      const label = `Delete ${total}${groups}${descendants}`;
+      return html`<button class="danger" @click=${() => this.#run(this.#delete)}>${label}</button>
         ${stop("Cancel")}`;
     }
     return html`${this.outcome ? html`<span class="note" role="status">${this.outcome}</span>` : nothing}
@@ -88,7 +114,8 @@ export class Deletion {
     await listing.fill(Infinity, Infinity, signal, () => {
       // Payloads and results are dropped, because 100,000 of them might not fit into memory.
       for (const { task, state } of listing.tasks.splice(0).filter(isFinished)) {
-        found.push({ task: { id: task.id, is_workflow: task.is_workflow, then: task.then }, state });
+        const { id, is_workflow, then, waits_for } = task;
+        found.push({ task: { id, is_workflow, then, waits_for }, state });
       }
       update();
     });
@@ -113,7 +140,9 @@ export class Deletion {
         if (this.deleted % 50 === 0) update();
       }
     };
+    unfinished.add(this);
     await Promise.all(Array.from({ length: CONCURRENCY }, work));
+    unfinished.delete(this);
     Object.assign(this, { phase: "", outcome: `Deleted ${count(this.deleted)}.` });
     if (failure) throw new Error(`Stopped after deleting ${count(this.deleted)}. ${messageOf(failure)}`);
     if (left.length) throw new Error(`Stopped after deleting ${count(this.deleted)}; ${count(left.length)} are left.`);

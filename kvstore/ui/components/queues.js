@@ -4,7 +4,7 @@ import { html } from "../lit-html.js";
 import { utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
 import { count, plural } from "../lib/format.js";
-import { attempt, messageOf, update } from "../lib/screen.js";
+import { attempt, messageOf, unfinished, update } from "../lib/screen.js";
 import { Listing, NOT_FOUND, unless } from "../lib/tasks.js";
 import { featureLevel, perform, write } from "../lib/writes.js";
 import { confirmButton } from "./widgets.js";
@@ -22,7 +22,7 @@ export function countLink(number, href, tone = "") {
 export function retryAllButton(queue, reload) {
   if (retrying.has(queue)) return html`<button disabled>Retried ${count(retrying.get(queue))} …</button>`;
   const retry = () => attempt(() => retryAll(queue).then(() => reload()));
-  return confirmButton(`retry ${queue}`, "Retry all", "Retry all dead letters", retry);
+  return confirmButton(`retry ${queue}`, "Retry all", "Retry all dead letters, whatever the filters", retry);
 }
 
 /**
@@ -31,6 +31,7 @@ export function retryAllButton(queue, reload) {
  */
 async function retryAll(queue) {
   retrying.set(queue, 0);
+  unfinished.add(queue);
   let compensated = 0;
   try {
     const [level, ids, listing] = [await featureLevel(), [], new Listing({ queue, state: "FAILED" })];
@@ -51,6 +52,7 @@ async function retryAll(queue) {
     throw new Error(`Stopped after retrying ${plural(retrying.get(queue), "dead letter")}. ${messageOf(error)}`);
   } finally {
     retrying.delete(queue);
+    unfinished.delete(queue);
   }
   if (compensated) throw new Error(`Skipped ${plural(compensated, "run")} with compensation. Open each to resume it.`);
 }

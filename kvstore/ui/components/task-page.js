@@ -146,7 +146,8 @@ export class TaskPage {
     const retry = status.has_compensated
       ? confirmButton(`resume ${id}`, "Resume", "Resume without undoing the compensation", act("retry"))
       : html`<button class="primary" @click=${act("retry")}>${task.is_workflow ? "Resume" : "Retry"}</button>`;
-    const what = task.is_workflow ? "run with its journal and its descendants" : "task with its result";
+    const parts = task.waits_for ? "result and its group" : "result";
+    const what = task.is_workflow ? "run with its journal and its descendants" : `task with its ${parts}`;
     return html`${["FAILED", "CANCELLED"].includes(state) ? retry : nothing}
       ${
         isFinished(status)

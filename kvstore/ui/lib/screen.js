@@ -56,6 +56,10 @@ export async function attempt(work) {
   }
 }
 
+/** The bulk actions that this tab is carrying out. The browser asks before it closes the tab, which would stop them. */
+export const unfinished = new Set();
+addEventListener("beforeunload", (event) => unfinished.size && event.preventDefault());
+
 /** Run `work` repeatedly until the signal aborts. Polling is suspended while the tab is hidden. */
 export async function every(milliseconds, signal, work) {
   if (signal.aborted) return;

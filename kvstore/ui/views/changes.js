@@ -214,7 +214,8 @@ function cells(change) {
 
 function ending() {
   if (!list.isDone) return loading();
-  if (list.more) return showMore(nextPage);
-  if (list.rows.length) return nothing;
+  const text = isDiff() ? "TTLs are not compared." : "Changes of a TTL alone appear only after a reload.";
+  const note = isDiff() || !opened.to ? html`<p class="note">${text}</p>` : nothing;
+  if (list.more || list.rows.length) return [list.more ? showMore(nextPage) : nothing, note];
   return empty(isDiff() ? "No values differ. TTLs are not compared." : "No changes in this period.");
 }

@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 
 from kvstore.client import SyncClient, txn
+from kvstore.client.tasks.group_ids import enroll
 from kvstore.tasks import App, NonRetryable
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.function import make_task
@@ -252,6 +253,26 @@ def test_tasks_are_filtered_and_deleted_by_the_filters_in_the_url(browser, clien
     wait_column(browser, "ID", ["d", "b"])
     assert client.tasks.get("a").state == "cancelled"
     browser.complaints.clear()
+
+
+@pytest.mark.parametrize("state", ["done", "cancelled"])
+def test_the_final_task_of_a_group_is_deleted_with_the_group(browser, client, app, state):
+    app.task(name="part")(lambda *_: None)
+    parts = [make_task("part", [], {}, options) for options in ({}, {"id": f"chosen-{state}"})]
+    final = make_task("part", [], {}, {"id": f"last-{state}"})
+    last = client.tasks.submit_group(enroll(parts, final), final)
+    ids = [f"{last}/000000", f"chosen-{state}", last]
+    if state == "done":
+        work_until(app, last, state)
+    else:
+        for id_ in reversed(ids):
+            client.tasks.cancel(id_)
+    go(browser, f"#/tasks?id={last}")
+    browser.click("button", "Delete")
+    browser.click("button", "Delete this task with its result and its group")
+    wait_for(lambda: not set(ids) & {one.id for one in client.tasks.find_all(name="part")}, "the deletion", 60)
+    browser.wait_text("Clear", "main")
+    browser.complaints.clear()  # Chromium logs that the deleted tasks are not found
 
 
 def test_list_is_in_id_order_while_the_member_has_no_index(browser, client):
