@@ -254,6 +254,7 @@ def test_members_expose_the_queried_metrics(page: list[str]) -> None:
     samples = [line for line in page if not line.startswith("#")]
     known = {"up", "job", "instance", "namespace", *re.findall(r"(\w+)(?=[{=])", "\n".join(samples))}
     asked = {expression: words(expression) for expression in [rule["expr"] for rule in alerts()] + dashboard_queries()}
+    known |= {"cronjob", "kube_cronjob_status_last_schedule_time", "kube_cronjob_status_last_successful_time"}
     assert {expression: names - known for expression, names in asked.items() if names - known} == {}
 
 
@@ -320,7 +321,7 @@ def fired(job: str, names: str, minutes: int) -> dict[str, Any]:
 
 def test_each_alert_has_a_scenario() -> None:
     named = {f"Kvstore{name}" for scenario in SCENARIOS.values() for name in scenario.firing.split()}
-    assert named | {"KvstoreNotScraped"} == {rule["alert"] for rule in alerts()}
+    assert named | {"KvstoreNotScraped", "KvstoreBackupCronJobFailed"} == {rule["alert"] for rule in alerts()}
 
 
 @pytest.mark.slow
@@ -337,6 +338,20 @@ def test_alerts_fire_in_their_scenarios_and_in_no_others(page: list[str], promto
     checks[15] = [fired(NO_JOB, "NotScraped", 15)]  # this test has no series
     tests = [{"interval": f"{STEP}s", "input_series": series[one], "promql_expr_test": checks[one]} for one in checks]
     promtool({"rule_files": [str(FOLDER / "alerts.yaml")], "tests": tests}, "test", "rules")
+
+
+@pytest.mark.slow
+def test_a_backup_cronjob_alerts_unless_its_last_run_has_succeeded(promtool: Any) -> None:
+    runs = {"good": {"schedule": 5, "successful": 6}, "bad": {"schedule": 5, "successful": 4}, "new": {"schedule": 5}}
+    series = [
+        {"series": f'kube_cronjob_status_last_{kind}_time{{cronjob="kvstore-{name}-backup"}}', "values": f"{at}x130"}
+        for name, times in runs.items()
+        for kind, at in times.items()
+    ]
+    firing = 'count by (cronjob) (ALERTS{alertname="KvstoreBackupCronJobFailed", alertstate="firing"})'
+    samples = [{"labels": f'{{cronjob="kvstore-{name}-backup"}}', "value": 1} for name in ("bad", "new")]
+    test = {"input_series": series, "promql_expr_test": [{"expr": firing, "eval_time": "125m", "exp_samples": samples}]}
+    promtool({"rule_files": [str(FOLDER / "alerts.yaml")], "tests": [{"interval": "1m", **test}]}, "test", "rules")
 
 
 @pytest.mark.slow

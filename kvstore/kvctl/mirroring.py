@@ -9,6 +9,8 @@ import asyncio
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
 
@@ -24,6 +26,7 @@ REFRESH_SECONDS: Final = 5.0
 REFRESH_KEYS: Final = 5000  # TTLs read per poll, round-robin, in addition to those that are about to expire
 TTL_SECONDS_MIN: Final = 30.0
 DRIFT_SECONDS: Final = 1.0  # a smaller change in the expiry time is treated as latency, not as a renewal
+LATER_TTLS: Final = "TTLs are copied, but not one that `expire` gives to a key that was copied without a TTL"
 
 R = TypeVar("R")
 Change = tuple[int, KeyValue, bool]  # the revision, the source's key-value, and True for a put or False for a delete
@@ -55,6 +58,10 @@ class Mirror:
         revision = (await self._source.get(self._prefix, prefix=True, count_only=True)).header.revision
         async for page in pages(self._source, self._prefix, revision):
             await self._replicate([(revision, kv, True) for kv in page])
+        with suppress(errors.PermissionDenied):  # writing is all that a mirror needs
+            count = partial(self._target.get, self._target_prefix, prefix=True, count_only=True)
+            if (others := (await _retried("destination", count)).count - self.total) > 0:
+                self._warn(f"the destination keeps {others} other keys, which may have been deleted at the source")
         return revision
 
     async def resume(self) -> None:
@@ -128,6 +135,10 @@ class Mirror:
 
     async def refresh(self) -> None:
         """Poll the source's TTLs that are about to expire or were polled longest ago, and copy any renewals."""
+        if self._ttls and LATER_TTLS not in self._warn.printed:
+            with suppress(errors.Unavailable, errors.Overloaded):  # the next poll asks again
+                if await self._source.find_ttl(self._prefix):
+                    self._warn(LATER_TTLS)
         soon = time.time() + TTL_SECONDS_MIN
         keys = [key for key, deadline in self._deadlines.items() if deadline < soon]
         keys += islice((key for key, deadline in self._deadlines.items() if deadline >= soon), REFRESH_KEYS)
@@ -160,13 +171,14 @@ class Mirror:
         """
         for kv in (await _retried("source", lambda: self._source.get(key))).kvs:
             if kv.mod_revision <= self._revision:
+                self._warn("copies expired before their renewal arrived, and are written again", quote(key))
                 await self._write({key: kv.value}, deadlines)
 
     def _track(self, key: bytes, deadline: float | None) -> None:
         self._deadlines.pop(key, None)
         if deadline and self._ttls:
             self._deadlines[key] = deadline
-            self._warn("TTLs are copied, but not one that `expire` gives to a key that was copied without a TTL")
+            self._warn(LATER_TTLS)
 
     async def _source_deadlines(self, keys: Sequence[bytes]) -> dict[bytes, float | None]:
         return await _retried("source", lambda: read_deadlines(self._source, keys)) if self._ttls else {}

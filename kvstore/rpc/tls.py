@@ -22,6 +22,7 @@ from kvstore.rpc.certificate_policy import Admission, Allowed, read_revoked
 log = structlog.get_logger(__name__)
 
 ALPN: Final = ("h2", "http/1.1")
+GRPCIO_KEEPS_FILES: Final = "with --rpc=grpcio, some connections keep the old certificates until this member restarts"
 RELOAD_SECONDS: Final = 1.0  # how often the files are checked for changes
 _PEM_BODY: Final = re.compile(rb"CERTIFICATE-----([^-]+)-----END")
 
@@ -153,6 +154,7 @@ class ServerTls:
                 log.warning("new certificates cannot be read; keeping the previous ones", reason=str(error))
                 return None
             stamp = found
+            log.warning(GRPCIO_KEEPS_FILES)
             return configuration
 
         return grpc.dynamic_ssl_server_credentials(self._grpc_configuration(), renewed, self.client_auth)

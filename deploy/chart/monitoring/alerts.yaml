@@ -144,6 +144,17 @@ groups:
           action: "Find the cause with `kvctl task list --queue kvstore/backup`, then run `kvctl task retry`."
           runbook: docs/operations/backup-restore.md#schedule-backups
 
+      - alert: KvstoreBackupCronJobFailed  # these metrics are those of kube-state-metrics
+        expr: >-
+          kube_cronjob_status_last_schedule_time{cronjob=~"kvstore.*-backup"}
+          unless kube_cronjob_status_last_schedule_time <= kube_cronjob_status_last_successful_time
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "The CronJob {{ $labels.cronjob }} in {{ $labels.namespace }} has not completed its last backup"
+          action: "Find the cause in the log of its newest job."
+          runbook: docs/operations/kubernetes.md#backups
+
       - alert: KvstoreSubscriptionGap
         expr: max by (namespace, job, subscription) (delta(kvstore_subscription_gaps_total{job=~"kvstore.*"}[1h])) > 0
         labels: {severity: warning}

@@ -1,7 +1,7 @@
 """Converts between JSON and protobuf messages as etcd's gateway does, in proto3's JSON form.
 
 - Fields are named as in the .proto file. Fields with a default value are omitted.
-- Unknown fields are ignored, except kvstore's own fields (such as a TTL) in a message that lacks them.
+- Unknown fields are ignored with a warning. kvstore's own fields (such as a TTL) are refused where they do not belong.
 - 64-bit numbers are written as strings, and read as strings or numbers.
 - Bytes are base64. When read, both alphabets, line breaks and missing padding are accepted.
 - An enum is read as its name or its number.
@@ -16,12 +16,17 @@ import json
 from functools import cache
 from typing import Any, Final, NoReturn, TypeVar
 
+import structlog
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from google.protobuf.message import Message
 
 from kvstore.pb.kv_pb2 import KeyValue
 
+log = structlog.get_logger(__name__)
+
+WARNINGS_MAX: Final = 1000  # so that clients cannot fill the log
+_warned: Final[set[str]] = set()  # the unknown fields that have been logged
 IN_PLACE_BYTES: Final = 16 * 1024  # smaller documents are converted on the event loop, in up to about 1 ms
 # Converts URL-safe base64 to standard base64, and removes the line breaks that many tools insert.
 _STANDARD: Final = str.maketrans("-_", "+/", "\r\n")
@@ -95,8 +100,13 @@ def _known(kind: Any, value: dict[str, Any]) -> dict[str, Any]:
     fields = _fields(kind)
     for name, content in value.items():
         found = fields.get(name)
-        if found is None and content and (advice := _ELSEWHERE.get(name.replace("_", "").lower())):
-            raise MappingError(f"json: {kind.name} cannot have {name[:40]}; {advice}")
+        if found is None and content:
+            field = f"{kind.name}.{name[:40]!a}"
+            if advice := _ELSEWHERE.get(name.replace("_", "").lower()):
+                raise MappingError(f"json: {kind.name} cannot have {name[:40]}; {advice}")
+            if field not in _warned and len(_warned) < WARNINGS_MAX:
+                _warned.add(field)
+                log.warning("ignoring an unknown field in JSON requests", field=field)
         if found is None or content is None:
             continue
         if found.is_repeated and isinstance(content, list):

@@ -93,6 +93,8 @@ async def check(
         raise Failure("the members' data differs: `kvctl check --repair` repairs the corrupt members")
     if any("error" in row for row in rows.values()):
         raise Failure("not every member could be compared")
+    if session.is_for_people:
+        say("the keys agree; only the periodic check (--corrupt-check-time) also compares tasks, TTLs and quotas")
 
 
 def write_labelled(session: Session, document: Any, rows: list[dict[str, str]], titles: Iterable[str]) -> None:

@@ -145,7 +145,7 @@ async def endpoint_hashkv(
     cluster: Cluster = False,
     rev: Annotated[int, typer.Option(help="Hash the data up to this revision; 0 means the latest.")] = 0,
 ) -> None:
-    """Print a hash of each endpoint's data. Members with the same hash have the same data.
+    """Print a hash of each endpoint's keys. Members with the same hash have the same keys and values.
 
     Example:
 

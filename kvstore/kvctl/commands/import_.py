@@ -76,8 +76,7 @@ async def import_(
 
     Keys from `kvctl export` keep their time of expiry. Messages and offsets are skipped, unless --prefix names them.
 
-    After an interruption, run the same command again to resume. Other clients must not write under the prefix during
-    the import, because a put that gets no response is retried.
+    After an interruption, run the same command again to resume.
 
     Examples:
 

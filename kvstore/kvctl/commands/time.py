@@ -8,7 +8,7 @@ from kvstore.client.errors import Unimplemented
 from kvstore.client.types import ClusterTime
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import escaped, write, write_json
+from kvstore.kvctl.formats import escaped, say, write, write_json
 from kvstore.kvctl.session import SimpleOrJson
 
 
@@ -36,6 +36,8 @@ async def time(
         found = await session.client.cluster_time()
     except Unimplemented:
         raise Failure("this member is too old for `kvctl time`: upgrade it") from None
+    if corrected:
+        say(f"warning: tasks that already have a start time now start {corrected:.3f}s before it")
     if session.is_json:
         write_json(_json(found) | ({} if corrected is None else {"corrected_seconds": corrected}))
         return

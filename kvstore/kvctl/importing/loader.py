@@ -119,7 +119,12 @@ class Import:
             reraise=True,
         ):
             with attempt:
-                return await call()
+                try:
+                    return await call()
+                except errors.ClientError as error:
+                    if error.outcome_unknown:
+                        self.warn("a put got no response and is sent again, so it may be applied twice")
+                    raise
         raise AssertionError("tenacity ends with a result or an exception")
 
     def _acknowledge(self, item: Item, revision: int) -> None:

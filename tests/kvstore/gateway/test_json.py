@@ -8,11 +8,14 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+import structlog
 from google.protobuf.json_format import MessageToDict
+from structlog.testing import capture_logs
 
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.errors import COMPACTED, STOPPED, Code, KvError
 from kvstore.gateway.access import Access
+from kvstore.gateway.json import mapping
 from kvstore.gateway.json.documents import Documents
 from kvstore.gateway.json.mapping import MappingError, parse
 from kvstore.gateway.json.memory import Converter
@@ -169,6 +172,14 @@ def test_routes_map_paths_to_rpcs_of_the_right_streaming_kind() -> None:
 )
 def test_valid_json_is_parsed_into_the_request(document: bytes, wanted: pb.RangeRequest) -> None:
     assert parse(pb.RangeRequest, document) == wanted
+
+
+def test_an_unknown_field_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    with capture_logs() as logs:
+        monkeypatch.setattr(mapping, "log", structlog.get_logger())  # the module's logger may be cached
+        for _ in range(2):
+            parse(pb.PutRequest, b'{"key": "YQ==", "leese": 7, "empty": 0}')
+    assert [one["field"] for one in logs] == ["PutRequest.'leese'"]
 
 
 @pytest.mark.parametrize("length", [0, 1, 2, 3, 56, 57, 58, 100, 5000])
