@@ -15,6 +15,7 @@ from functools import lru_cache
 from typing import Any, Final, TypeAlias, TypeVar, final
 
 from kvstore.client.calls import Calls
+from kvstore.client.logs import Logger
 from kvstore.client.types import Change, Message
 from kvstore.common import levels, topics
 from kvstore.common.task_rules import HANDLER_BYTES_MAX, HEADER_BYTES_MAX, HEADERS_MAX
@@ -22,6 +23,8 @@ from kvstore.common.transactions import AnyPut, AnyTxn, all_ops, txn_of
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskSubmitRequest
 from kvstore.version import VERSION
+
+log = Logger(__name__)
 
 M = TypeVar("M", Message, Change)
 Span: TypeAlias = Any
@@ -158,6 +161,8 @@ def _fitting(headers: dict[str, str], room: int) -> dict[str, str]:
     for name, value in sorted(headers.items(), key=lambda header: header[0] != "traceparent")[:HEADERS_MAX]:
         if (size := len(name) + len(value) + FRAMING_BYTES) <= room and (name + value).isascii():
             fitting[name], room = value, room - size
+    if left_out := sorted(headers.keys() - fitting.keys()):
+        log.warning("left out trace headers that exceed a limit or are not ASCII", headers=left_out)
     return fitting
 
 

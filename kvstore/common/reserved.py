@@ -35,3 +35,6 @@ CURRENT_PASSWORD: Final = "kvstore-current-password"
 HEARTBEATS: Final = "kvstore-heartbeats"
 HEARTBEAT_SECONDS: Final = 5.0
 FORWARDED_FOR: Final = "x-forwarded-for"  # the metadata in which the gateway passes this header on to the audit log
+
+# By default, the Django backend records a task's attempts at DJANGO_KEYS + ID + "/". They are deleted with the task.
+DJANGO_KEYS: Final = "django/tasks/"

@@ -3,6 +3,7 @@
 This module needs the extra `keyvalue`.
 """
 
+import warnings
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import datetime
 from functools import wraps
@@ -39,6 +40,12 @@ _ERRORS: Final[dict[type[Exception], type[Exception]]] = {
     ClientError: errors.KeyValueStoreError,
     UnicodeDecodeError: errors.DeserializationError,
 }
+
+
+def _cut(names: list[str]) -> list[str]:
+    if len(names) > LIST_LIMIT:
+        warnings.warn(f"only the first {LIST_LIMIT} names are returned; pass a higher `limit`", stacklevel=1)
+    return names[:LIST_LIMIT]
 
 
 def _library_errors(method: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
@@ -159,21 +166,21 @@ class KvstoreStore(
 
     @_library_errors
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
-        prefix, limit = self._prefix + folder(collection), limit or LIST_LIMIT
-        scan = Scan(self._client, prefix, expected=limit, keys_only=True)
+        prefix, wanted = self._prefix + folder(collection), limit or LIST_LIMIT + 1
+        scan = Scan(self._client, prefix, expected=wanted, keys_only=True)
         keys: list[str] = []
-        while len(keys) < limit and (kv := await anext(scan, None)):
+        while len(keys) < wanted and (kv := await anext(scan, None)):
             keys.append(text_of(kv.key.removeprefix(prefix)))
-        return keys
+        return keys if limit else _cut(keys)
 
     @_library_errors
     async def _get_collection_names(self, *, limit: int | None = None) -> list[str]:
         scan = Scan(self._client, self._prefix, expected=1, keys_only=True)
         names: list[str] = []
-        while len(names) < (limit or LIST_LIMIT) and (kv := await anext(scan, None)):
+        while len(names) < (limit or LIST_LIMIT + 1) and (kv := await anext(scan, None)):
             names.append(text_of(kv.key.removeprefix(self._prefix).partition(b"/")[0]))
             scan.skip(self._prefix + folder(names[-1]))
-        return names
+        return names if limit else _cut(names)
 
     @_library_errors
     async def _delete_collection(self, *, collection: str) -> bool:

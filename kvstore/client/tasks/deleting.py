@@ -1,11 +1,14 @@
 """The calls that delete finished tasks. A member deletes only single tasks; the client finds the others."""
 
 import asyncio
+import warnings
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Final, Unpack, cast, final
+from urllib.parse import quote
 
+from kvstore.client import txn as ops
 from kvstore.client.durations import InvalidOption, time_ms
 from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
 from kvstore.client.task_states import FINISHED, state_word
@@ -13,6 +16,7 @@ from kvstore.client.tasks.finding import FindingCalls, TaskFilters, wire_state
 from kvstore.client.tasks.group_ids import chosen_ids, member_ids
 from kvstore.client.tasks.records import Deleted, TaskInfo
 from kvstore.common import levels
+from kvstore.common.reserved import DJANGO_KEYS
 from kvstore.common.task_rules import qualified
 from kvstore.pb import tasks_pb2 as pb
 
@@ -117,6 +121,17 @@ class DeletingCalls(FindingCalls):
         await deletion.delete_postponed()
         return deletion.result()
 
+    async def _delete_django_errors(self, task: TaskInfo, timeout: float | None) -> None:
+        """Delete the keys in which the Django backend keeps the attempts of a task that has not succeeded."""
+        if task.state == "done" or not task.attempt or task.is_workflow or "." not in task.name:
+            return
+        request, deleted = ops.delete(f"{DJANGO_KEYS}{quote(task.id, safe='')}/", prefix=True), 0
+        with suppress(PermissionDenied):  # a task that a schedule has submitted cannot be told from other programs'
+            deleted = (await self._calls.mutate(lambda e: e.kv.DeleteRange, request, timeout)).deleted
+        if not deleted and b'"django.tasks":' in task.payload:
+            where = f"under a `prefix` of its own, or the user may not delete {DJANGO_KEYS}"
+            warnings.warn(f"the errors of a deleted Django task stay: they are {where}", stacklevel=1)
+
     async def _begin(self, dry_run: bool, among: Collection[str] | None, timeout: float | None) -> "_Deletion":
         if not dry_run:
             await self._calls.require_level(levels.TASK_INDEX, "the deletion of tasks", timeout)
@@ -193,6 +208,7 @@ class _Deletion:
             return
         if not self._dry_run:
             await self._calls.dismiss(task.id, if_state=task.state, exact=exact, timeout=self._timeout)
+            await self._calls._delete_django_errors(task, self._timeout)
         self._deleted[task.id] = None
         self._reasons.pop(task.id, None)
 

@@ -19,7 +19,15 @@ from kvstore.client.durations import DURATION_SECONDS_MAX, InvalidOption
 from kvstore.client.errors import InvalidRequest, NotFound, RequestTooLarge
 from kvstore.client.tasks import TaskInfo
 from kvstore.contrib.django import records
-from kvstore.contrib.django.api import BaseTaskBackend, InvalidTask, base, exceptions, normalize_json, signals
+from kvstore.contrib.django.api import (
+    BaseTaskBackend,
+    InvalidTask,
+    base,
+    exceptions,
+    normalize_json,
+    signals,
+    task_backends,
+)
 from kvstore.contrib.django.options import Options
 from kvstore.contrib.django.records import Enqueued, Run
 from kvstore.contrib.errors import also_as
@@ -84,7 +92,12 @@ class KvstoreBackend(BaseTaskBackend):
             hint = f"Add {APP!r} to INSTALLED_APPS."
             found.append(checks.Error("The command kvstore_worker is not installed.", hint=hint, id="kvstore.E001"))
         try:
-            Options(self.alias, self.options)
+            own = Options(self.alias, self.options)
+            for other in task_backends.all():
+                shares_queues = not (self.queues and other.queues) or set(self.queues) & set(other.queues)
+                if isinstance(other, KvstoreBackend) and shares_queues and own.conflicts_with(other.settings):
+                    text = f"TASKS[{self.alias!r}] and TASKS[{other.alias!r}] share queues, but not their 'prefix'."
+                    found.append(checks.Warning(text, hint="Results would lack their errors.", id="kvstore.W001"))
         except ImproperlyConfigured as error:
             found.append(checks.Error(str(error), id="kvstore.E002"))
         for queue in self.queues:

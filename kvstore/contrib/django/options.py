@@ -9,6 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from kvstore.client.client import Client
 from kvstore.client.durations import duration_ms
 from kvstore.common.client_urls import default_endpoints
+from kvstore.common.reserved import DJANGO_KEYS
 from kvstore.contrib.endpoints import check_endpoints, check_tls
 from kvstore.tasks.app import App, ClientOptions
 from kvstore.tasks.options import TaskOptions, task_template
@@ -31,7 +32,7 @@ class Options:
             raise ImproperlyConfigured(f"{where} has the unknown key {unknown[0]!r}; the keys are {', '.join(OPTIONS)}")
         given = {name: value for name, value in options.items() if value is not None}
         endpoints = given.get("endpoints", os.environ.get("KVSTORE_ENDPOINTS") or default_endpoints())
-        self.prefix = str(given.get("prefix", "django/tasks/"))
+        self.prefix = str(given.get("prefix", DJANGO_KEYS))
         self.hooks = str(given.get("hooks", ""))  # a function's path, which only the worker imports
         self.task = cast(TaskOptions, {name: given[name] for name in TASK_OPTIONS if name in given})
         self._client = {name: given[name] for name in CLIENT_OPTIONS if name in given}
@@ -53,6 +54,10 @@ class Options:
                 check_tls(self._client["tls"])
             _APPS[key] = self.new_app()
         return _APPS[key]
+
+    def conflicts_with(self, other: "Options") -> bool:
+        """Return whether a worker would record attempts where the other backend does not look for them."""
+        return self._endpoints == other._endpoints and self.prefix != other.prefix
 
     def new_app(self) -> App:
         return App(self._endpoints, **self._client)

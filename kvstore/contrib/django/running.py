@@ -7,12 +7,14 @@ own database connections, which the worker checks before the task and closes aft
 import json
 import os
 import socket
+import threading
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any, Final, cast, final
 
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 from django.utils.module_loading import import_string
 
 from kvstore.client import txn
@@ -25,7 +27,7 @@ from kvstore.contrib.django.api import base, normalize_json, signals
 from kvstore.contrib.django.backend import KvstoreBackend
 from kvstore.contrib.django.options import Options
 from kvstore.contrib.django.records import Run
-from kvstore.tasks import App, Attempt, NonRetryable, TaskFunction, current
+from kvstore.tasks import App, Attempt, AttemptOutcome, NonRetryable, TaskFunction, current
 from kvstore.tasks.attempt.outcome import Failure
 
 log = Logger(__name__)
@@ -39,6 +41,21 @@ def worker_app(backend: KvstoreBackend) -> App:
     """Return an app with which a `Worker` runs the backend's tasks."""
     app = backend.settings.new_app()
     app.functions = _Functions(backend)
+
+    def send_finished(id_: str) -> None:
+        try:
+            signals.task_finished.send_robust(type(backend), task_result=backend.get_result(id_))
+        except Exception as error:
+            log.warning("could not send task_finished", task=id_, error=repr(error))
+        finally:
+            connections.close_all()
+
+    @app.on_outcome
+    def report_interruption(outcome: AttemptOutcome) -> None:
+        """Send the signal for a task that has failed for a reason that its function has not seen."""
+        if outcome.state in ("failed", "cancelled") and outcome.kind != "raised":
+            threading.Thread(target=send_finished, args=[outcome.id], daemon=False).start()  # a hook must not block
+
     if backend.settings.hooks:
         try:
             register = import_string(backend.settings.hooks)

@@ -4,6 +4,7 @@ The empty segment separates a namespace's own items from those of the namespaces
 """
 
 import json
+import warnings
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any, TypeAlias, TypeVar
@@ -46,11 +47,11 @@ class KvstoreStore(BaseStore):
         self._connection = Connection(cluster, _Items, root(prefix))
 
     def batch(self, ops: Iterable[Op]) -> list[Result]:
-        batch = list(ops)
+        batch = _checked(ops)
         return self._connection.run(lambda items: items.run(batch))
 
     async def abatch(self, ops: Iterable[Op]) -> list[Result]:
-        batch = list(ops)
+        batch = _checked(ops)
         return await self._connection.arun(lambda items: items.run(batch))
 
 
@@ -141,6 +142,13 @@ class _Items:
                 if len(found[-1]) == op.max_depth:
                     scan.skip(self._prefix + folder(*found[-1]))
         return found[op.offset :]
+
+
+def _checked(ops: Iterable[Op]) -> list[Op]:
+    batch = list(ops)
+    if any(isinstance(op, SearchOp) and op.query for op in batch):
+        warnings.warn("KvstoreStore has no semantic search, so `query` neither selects nor ranks items", stacklevel=4)
+    return batch
 
 
 def _check_ttl_config(config: object) -> None:

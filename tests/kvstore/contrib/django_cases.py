@@ -189,6 +189,41 @@ def test_timeout_and_cancellation_are_reported_as_task_errors(configure, store):
     assert (late.status, cancelled.status, cancelled.started_at, seen) == ("FAILED", "FAILED", None, [])
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_task_finished_is_sent_after_a_timeout_or_a_cancellation(configure, store, request, is_cancelled):
+    def receive(signal, task_result, **kwargs):
+        if signal is signals.task_finished:
+            seen.append(task_result.errors[-1].exception_class)
+        elif is_cancelled:
+            store.tasks.cancel(task_result.id)
+
+    for one in (signals.task_started, signals.task_finished):
+        one.connect(receive)
+        request.addfinalizer(partial(one.disconnect, receive))
+    configure(run_timeout=60 if is_cancelled else 0.05, retries=0)
+    work(hang.enqueue())
+    wait_for(lambda: seen)
+    assert seen == [TaskCancelled if is_cancelled else TaskFailed]
+
+
+def test_deleting_a_task_deletes_its_errors_or_warns(configure, store):
+    work(deleted := fail_until.enqueue(9), kept := fail_until.enqueue(9))
+    store.tasks.delete_all(state="failed", among=[deleted.id])
+    assert [kv.key.decode().split("/")[2] for kv in store.get("django/", prefix=True).kvs] == [kept.id]
+    configure(prefix="own/")
+    work(other := fail_until.enqueue(9))
+    with pytest.warns(UserWarning, match="of its own"):
+        store.tasks.delete(other.id)
+
+
+def test_check_warns_of_aliases_that_share_queues_but_not_their_prefix():
+    default = settings.TASKS["default"]
+    other = default | {"OPTIONS": default["OPTIONS"] | {"prefix": "other/"}}
+    for queues, expected in ((["mail"], {"kvstore.W001"}), (["own"], set())):
+        with override_settings(TASKS={"default": default, "other": other | {"QUEUES": queues}}):
+            assert {one.id for one in checks.run_checks()} == expected
+
+
 def test_database_connections_are_closed_after_each_task(tmp_path, monkeypatch):
     monkeypatch.setitem(settings.DATABASES["default"], "ENGINE", "django.db.backends.sqlite3")
     monkeypatch.setitem(settings.DATABASES["default"], "NAME", tmp_path / "db")

@@ -158,6 +158,8 @@ async def test_run_is_deleted_with_its_finished_descendants_and_erased_from_the_
         return {text for text in (secret, secret.title(), secret.upper()) if text.encode() in data}
 
     await run_family(app, secret)
+    await app.client.put("django/tasks/1/2", secret)  # the error of a Django task, which was deleted with it
+    await app.client.delete("django/tasks/1/2")
     with pytest.raises(PreconditionFailed, match="it is suspended"):
         await app.client.tasks.delete("waiter")
     assert (await kvctl("task", "delete", "top", "--dry-run")).out == "leaf\nmiddle\n"
@@ -171,7 +173,7 @@ async def test_run_is_deleted_with_its_finished_descendants_and_erased_from_the_
     assert (await app.client.tasks.delete_all(only_workflows=True, dry_run=True)).ids == ("waiter", "top")
     done = await kvctl("task", "delete", "top", "--erase", "--yes")
     assert "\n2\nNo file of any member holds the deleted tasks" in f"\n{done.out}"
-    assert (done.code, "django/tasks/ID/" in done.err, await ids(app.client), traces()) == (0, True, [], set())
+    assert (done.code, await ids(app.client), traces()) == (0, [], set())
     with pytest.raises(NotFound):
         await app.handle("top").delete()
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvstore.client.errors import NotFound, PreconditionFailed, UpgradeRequired
-from kvstore.common.reserved import QUEUE_KEYS
+from kvstore.common.reserved import DJANGO_KEYS, QUEUE_KEYS
 from kvstore.kvctl.arguments import Yes
 from kvstore.kvctl.commands import history_erase
 from kvstore.kvctl.commands.task import arguments
@@ -21,11 +21,7 @@ if TYPE_CHECKING:
 
 SHOWN_MAX: Final = 10  # the most tasks that a prompt or a list of refusals names
 _CLAIM: Final = "No file of any member holds the deleted tasks, except for earlier backups"
-_COPIES: Final = (
-    "Keys, messages and other tasks may hold copies, such as a child's result in its parent's journal.\n"
-    "The errors of a failed Django task stay in the keys under django/tasks/ID/. Remove them with `kvctl del --prefix` "
-    "and `kvctl history erase --prefix`."
-)
+_COPIES: Final = "Keys, messages and other tasks may hold copies, such as a child's result in its parent's journal."
 _NOT_ERASED: Final = (
     "no task was deleted, so nothing was erased; "
     f"to erase tasks that were deleted earlier, run `kvctl history erase {QUEUE_KEYS.decode()}`"
@@ -152,8 +148,10 @@ async def _finish(session: Session, result: "Deleted", erasure_seconds: float | 
         raise Failure(_NOT_ERASED)
     else:
         say(f"Deleted {counted(result.deleted, 'task')}.")
-        # An erasure rewrites all files, whatever its key. This key has no values of its own.
-        number = (await session.client.erase_history(QUEUE_KEYS)).erasure.number
+        # An erasure rewrites all files, whatever its keys. Only Django's tasks have past values in the history.
+        has_django = bool((await session.client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)).values)
+        key = DJANGO_KEYS if has_django else QUEUE_KEYS
+        number = (await session.client.erase_history(key, prefix=has_django)).erasure.number
         found = await history_erase.wait_for_erasure(session.client, number, erasure_seconds)
         session.show(counts | {"erasure": number} | history_erase.members_json(found, number), str(result.deleted))
         history_erase.report(session, found, number, _CLAIM, _COPIES)
