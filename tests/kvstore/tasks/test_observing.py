@@ -8,6 +8,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import httpx
 import pytest
@@ -152,9 +153,10 @@ async def test_tracing_makes_no_request_fail_or_repeat(member: RunningMember, sp
     handler = Task(name="handler", payload=bytes(HANDLER_BYTES_MAX - 20))
     large = Task(name="large", payload=bytes(client._calls.limits.request_bytes - 1000))
     token = context.attach(baggage.set_baggage("large", "x" * 3000))
-    with request():
+    with request(), mock.patch("kvstore.client.tracing.log") as log:
         ids = [(await client.tasks.submit([task])).ids[0] for task in (Task(name="a", on_failure=handler), large)]
     context.detach(token)
+    assert log.warning.call_args.kwargs == {"headers": ["baggage"]}
     stored = [await client.tasks._definition(id_) for id_ in ids]
     assert [[one.name for one in task.trace_context] for task in stored] == [
         ["traceparent", "baggage"],
