@@ -7,7 +7,7 @@ from kvstore.client.durations import InvalidOption
 from kvstore.client.logs import Logger
 from kvstore.common.task_rules import GENERATED_NS_MAX, SIGNAL_NAME_BYTES_MAX, is_generated_at
 from kvstore.common.task_rules import new_id as new_id  # noqa: PLC0414
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest
 
 log = Logger(__name__)
 
@@ -25,6 +25,13 @@ def warn_if_reused(duplicates: Iterable[Task]) -> None:
     for task in duplicates:
         if is_generated(task.id) and not task.unique_key:
             log.warning("skipped a task that was submitted before; build a new one for each commit", task=task.id)
+
+
+def stores_ids(request: TaskCompleteRequest) -> bool:
+    """Whether the request's result, writes or tasks contain the id of a task that its unique key may prevent."""
+    ids = [task.id.encode() for task in request.tasks if task.unique_key and not is_chosen(task.id)]
+    raw = request.SerializeToString() if ids else b""
+    return any(raw.count(id_) > 1 for id_ in ids)
 
 
 def is_chosen(id_: str) -> bool:

@@ -4,6 +4,7 @@ This module needs the extra `pydantic-ai`.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
 from dataclasses import fields, is_dataclass, replace
 from functools import partial
 from typing import Any, Final, Self
@@ -16,6 +17,7 @@ from pydantic_ai.messages import ModelRequest, ModelResponse, SystemPromptPart, 
 from pydantic_ai.tools import AgentDepsT
 
 from kvstore.client.durations import duration_ms
+from kvstore.client.logs import Logger
 from kvstore.common.task_rules import BACKOFF_MAX_MS
 from kvstore.tasks import workflows
 from kvstore.tasks.workflows.identity import digest
@@ -23,11 +25,14 @@ from kvstore.tasks.workflows.run import Run, current_run
 
 __all__ = ["KvstoreDurability"]
 
+log = Logger(__name__)
+
 # These types, and these fields of Pydantic AI's classes, may differ between replays. Instructions often hold the date.
 _VOLATILE_TYPES: Final = (RunContext, durable.ModelRequestContextProjection, SystemPromptPart)
 _VOLATILE_FIELDS: Final = ("timestamp", "duration", "run_id", "conversation_id", "tool_call_id", "instructions")
 
 _agent_runs: Final[WeakKeyDictionary[Run, dict[str | None, str]]] = WeakKeyDictionary()  # their keys, by `run_id`
+_context: Final[ContextVar[RunContext[Any]]] = ContextVar("kvstore agent run")  # that of the unit being called
 
 
 class KvstoreDurability(durable.BaseDurabilityCapability[AgentDepsT]):
@@ -91,8 +96,13 @@ class _Steps(durable.JournalCallableOperationBackend[Any]):
     async def execute(
         self, *, name: str, body: Callable[[], Awaitable[object]], cache_key: object, config: Any, **_: object
     ) -> object:
+        ctx = _context.get()
+
         async def unit() -> Any:
-            return await body()
+            before, result = _data(ctx.deps, None), await body()
+            if _data(ctx.deps, None) != before:
+                log.warning("a step has changed deps, which a replay will not do; return the data", step=name)
+            return result
 
         return await config.using(name=name, key=cache_key)(unit)
 
@@ -105,6 +115,7 @@ class _Identity(durable.CacheIdentity[Any]):
 
     def project(self, params: Any) -> tuple[object, ...]:
         ctx: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
+        _context.set(ctx)
         run = _agent_runs.get(current_run(), {}).get(ctx.run_id) or _begin(ctx)
         calls = [part for one in ctx.messages for part in one.parts if isinstance(part, ToolCallPart | ToolReturnPart)]
         # The arguments of a model request or a tool call follow from the rest, but validation fills in defaults.

@@ -396,6 +396,7 @@ class JournalEntry(_message.Message):
     CALL_FIELD_NUMBER: _builtins.int
     IS_INSERTED_FIELD_NUMBER: _builtins.int
     COMPENSATED_FROM_FIELD_NUMBER: _builtins.int
+    BODY_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Set by the cluster: the position in the journal, from 1."""
     time_ms: _builtins.int
@@ -426,6 +427,8 @@ class JournalEntry(_message.Message):
     """New code has called the operation before others that were recorded earlier."""
     compensated_from: _builtins.int
     """For FAILED and STEP: the entry with which compensation has begun. 0: none has."""
+    body: _builtins.int
+    """For STEP: a hash of the function's code, by which a renamed step is recognized. 0: unknown."""
     @_builtins.property
     def numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Other entries to which this one refers. For RESUME: the request's `from_entry`."""
@@ -449,10 +452,11 @@ class JournalEntry(_message.Message):
         call: _builtins.int = ...,
         is_inserted: _builtins.bool = ...,
         compensated_from: _builtins.int = ...,
+        body: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_wait_ms", b"_wait_ms", "wait_ms", b"wait_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wait_ms", b"_wait_ms", "branch", b"branch", "call", b"call", "compensated_from", b"compensated_from", "data", b"data", "error", b"error", "is_inserted", b"is_inserted", "key", b"key", "kind", b"kind", "name", b"name", "number", b"number", "numbers", b"numbers", "state", b"state", "time_ms", b"time_ms", "took_ms", b"took_ms", "user", b"user", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wait_ms", b"_wait_ms", "body", b"body", "branch", b"branch", "call", b"call", "compensated_from", b"compensated_from", "data", b"data", "error", b"error", "is_inserted", b"is_inserted", "key", b"key", "kind", b"kind", "name", b"name", "number", b"number", "numbers", b"numbers", "state", b"state", "time_ms", b"time_ms", "took_ms", b"took_ms", "user", b"user", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__wait_ms: _TypeAlias = _typing.Literal["wait_ms"]  # noqa: Y015
     _WhichOneofArgType__wait_ms: _TypeAlias = _typing.Literal["_wait_ms", b"_wait_ms"]  # noqa: Y015
@@ -1041,6 +1045,7 @@ class TaskCompleteRequest(_message.Message):
     CHECKPOINT_FIELD_NUMBER: _builtins.int
     RECEIVED_SIGNALS_FIELD_NUMBER: _builtins.int
     TOOK_MS_FIELD_NUMBER: _builtins.int
+    STORES_IDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     token: _builtins.int
@@ -1053,6 +1058,10 @@ class TaskCompleteRequest(_message.Message):
     """
     took_ms: _builtins.int
     """How long the attempt has run, without its time in the worker's buffer. Unset: since it was assigned."""
+    stores_ids: _builtins.bool
+    """The request stores the generated id of one of `tasks`. From feature level 7 on, the id of a task that is skipped for
+    its unique key then leads to the task that has the key.
+    """
     @_builtins.property
     def txn(self) -> _rpc_pb2.TxnRequest:
         """Committed with the completion. If a compare fails, the `failure` operations run and the attempt stays open."""
@@ -1081,10 +1090,11 @@ class TaskCompleteRequest(_message.Message):
         checkpoint: Global___Checkpoint | None = ...,
         received_signals: _builtins.int | None = ...,
         took_ms: _builtins.int | None = ...,
+        stores_ids: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals", "_took_ms", b"_took_ms", "checkpoint", b"checkpoint", "keys_txn", b"keys_txn", "received_signals", b"received_signals", "took_ms", b"took_ms", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals", "_took_ms", b"_took_ms", "checkpoint", b"checkpoint", "id", b"id", "keys_txn", b"keys_txn", "received_signals", b"received_signals", "result", b"result", "tasks", b"tasks", "token", b"token", "took_ms", b"took_ms", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals", "_took_ms", b"_took_ms", "checkpoint", b"checkpoint", "id", b"id", "keys_txn", b"keys_txn", "received_signals", b"received_signals", "result", b"result", "stores_ids", b"stores_ids", "tasks", b"tasks", "token", b"token", "took_ms", b"took_ms", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__received_signals: _TypeAlias = _typing.Literal["received_signals"]  # noqa: Y015
     _WhichOneofArgType__received_signals: _TypeAlias = _typing.Literal["_received_signals", b"_received_signals"]  # noqa: Y015
@@ -1986,6 +1996,7 @@ class TaskSchedule(_message.Message):
     TIMER_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     QUALIFIED_NAME_FIELD_NUMBER: _builtins.int
+    CREATOR_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """1 to 100 bytes of printable text."""
     cron: _builtins.str
@@ -2012,6 +2023,8 @@ class TaskSchedule(_message.Message):
     """The app that declared the schedule. Empty: no app declared it."""
     qualified_name: _builtins.str
     """Set if the caller sees several schedules with this name. DeleteSchedule takes it in place of the name."""
+    creator: _builtins.str
+    """The user who has created the schedule. Only the cluster sees it."""
     @_builtins.property
     def task(self) -> Global___Task:
         """The task that each run creates, with the id "NAME@TIME". It cannot have an id, a unique key, a start time or a
@@ -2034,10 +2047,11 @@ class TaskSchedule(_message.Message):
         timer: _builtins.int = ...,
         owner: _builtins.str = ...,
         qualified_name: _builtins.str = ...,
+        creator: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cron", b"cron", "every_ms", b"every_ms", "last_id", b"last_id", "may_overlap", b"may_overlap", "name", b"name", "next_ms", b"next_ms", "owner", b"owner", "paused", b"paused", "qualified_name", b"qualified_name", "skipped", b"skipped", "task", b"task", "time_zone", b"time_zone", "timer", b"timer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["creator", b"creator", "cron", b"cron", "every_ms", b"every_ms", "last_id", b"last_id", "may_overlap", b"may_overlap", "name", b"name", "next_ms", b"next_ms", "owner", b"owner", "paused", b"paused", "qualified_name", b"qualified_name", "skipped", b"skipped", "task", b"task", "time_zone", b"time_zone", "timer", b"timer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2146,16 +2160,30 @@ class TaskSetScheduleResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HEADER_FIELD_NUMBER: _builtins.int
+    MOVED_FROM_FIELD_NUMBER: _builtins.int
+    RESUMED_FIELD_NUMBER: _builtins.int
+    DECLARED_BY_FIELD_NUMBER: _builtins.int
+    moved_from: _builtins.str
+    """From feature level 7 on, these fields report what the request may have changed unintentionally.
+    The queue of the replaced schedule, if that may have been another team's.
+    """
+    resumed: _builtins.bool
+    """The replaced schedule was paused, and this one is not."""
+    declared_by: _builtins.str
+    """The app whose next synchronization will undo the change."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     def __init__(
         self,
         *,
         header: _rpc_pb2.ResponseHeader | None = ...,
+        moved_from: _builtins.str = ...,
+        resumed: _builtins.bool = ...,
+        declared_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declared_by", b"declared_by", "header", b"header", "moved_from", b"moved_from", "resumed", b"resumed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

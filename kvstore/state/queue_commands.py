@@ -21,7 +21,7 @@ different versions must compute the same hashes.
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, final
 
-from kvstore.auth.table import Identity
+from kvstore.auth.table import AuthTable, Identity
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
@@ -34,6 +34,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskJournalResponse,
     TaskSetQueueRequest,
     TaskSetScheduleRequest,
+    TaskSetScheduleResponse,
 )
 from kvstore.state.cluster_time import time_offset
 from kvstore.state.command import UnknownRequest
@@ -213,6 +214,8 @@ class Tasks:
             body = submission.cancel(tasks, command.cancel, now, who.user)
         elif kind == "retry":
             body = submission.retry(tasks, command.retry, now, who.user)
+        elif kind == "set_schedule":
+            body = _set_schedule(tasks, command.set_schedule, group.auth.table, who.user)
         elif kind in _STEPS:
             body = _STEPS[kind](tasks, getattr(command, kind), now)
         else:
@@ -248,15 +251,22 @@ def _set_queue(tasks: Lifecycle, wanted: TaskSetQueueRequest, now: int) -> None:
         row.rate, row.next = wanted.rate, now
 
 
-def _set_schedule(tasks: Lifecycle, wanted: TaskSetScheduleRequest, _now: int) -> None:
+def _set_schedule(tasks: Lifecycle, wanted: TaskSetScheduleRequest, table: AuthTable, user: str) -> bytes:
     if wanted.if_timer and tasks.has_transactions:
         tasks.schedules.check_unchanged(wanted.schedule.name, wanted.if_timer)
     if wanted.owner and tasks.has_transactions:
         before = tasks.schedules.get_own(wanted.schedule.name, wanted.owner)
         wanted.schedule.owner = wanted.owner
         wanted.schedule.paused |= before is not None and before.paused
+    response = TaskSetScheduleResponse()
+    if tasks.has_index and not (wanted.owner or wanted.if_timer) and (old := tasks.schedules.get(wanted.schedule.name)):
+        response.resumed, response.declared_by = old.paused and not wanted.schedule.paused, old.owner
+        is_own = not table.enabled or (old.creator == user and not table.is_root(user))
+        if old.task.queue != wanted.schedule.task.queue and not is_own:
+            response.moved_from = old.task.queue
     tasks.note_if_empty()
     tasks.schedules.set(wanted.schedule)
+    return response.SerializeToString()
 
 
 def _delete_schedule(tasks: Lifecycle, wanted: TaskDeleteScheduleRequest, _now: int) -> None:
@@ -273,7 +283,6 @@ _STEPS: Final[dict[str, Callable[[Lifecycle, Any, int], bytes | None]]] = {
     "feed": dispatch.dispatch,
     "checked": gaps.apply_checks,
     "set_queue": _set_queue,
-    "set_schedule": _set_schedule,
     "delete_schedule": _delete_schedule,
     "add_dead_letter": add_dead_letter,
 }

@@ -64,7 +64,7 @@ class ScheduleOptions(TypedDict, total=False):
     cron: str  # a cron expression: minute hour day month weekday
     every: Duration  # an interval, in seconds or as a `timedelta`
     time_zone: str  # the time zone of `cron`; the default is UTC
-    paused: bool  # create the schedule without starting it
+    paused: bool  # whether it is paused; the default is False, with a warning if that ends a pause
     may_overlap: bool  # submit the task even if the previous run has not finished
 
 
@@ -212,7 +212,7 @@ class App:
         """Register a hook that runs around each attempt, in the thread and process of the task's function.
 
         The hook gets the `TaskFunction` and the `Attempt`. It sees the task's exception and may raise another one, but
-        cannot suppress it. An asynchronous hook applies only to coroutine functions.
+        cannot suppress it. The hook may be asynchronous if all the app's functions are.
         """
         self.hooks.task.append(hook)
         return hook
@@ -276,8 +276,7 @@ class App:
 
             await app.schedule("nightly", report.task("sales"), cron="0 3 * * *", time_zone="Europe/Berlin")
 
-        Setting an unchanged schedule again keeps its next time, but not a pause. `client.tasks.delete_schedule`
-        deletes it.
+        Setting an unchanged schedule again keeps its next time. `client.tasks.delete_schedule` deletes it.
         """
         if unknown := when.keys() - {*ScheduleOptions.__annotations__, "timeout"}:
             raise InvalidOption(f"a schedule has no option {min(unknown)}; give a task's options to using()")
@@ -338,8 +337,8 @@ class App:
                 change.put("orders/7", order)
                 change.submit(send_invoice, 7)
 
-        If the block raises an exception, nothing is committed. The same holds if all its tasks exist already,
-        or if it has writes and a task's unique key is taken. Check `succeeded` and `duplicates` after the block.
+        Afterwards, `succeeded` says whether it has committed. It does not if the block raises an exception, if a
+        condition is false, if all its tasks exist already, or if it has writes and a task's unique key is taken.
         """
         change = Transaction(self, self.client._calls.limits)
         yield change

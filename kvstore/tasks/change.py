@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property
-from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeAlias, TypeVar, Unpack
 
 from kvstore.client import txn as ops
 from kvstore.client.blocking import loop_thread
@@ -13,6 +13,7 @@ from kvstore.client.calls.idempotency import NO_LIMITS, Limits
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import ClientError, NotANumber, RequestTooLarge
+from kvstore.client.logs import Logger
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, TxnResult, to_bytes
 from kvstore.common.task_rules import PROGRESS_LENGTH_MAX
@@ -28,6 +29,8 @@ from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given_function
 P = ParamSpec("P")
 T = TypeVar("T")
 _Write: TypeAlias = AnyPut | DeleteRangeRequest | IncrementRequest  # a write of a single key
+
+log = Logger(__name__)
 
 OUTAGE_SECONDS: Final = 1.0  # a read that takes longer counts as an outage
 RETRY_SECONDS: Final = 0.5
@@ -140,7 +143,11 @@ class Change:
         self._append(ops.txn(when, then, otherwise))
 
     def submit(self, function: TaskFunction[P, object] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Add a task and return its id. The id is not used if another task has the same unique key at commit time."""
+        """Add a task and return its id.
+
+        If a task or a step stores that id, and the unique key turns out to be taken, the id leads to the task that
+        has the key. After `App.transaction`, `ids` has the id of that task.
+        """
         task = given_function(function, kwargs).task(*args, **kwargs)
         for earlier in self.tasks if task.unique_key else ():
             if (earlier.queue or "default", earlier.unique_key) == (task.queue or "default", task.unique_key):
@@ -326,6 +333,18 @@ class Transaction(Change):
     # The ids (from `submit`) of tasks skipped because their id or unique key was taken
     duplicates: tuple[str, ...] = ()
     result: TxnResult | None = None  # `result.responses` has one result for each operation, such as a new count
+    _is_lost = False  # a duplicate task has prevented the commit, and the program has not looked at the outcome
+
+    if not TYPE_CHECKING:  # a type checker would then accept any attribute
+
+        def __getattribute__(self, name: str) -> Any:
+            if name in ("succeeded", "ids", "duplicates", "result"):
+                self._is_lost = False
+            return super().__getattribute__(name)
+
+    def __del__(self) -> None:
+        if self._is_lost:
+            log.warning("a transaction did not commit because of a duplicate task; check `succeeded`", tasks=self.ids)
 
     async def _commit(self, client: Client) -> None:
         if not self.tasks:
@@ -338,6 +357,10 @@ class Transaction(Change):
         if not (submitted.repeated and any(is_generated(task.id) for task in self.tasks)):
             self.duplicates = submitted.duplicates
         self.succeeded = len(self.duplicates) < len(self.tasks) if self.result is None else self.result.succeeded
+        # A program that has chosen the ids of its tasks has asked for a repeat not to write again.
+        has_signal = any(isinstance(one, SignalRequest) for one in self.operations)
+        is_dropped = bool(self.duplicates and self.operations) and not self.succeeded
+        self._is_lost = is_dropped and (has_signal or not submitted.repeated)
 
 
 class Attempt(Change):

@@ -10,8 +10,11 @@ from types import NoneType
 from typing import Any, Final, final
 
 from kvstore.client.durations import InvalidOption
+from kvstore.client.logs import Logger
 from kvstore.common import codec
 from kvstore.tasks.errors import NonRetryable
+
+log = Logger(__name__)
 
 USE_KEYWORDS: Final = "if the task's decorator supplies arguments of its own, pass yours by keyword"
 
@@ -155,7 +158,8 @@ def _load_arguments(name: str, payload: bytes) -> tuple[list[Any], dict[str, Any
 def _dump(what: str, data: object) -> bytes:
     try:
         text = _ENCODER.encode(data)
-        codec.check_keys(text)
+        if codec.check_keys(text, data):
+            warnings.warn(f"the keys of a dict in {what} arrive as text; annotate it, as dict[int, str]", stacklevel=2)
         return text.encode()
     except (TypeError, ValueError) as error:
         raise InvalidOption(
@@ -165,9 +169,12 @@ def _dump(what: str, data: object) -> bytes:
 
 def _converted(convert: Callable[[Any, Any], Any], what: str, value: Any, hint: Any) -> Any:
     try:
-        return convert(value, hint)
+        made = convert(value, hint)
     except Exception as error:  # constructors and validators may raise anything
         raise InvalidOption(f"{what} does not fit its annotation: {error}") from error
+    if convert is codec.decode and (skipped := codec.skipped_fields(value, made)):
+        log.warning(f"{what} has fields that this program does not know", skipped=sorted(skipped))
+    return made
 
 
 def _hint(annotation: Any, namespace: dict[str, Any]) -> Any:

@@ -1,10 +1,12 @@
 """The calls for queues, schedules and subscriptions."""
 
+import warnings
 from typing import Final
 
 from kvstore.client.commits import require_features
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import NotFound, PreconditionFailed
+from kvstore.client.task_ids import is_chosen
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.records import QueueInfo, ScheduleInfo, SubscriptionInfo
 from kvstore.common import levels
@@ -113,7 +115,7 @@ class AdministrationCalls(TaskCallsBase):
         cron: str = "",
         every: Duration = 0,
         time_zone: str = "",
-        paused: bool = False,
+        paused: bool | None = None,
         may_overlap: bool = False,
         owner: str = "",
         timeout: float | None = None,
@@ -122,6 +124,7 @@ class AdministrationCalls(TaskCallsBase):
 
         cron, time_zone: a cron expression (minute hour day month weekday) and its time zone, by default UTC.
         every: an interval in seconds or as a `timedelta`, instead of `cron`.
+        paused: whether the schedule is paused. The default is False, with a warning if that ends a pause.
         may_overlap: submit the task even if the previous run has not finished.
         owner: the app that declares the schedule. An existing schedule must have this owner, and stays paused
             if it is paused.
@@ -140,14 +143,22 @@ class AdministrationCalls(TaskCallsBase):
             every_ms=duration_ms("every", every),
             time_zone=time_zone,
             task=task,
-            paused=paused,
+            paused=bool(paused),
             may_overlap=may_overlap,
         )
         schedule.task.id = ""  # each run gets its own id
         await require_features(self._calls, [task], None, timeout)
         await self._require_owners(owner, timeout)
         request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner)
-        await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
+        found = await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
+        for applies, text in (
+            (found.moved_from, f"has replaced the schedule {name} of the queue {found.moved_from}"),
+            (found.resumed and paused is None, f"has resumed the paused schedule {name}"),
+            (found.declared_by, f"lasts only until the app {found.declared_by} synchronizes its schedule {name}"),
+            (is_chosen(task.id), f"ignores the id {task.id}, because each run of a schedule gets its own"),
+        ):
+            if applies:
+                warnings.warn(f"this call {text}", stacklevel=2)
 
     async def delete_schedule(
         self, name: str, *, owner: str = "", queue: str = "", timeout: float | None = None

@@ -11,7 +11,7 @@ from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.commits import require_features, txn_field, txn_result
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import PreconditionFailed, Unimplemented
-from kvstore.client.task_ids import is_generated, new_id, warn_if_reused
+from kvstore.client.task_ids import is_generated, new_id, stores_ids, warn_if_reused
 from kvstore.client.tasks.administration import AdministrationCalls
 from kvstore.client.tasks.completions import CompletionBatcher
 from kvstore.client.tasks.deleting import DeletingCalls
@@ -153,6 +153,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             took_ms=took_ms,
             **await self._field(txn, timeout),
         )
+        request.stores_ids = stores_ids(request)
         # A transaction with a failure branch needs an idempotency key. That branch does not complete the attempt, so a
         # retry would still be accepted, and would run the branch again.
         with tracing.sending(request, self._calls):
@@ -227,6 +228,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             return await self._write_without_key(lambda e: e.tasks.Complete, request, None)
         if request.tasks:
             await require_features(self._calls, request.tasks, None, None)
+            request.stores_ids = stores_ids(request)
         with tracing.sending(request, self._calls):
             return await self._completions.complete(request, None)
 

@@ -120,10 +120,33 @@ def decode_untagged(data: Any, hint: Any) -> Any:
     return exact[0] if exact else decode(data, hint)
 
 
-def check_keys(text: str) -> None:
-    """Raise ValueError if two keys of a dict, such as 1 and "1", have become the same key in the JSON `text`."""
-    if _CONVERTED_KEY.search(text):  # parse only if a key may have been converted to text, which is rare
-        json.loads(text, object_pairs_hook=_dict)
+def check_keys(text: str, data: Any = None) -> bool:
+    """Return whether `data` has a key that its JSON `text` has as text. Raises ValueError if two keys became one."""
+    if not _CONVERTED_KEY.search(text):  # parse only if a key may have been converted to text, which is rare
+        return False
+    json.loads(text, object_pairs_hook=_dict)
+    return _has_other_key(data)
+
+
+def _has_other_key(data: Any) -> bool:
+    if isinstance(data, dict):
+        return any(not isinstance(key, str) or _has_other_key(item) for key, item in data.items())
+    return isinstance(data, list | tuple) and any(map(_has_other_key, data))
+
+
+def skipped_fields(data: Any, value: Any) -> set[str]:
+    """Return the fields in `data` that the dataclasses in the decoded `value` do not have."""
+    if data is value:
+        return set()
+    if dataclasses.is_dataclass(value) and isinstance(data, dict):
+        data = data.get(_VALUE, data)
+        own = {one.name for one in dataclasses.fields(value)}
+        inner = [skipped_fields(data[name], getattr(value, name)) for name in own & data.keys()]
+        return {f"{type(value).__name__}.{name}" for name in data.keys() - own}.union(*inner)
+    if isinstance(data, dict) and isinstance(value, dict):
+        data, value = list(data.values()), list(value.values())
+    is_nested = isinstance(data, list) and isinstance(value, list | tuple)
+    return set().union(*map(skipped_fields, data, value)) if is_nested else set()
 
 
 def _unwrap(hint: Any) -> tuple[Any, Any]:
@@ -206,7 +229,8 @@ def _encode_key(key: Any, hint: Any) -> Any:
     data = encode(key, hint)
     if _is_union_with_str(hint) and (not isinstance(data, str) or data.startswith(_WRAPPED_KEY)):
         return json.dumps({_KEY: data})
-    return json.dumps(data) if isinstance(data, list | dict) else data
+    is_typed = _unwrap(hint)[0] not in (Any, object, str) and not isinstance(data, str)
+    return json.dumps(data) if is_typed or isinstance(data, list | dict) else data
 
 
 def _decode_key(text: str, hint: Any) -> Any:

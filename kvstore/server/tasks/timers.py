@@ -14,7 +14,7 @@ from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
-from kvstore.server.tasks.cron import next_time, too_long
+from kvstore.server.tasks.cron import EVERY_MS_MIN, next_time, too_long
 from kvstore.state.applier import Result
 from kvstore.state.cluster.alarms import raised
 from kvstore.state.command import Op
@@ -101,7 +101,10 @@ class TaskClock:
         if schedule is None:
             return 0  # the applier will also find that the schedule is gone
         try:
-            return next_time(schedule, now_ms, read_offset(self._replica.store) // MILLISECOND)
+            offset_ms = read_offset(self._replica.store) // MILLISECOND
+            if now_ms - schedule.next_ms >= EVERY_MS_MIN and next_time(schedule, schedule.next_ms, offset_ms) <= now_ms:
+                log.warning("a schedule has missed several runs, and makes up for one", schedule=name)
+            return next_time(schedule, now_ms, offset_ms)
         except KvError as error:
             log.error("could not compute the next run time of a schedule", schedule=name, reason=error.message)
             # Postpone the run, since the next leader may know a time zone that this member lacks. If the schedule's

@@ -45,9 +45,10 @@ from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.lifecycle import unknown_tasks
 from kvstore.state.tasks.limits import check_room
 from kvstore.state.tasks.options import with_handlers
-from kvstore.state.tasks.permissions import refuse_isolated
+from kvstore.state.tasks.permissions import refuse_change, refuse_isolated
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.schedules import read_schedule
 
 DEFAULT_QUEUE: Final = "default"
 ANY_ID_BYTES_MAX: Final = 256  # for existing tasks, since ids that the cluster generates can be longer
@@ -93,6 +94,8 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
         for task in with_handlers([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task]):
             if task.trace_context:  # clearing a field of an absent schedule would make the command set one
                 task.ClearField("trace_context")
+        if store.auth.enabled and command.HasField("set_schedule"):
+            _check_name_is_free(store, command.set_schedule.schedule, who)
     if store.feature_level >= schema.LEVEL_DELIVERY:
         return
     _check_not_dropped(TaskRows(store), command.submit.tasks)
@@ -102,6 +105,17 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
         if refused is not None:
             raise refused.fresh()
         check_room(command, rows, ledger)
+
+
+def _check_name_is_free(store: MvccStore, wanted: TaskSchedule, who: Identity) -> None:
+    """Below LEVEL_TASK_INDEX, apply would take this for an attempt to replace another team's schedule."""
+    old = read_schedule(TaskRows(store), wanted.name)
+    if old and refuse_change(store.auth, who, old.task.queue) and not refuse_change(store.auth, who, wanted.task.queue):
+        raise KvError(
+            Code.FAILED_PRECONDITION,
+            f"kvstore: another team has a schedule {wanted.name}, and sharing a name needs feature level 7; choose "
+            "another name, or run `kvctl feature-level --raise` once no member has --hold-feature-level",
+        )
 
 
 def _check_not_dropped(rows: TaskRows, tasks: Sequence[Task]) -> None:
@@ -199,7 +213,7 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
     if schedule.every_ms > DURATION_MS_MAX:
         raise bad_request(f"every_ms is {schedule.every_ms}: it must be at most 100 years")
     schedule.next_ms, schedule.last_id, schedule.skipped, schedule.owner = 0, "", 0, ""  # only the cluster sets these
-    schedule.qualified_name, task = "", schedule.task
+    schedule.qualified_name, schedule.creator, task = "", "", schedule.task
     if task.id or task.unique_key or task.waits_for or task.then or task.start_time_ms:
         raise bad_request("the task of a schedule cannot have an id, a unique key, a start time or a group")
     fill_in([task])

@@ -221,7 +221,7 @@ async def visible_schedules(
     while page := list_schedules(store, after, PAGE_TASKS):
         after = page[-1].name
         for one in page:
-            one.name = given_name(one.name)
+            one.name, one.creator = given_name(one.name), ""
             is_wanted = request.name in ("", one.name) and request.owner in ("", one.owner)
             if is_wanted and refuse_queue(store.auth, who, one.task.queue) is None:
                 if found and found[-1].name == one.name:  # a name is the cursor, so a page must have all namesakes

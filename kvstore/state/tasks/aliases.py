@@ -1,33 +1,41 @@
 """An index from the id that a submitter has chosen to the tasks that got a qualified id instead (ids.py).
 
-A ID                  -> the number of such tasks, so that most look-ups need no scan
-A ID 0x00 QUEUE       -> the queue that had the plain id at the time, if that is known
+A ID                  -> COUNT 0x00 QUEUE ...   the number of such tasks, and the queues that have had the plain id
+A ID 0x00 QUEUE
 """
 
 from typing import Final
 
 from kvstore.common.reserved import QUALIFIED_ID
-from kvstore.common.task_rules import asked_id, qualified
+from kvstore.common.task_rules import asked_id, is_generated_at, qualified
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
 
+HOLDERS_MAX: Final = 10  # an empty name stands for all further queues
 _ALIASES: Final = b"A"
 
 
-def alias_prefix(rows: TaskRows, id_: str) -> bytes | None:
-    """Return the prefix of an id's rows, which the name of a queue follows, or None if there are none."""
+def read_aliases(rows: TaskRows, id_: str) -> tuple[bytes, list[str]]:
+    """Return the prefix of an id's rows, which a queue's name follows, and the queues that have had the plain id."""
     row = _ALIASES + id_.encode()
-    return None if "\0" in id_ or rows.get(row) is None else row + b"\0"
+    return row + b"\0", [] if "\0" in id_ else (rows.get(row) or b"").decode().split("\0")[1:]
 
 
-def count_alias(rows: TaskRows, task: Task, change: int) -> None:
-    """Add (1) or remove (-1) a task. This does nothing for a task that has the id that its submitter chose."""
-    if not task.id.startswith(QUALIFIED_ID) or is_subscription(task.queue):
+def count_alias(rows: TaskRows, task: Task, change: int, now: int = 0) -> None:
+    """Add (1) or remove (-1) a task."""
+    is_plain = not task.id.startswith(QUALIFIED_ID)
+    if (is_plain and (change < 0 or is_generated_at(task.id, now))) or is_subscription(task.queue):
         return
-    if task.id == qualified(task.queue, asked := asked_id(task.id)):
-        row = _ALIASES + asked.encode()
-        count = int(rows.get(row) or 0) + change
-        rows.put(row, b"%d" % count if count else None)
-        rows.put(row + b"\0" + task.queue.encode(), (queue_of(rows, asked) or "").encode() if change > 0 else None)
+    row = _ALIASES + (asked := asked_id(task.id)).encode()
+    count, *holders = (rows.get(row) or b"0").decode().split("\0")
+    if count == "0" if is_plain else task.id != qualified(task.queue, asked):
+        return
+    if not is_plain:
+        count = str(int(count) + change)
+        rows.put(row + b"\0" + task.queue.encode(), b"" if change > 0 else None)
+    holder = task.queue if is_plain else queue_of(rows, asked)
+    if holder is not None and holder not in holders and len(holders) <= HOLDERS_MAX:
+        holders.append(holder if len(holders) < HOLDERS_MAX else "")
+    rows.put(row, None if count == "0" else "\0".join([count, *holders]).encode())

@@ -95,7 +95,7 @@ def append(
     if wanted.tasks:
         if entry.kind == JournalEntry.CHILD and wanted.tasks[0].id.startswith(QUALIFIED_ID):
             response.child_id = wanted.tasks[0].id
-        response.duplicates.extend(create_following(tasks, wanted.tasks, now))
+        response.duplicates.extend(create_following(tasks, wanted, now))
     if held.losses or held.excused != held.attempt - 1 or held.task.late:
         # The run has made progress, so its earlier failures and its start timeout no longer count.
         held.losses, held.excused, held.task.late = 0, held.attempt - 1, 0

@@ -18,7 +18,6 @@ from kvstore.pb.tasks_pb2 import (
     WAITING,
     Delivery,
     Suspension,
-    Task,
     TaskBeat,
     TaskCompleteRequest,
     TaskCompleteResponse,
@@ -27,7 +26,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskState,
     TaskWorkRequest,
 )
-from kvstore.state.tasks import signals
+from kvstore.state.tasks import redirects, signals
 from kvstore.state.tasks.consumer_groups import (
     is_subscription,
 )
@@ -121,7 +120,7 @@ async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequ
     response = TaskCompleteResponse(completed=succeeded)
     if succeeded:
         response.unread_signals = finish(tasks, wanted, group.entry_time)
-        response.duplicates.extend(create_following(tasks, wanted.tasks, group.entry_time))
+        response.duplicates.extend(create_following(tasks, wanted, group.entry_time))
     signals.send(tasks, group, ops)
     return with_txn(response, done)
 
@@ -134,13 +133,15 @@ def check_following(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteReq
     tasks.groups.check(wanted.tasks)
 
 
-def create_following(tasks: Lifecycle, wanted: Sequence[Task], now: int) -> list[int]:
+def create_following(tasks: Lifecycle, request: TaskCompleteRequest, now: int) -> list[int]:
     """Create the tasks that an attempt submits. Returns the positions of those that exist already."""
-    if not wanted:
+    if not (wanted := request.tasks):
         return []
     new = unknown_tasks(tasks.is_duplicate, wanted)
     skipped = duplicates(tasks, wanted, new)
     tasks.create_all(new if tasks.has_transactions else wanted, now)
+    if request.stores_ids and tasks.has_index:
+        redirects.add(tasks, [wanted[at] for at in skipped], now)
     return skipped
 
 

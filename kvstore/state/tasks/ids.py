@@ -20,10 +20,11 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskSchedule, TaskSubmitRequest
-from kvstore.state.tasks.aliases import alias_prefix
+from kvstore.state.tasks.aliases import read_aliases
 from kvstore.state.tasks.limits import SCHEDULES_MAX
 from kvstore.state.tasks.permissions import refuse_change, refuse_queue
 from kvstore.state.tasks.reads import queue_of
+from kvstore.state.tasks.redirects import follow
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import SCHEDULES, has_schedule, read_schedule, stored_name
 
@@ -54,6 +55,8 @@ def isolate(rows: TaskRows, request: TaskSubmitRequest | TaskCompleteRequest) ->
 def id_to_change(rows: TaskRows, table: AuthTable, user: str, id_: str, must_be_unique: bool) -> str:
     """Return the stored id of the task that the user means. Raises KvError."""
     found = _tasks(rows, table, user, id_, must_be_unique)
+    if not found and queue_of(rows, id_) is None:
+        return follow(rows, id_)
     return id_ if id_ in found.values() and not must_be_unique else _only("task", id_, found)
 
 
@@ -79,6 +82,7 @@ def resolve(rows: TaskRows, table: AuthTable, user: str, command: TaskCommand) -
     elif kind == "set_schedule":
         wanted = command.set_schedule.schedule
         wanted.name = _schedule_to_set(rows, table, user, wanted.name, wanted.task.queue)
+        wanted.creator = _schedule(rows, wanted.name).creator or (user if table.enabled else "")
 
 
 def _schedule_to_set(rows: TaskRows, table: AuthTable, user: str, name: str, queue: str) -> str:
@@ -88,6 +92,10 @@ def _schedule_to_set(rows: TaskRows, table: AuthTable, user: str, name: str, que
         return other
     found = _schedules(rows, table, user, name)
     movable = _changeable(table, user, found)
+    for one, stored in list(movable.items()) if table.is_root(user) else ():
+        creator = _schedule(rows, stored).creator
+        if list(_changeable(table, creator, {one: "", queue: ""})) == [one]:
+            del movable[one]  # its team would lose it
     if queue in found or movable:
         return found.get(queue) or _only("schedule", name, movable)
     return other if has_schedule(rows, name) else name
@@ -108,12 +116,12 @@ def _schedule(rows: TaskRows, stored: str) -> TaskSchedule:
 def _tasks(rows: TaskRows, table: AuthTable, user: str, id_: str, wants_all: bool) -> dict[str, str]:
     found = _exact(table, user, id_, partial(queue_of, rows))
     wants_all = wants_all and bool(found)  # to report an ambiguous id, never to select another task
-    if (prefix := alias_prefix(rows, id_)) is not None:
-        for queue in _queues_under(rows, table, user, prefix):
-            # If the plain id was in one of the user's own queues, a program may still hold it after it has expired.
-            first = (rows.get(prefix + queue.encode()) or b"").decode() or queue_of(rows, id_)
-            if wants_all or (first is not None and not _may_use(table, user, first)):
-                found[queue] = qualified(queue, id_)
+    prefix, holders = read_aliases(rows, id_)
+    # If the plain id was in one of the user's own queues, a program may still hold it after it has expired.
+    own = {queue for queue in holders if not queue or _may_use(table, user, queue)}
+    for queue in _queues_under(rows, table, user, prefix) if holders else ():
+        if wants_all or own <= {queue}:
+            found[queue] = qualified(queue, id_)
     return found
 
 

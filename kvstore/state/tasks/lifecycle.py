@@ -164,7 +164,7 @@ class Lifecycle:
         is_indexed = self.has_index and not is_subscription(queue)
         if is_indexed:
             self.note_if_empty()
-            count_alias(self.rows, task, 1)
+            count_alias(self.rows, task, 1, now)
             task.submitted = totals.submitted = max(now, totals.submitted + 1)  # orders the tasks of one entry
         definition = task.SerializeToString()
         self.rows.put_large(TASKS + id_.encode(), definition)

@@ -78,6 +78,7 @@ def hold_back(tasks: Lifecycle, group: WriteGroup, queues: Iterable[str], share:
         group.quotas.count_refusal(prefix)
         limit = group.quotas.quota(prefix).max_bytes
         reason = f"the tasks of {shown_prefix(prefix)} have more than twice its quota of {limit} bytes"
+        reason += "; raise the quota, or delete tasks"
         raise rate_limited(reason, RETRY_MS)
 
 

@@ -16,6 +16,7 @@ LATE: Final = b"l"  # the start timeout of a task expires
 DEADLINE: Final = b"x"  # the deadline of a task passes
 STAGED: Final = b"a"  # the next part of a staged group is created or discarded
 RECEIPT: Final = b"r"  # the receipt of a submission is deleted
+REDIRECT: Final = b"b"  # a redirect is deleted, unless its task still exists
 GROUP_FAILED: Final = b"v"  # a task of a group was dead-lettered or cancelled, so the final task fails
 JOURNAL: Final = b"j"  # the next entries of a deleted workflow run's journal are deleted
 

@@ -14,7 +14,7 @@ from kvstore.pb.tasks_pb2 import (
     TasksDue,
 )
 from kvstore.state import cluster_time
-from kvstore.state.tasks import schedules, staging, submission
+from kvstore.state.tasks import redirects, schedules, staging, submission
 from kvstore.state.tasks.clearing import continue_clearing
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.ids import id_in_queue
@@ -33,6 +33,7 @@ from kvstore.state.tasks.timer_rows import (
     LATE,
     MILLISECOND,
     RECEIPT,
+    REDIRECT,
     STAGED,
     timer_number,
     timer_row,
@@ -173,5 +174,6 @@ _BY_NAME: Final[dict[bytes, Callable[[Lifecycle, str, int], None]]] = {
     GROUP_FAILED: _group_failed,
     JOURNAL: Lifecycle.delete_journal,
     RECEIPT: submission.delete_receipt,
+    REDIRECT: redirects.expire,
     STAGED: staging.timer_fired,
 }

@@ -10,6 +10,7 @@ from kvstore.state.tasks.journals import ENTRIES, ENTRY_BYTES
 from kvstore.state.tasks.ledger.assignment import DELIVERIES, TOTALS
 from kvstore.state.tasks.ledger.storage import all_rows
 from kvstore.state.tasks.reads import ENDS, TASKS
+from kvstore.state.tasks.redirects import REDIRECTS
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.state.tasks.schedules import SCHEDULES
 from kvstore.state.tasks.staging import PARTS
@@ -27,6 +28,7 @@ def count_totals(rows: TaskRows) -> LedgerTotals:
     size += sum(len(end.result) + end.error_size for end in map(TaskEnd.FromString, _values(rows, ENDS)))
     size += sum(Delivery.FromString(delivery).error_bytes for _, delivery in all_rows(rows, DELIVERIES))
     size += sum(len(entry) + ENTRY_BYTES for entry in _values(rows, ENTRIES))
+    size += sum(len(row + value) for row, value in all_rows(rows, REDIRECTS))
     totals = LedgerTotals.FromString(rows.get(TOTALS) or b"")
     totals.bytes, totals.schedules = size, len(schedules)
     return totals

@@ -27,6 +27,7 @@ from typing import Any, Final, final
 from kvstore.client import tracing
 from kvstore.client.calls.idempotency import Limits
 from kvstore.client.commits import txn_field
+from kvstore.client.logs import Logger
 from kvstore.pb.tasks_pb2 import Suspension, TaskCompleteRequest
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.call import Call
@@ -179,6 +180,8 @@ class _Server:
         if self._app is None:
             self._app = function.app or App()
             self._app.endpoints = self._setup.endpoints
+            if len(self._app.hooks.modules) < len(self._setup.hook_modules):
+                Logger(__name__).warning("isolated tasks run without the hooks that are not registered on import")
             self._stack.enter_context(around(self._app.hooks.process))
         return self._app, function
 

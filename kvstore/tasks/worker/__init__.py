@@ -5,6 +5,7 @@ expires. When the cluster reports that, the worker stops those tasks and starts 
 """
 
 import asyncio
+import inspect
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -23,7 +24,7 @@ from kvstore.pb.tasks_pb2 import TaskWorkResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.log_context import label_records
 from kvstore.tasks.attempt.outcome import STOPPED, Outcome
-from kvstore.tasks.hooks import Hook, around, around_async
+from kvstore.tasks.hooks import Hook, around, around_async, is_async
 from kvstore.tasks.processes.child import Children
 from kvstore.tasks.processes.keeper import Keeper
 from kvstore.tasks.worker.job import GIVEN_BACK, NOT_STARTED, Job, ReportLinger
@@ -101,6 +102,7 @@ class Worker:
         self._ttl = math.ceil(duration_ms("ttl", ttl) / 1000)
         self._grace = grace.total_seconds() if isinstance(grace, timedelta) else grace
         self._until_empty = until_empty
+        self._undone: dict[str, int] = {}  # by queue: the tasks that `until_empty` has last seen
         self._must_sync = sync_schedules and bool(app.name)
         self._stopping = asyncio.Event()
         self._jobs: dict[int, Job] = {}  # by fencing token
@@ -152,6 +154,9 @@ class Worker:
     async def run(self) -> None:
         """Run tasks until `stop` is called. Raises `ClientError` if the cluster rejects the worker."""
         label_records()
+        plain = [name for name, one in self._app.functions.items() if not inspect.iscoroutinefunction(one.function)]
+        if plain and any(map(is_async, self._app.hooks.task)):
+            log.warning("asynchronous task hooks do not run around plain functions", functions=plain)
         serving = nullcontext() if self._metrics is None else self._metrics.serving()
         with serving, around(self._app.hooks.process), self._runner.interrupting():
             async with around_async(self._app.hooks.worker):
@@ -186,7 +191,8 @@ class Worker:
 
     async def _sync_schedules(self) -> None:
         try:
-            log.info("schedules synchronized", app=self._app.name, deleted=await self._app.sync_schedules())
+            deleted = await self._app.sync_schedules()
+            (log.warning if deleted else log.info)("schedules synchronized", app=self._app.name, deleted=deleted)
             self._must_sync = False
         except (NoSpace, QuotaExceeded) as error:  # start anyway, because the worker is needed to free the space
             log.error("could not store the app's schedules", reason=error.message)
@@ -266,6 +272,8 @@ class Worker:
         while empty_polls < EMPTY_POLLS and not self.is_stopping:
             await asyncio.sleep(POLL_SECONDS)
             empty_polls = 0 if self._jobs or await self._has_backlog() else empty_polls + 1
+        if empty_polls == EMPTY_POLLS and any(self._undone.values()):
+            log.warning("stopping although the queues have dead letters or paused tasks", counts=self._undone)
         self.stop()
 
     async def _has_backlog(self) -> bool:
@@ -273,6 +281,7 @@ class Worker:
             queues = await self._app.client.tasks.queues(*self._queues)
         except (Unavailable, Overloaded):
             return True
+        self._undone = {one.name: one.dead + one.waiting + one.delayed for one in queues}
         return any(one.running or ((one.waiting or one.delayed) and not one.paused) for one in queues)
 
     async def _read(self, session: Session, stream: WorkStream) -> None:

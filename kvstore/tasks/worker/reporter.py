@@ -21,7 +21,7 @@ from kvstore.client.errors import (
     Unauthenticated,
 )
 from kvstore.client.recipes.session import Session
-from kvstore.common.task_rules import ERROR_LENGTH_MAX
+from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX
 from kvstore.common.transactions import TASKS_MAX, AnyTxn
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.tasks.app import App
@@ -156,6 +156,7 @@ class Reporter:
                 if isinstance(refused, PreconditionFailed | SessionExpired):
                     raise
                 self._log.not_reported(job, refused.message)
+                job.set_progress(f"held back: {refused.message}"[:PROGRESS_LENGTH_MAX])
             await asyncio.sleep(RETRY_SECONDS)
 
 

@@ -86,6 +86,10 @@ class WorkflowFunction(TaskFunction[P, R]):
         )
         await (cache.keep(run) if is_kept and cache is not None and not attempt._is_stopping() else run.close())
         if suspension is not None:
+            # Of the timers of asyncio, only a sleep has data.
+            sleeps = [one for one in run.replay.unclaimed.values() if one.kind == Kind.SLEEP]
+            if any(one.number > run.replay.position and (one.data or one.name != "asyncio") for one in sleeps):
+                log.warning("the run waits anew, ahead of a recorded sleep; the code has changed", task=attempt.id)
             raise RunStopped(Failure("", is_released=True, is_leaving=attempt._is_stopping(), suspension=suspension))
         return await _finish(run, attempt)
 

@@ -3,13 +3,13 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from kvstore.client import errors
 from kvstore.client.commits import txn_field
 from kvstore.client.logs import Logger
 from kvstore.common.transactions import AnyTxn
-from kvstore.errors import JOURNAL_FULL
+from kvstore.errors import JOURNAL_FULL, RATE_LIMITED
 from kvstore.pb.tasks_pb2 import Checkpoint, Task, TaskCompleteRequest, TaskCompleteResponse, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import STOPPED, Failure
 from kvstore.tasks.change import RETRY_SECONDS, Attempt
@@ -19,6 +19,8 @@ from kvstore.tasks.workflows.errors import RunStopped
 T = TypeVar("T")
 
 log = Logger(__name__)
+
+REMINDER_SECONDS: Final = 60.0  # a wait for a quota may last until an operator acts
 
 
 class Store:
@@ -69,10 +71,13 @@ class Store:
         await self._retry(lambda: self._tasks.retry(id_, confirmed=True, exact=True))
 
     async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
-        reason = ""
+        reason, logged_at, is_held_back = "", 0.0, False
         while True:
             try:
-                return await call()
+                result = await call()
+                if is_held_back:
+                    self._attempt.progress("is no longer held back")
+                return result
             except errors.StaleAttempt:
                 raise RunStopped(STOPPED) from None
             except errors.ClientError as error:
@@ -81,7 +86,11 @@ class Store:
                 is_passing = is_outage(error) or isinstance(error, errors.DataLoss) or error.outcome_unknown
                 if not is_passing or isinstance(error, errors.QuotaExceeded | errors.RequestTooLarge):
                     raise
-                if error.message != reason:
-                    log.warning("workflow waits for the cluster", task=self.id, reason=(reason := error.message))
+                if error.message != reason or self.clock() > logged_at + REMINDER_SECONDS:
+                    reason, logged_at = error.message, self.clock()
+                    log.warning("workflow waits for the cluster", task=self.id, reason=reason)
+                if isinstance(error, errors.RateLimited):
+                    is_held_back = True
+                    self._attempt.progress(f"held back: {reason.removeprefix(RATE_LIMITED)}")
             self._attempt._on_outage()
             await asyncio.sleep(RETRY_SECONDS)

@@ -19,7 +19,7 @@ T = TypeVar("T")
 async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
     """Wait for some seconds, for a `timedelta`, or until a `datetime`. The run holds no worker in the meantime.
 
-    name: identifies the sleep in place of its duration. Without it, a run sleeps anew if the duration changes.
+    name: identifies the sleep in place of its duration, so that new code may change that for new runs only.
         A sleep until a `datetime` must have a name.
     """
     run, wait_ms = current_run(), _limit("duration", duration)

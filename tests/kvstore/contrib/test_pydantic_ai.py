@@ -19,6 +19,7 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, ToolRetu
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel as AnyToolModel
 from pydantic_ai.toolsets import FunctionToolset
+from structlog.testing import capture_logs
 
 from kvstore.contrib.pydantic_ai import KvstoreDurability
 from kvstore.embedded import Member
@@ -437,3 +438,20 @@ async def test_agent_works_as_usual_outside_a_workflow():
 
 if __name__ == "__main__":
     asyncio.run(work_until_killed(sys.argv[1]))
+
+
+@pytest.mark.parametrize("changes", [False, True])
+async def test_tool_that_changes_deps_is_reported(changes):
+    def note(ctx: RunContext[list]) -> int:
+        ctx.deps.extend(["seen"] * changes)
+        return 1
+
+    agent = agent_of([("note", {})], tools=[note])
+
+    @App().workflow(name="noting")
+    async def noting():
+        await agent.run("go", deps=[])
+
+    with capture_logs() as lines:
+        await InlineRun().arun(noting)
+    assert any("changed deps" in line["event"] for line in lines) == changes

@@ -156,7 +156,7 @@ def test_teams_have_schedules_with_the_same_name(alone: Cluster, users: Clients)
     assert [(one.name, one.queue) for one in users["b"].tasks.schedules(owner="app")] == [("nightly", "b.new")]
     last_id = waiting.wait_for(lambda: users["b"].tasks.schedules()[0].last_id, "a run of the schedule")
     assert last_id.startswith("nightly@")
-    for act in (root.delete_schedule, root.pause_schedule, lambda name: root.set_schedule(name, Task(), every=9)):
+    for act in (root.delete_schedule, root.pause_schedule):
         with pytest.raises(errors.PreconditionFailed, match="several queues"):
             act("nightly")
     root.pause_schedule("nightly", queue="b.new")
@@ -208,7 +208,7 @@ def test_snapshot_keeps_the_permission_that_workers_need(alone: Cluster, users: 
 
 
 def test_kvctl_says_whose_schedule_it_replaces(alone: Cluster, users: Clients) -> None:
-    users["a"].tasks.set_schedule("monthly", Task(queue="a.q"), every=3600)
+    users["root"].tasks.set_schedule("monthly", Task(queue="a.q"), every=3600)
     moved = kvctl(alone, ROOT, "task", "schedule", "monthly", "f", "--every=1h", "--queue=b.q")
     assert "replaced the schedule monthly of the queue a.q" in moved.error
     users["b"].tasks.delete_schedule("monthly")

@@ -63,6 +63,15 @@ async def test_a_timer_that_is_set_in_the_past_fires(rig: Rig) -> None:
     assert (await rig.tasks.schedules())[0].next_ms == 1_020_000
 
 
+@pytest.mark.parametrize(("seconds", "has_missed"), [(70, False), (130, True)])
+async def test_missed_runs_are_logged(rig: Rig, seconds: int, has_missed: bool) -> None:
+    await rig.tasks.set_schedule("job", Task(), every=60)
+    rig.server.clock += seconds
+    with capture_logs() as logged:
+        await rig.poll()
+    assert any("missed" in line["event"] for line in logged) == has_missed
+
+
 async def test_setting_a_schedule_again_keeps_the_run_that_is_due(rig: Rig) -> None:
     await rig.tasks.set_schedule("job", Task(), cron="0 * * * *")
     rig.server.clock = 3601
@@ -100,6 +109,8 @@ async def test_time_spent_on_cron_calculations_per_poll_is_limited(rig: Rig, mon
     computed = []
 
     def slow(schedule: TaskSchedule, after_ms: int, offset_ms: int) -> int:
+        if after_ms == schedule.next_ms:  # the check for missed runs
+            return after_ms + 60_000
         computed.append(schedule.name)
         rig.server.clock += timers.CALENDAR_SECONDS * 0.6
         return after_ms + 3_600_000

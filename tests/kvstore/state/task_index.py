@@ -10,6 +10,7 @@ from kvstore.state.tasks.journals import journal_bytes, read_head
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.storage import all_rows
 from kvstore.state.tasks.reads import TASKS, read_end, read_status
+from kvstore.state.tasks.redirects import REDIRECTS
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import SCHEDULES
 from kvstore.state.tasks.staging import PARTS
@@ -45,6 +46,8 @@ def assert_index_matches(store):
         schedule = TaskSchedule.FromString(rows.get_large(row))
         stored[schedule.task.queue] += schedule.ByteSize()
         schedules[schedule.task.queue] += 1
+    for row, value in all_rows(rows, REDIRECTS):
+        stored[value.partition(b"\0")[0].decode()] += len(row + value)
     for row, _ in all_rows(rows, PARTS):
         for task in TaskSubmitRequest.FromString(rows.get_large(row)).tasks:
             stored[task.queue] += task.ByteSize() + index.TASK_BYTES

@@ -51,6 +51,9 @@ def test_keys_annotated_with_a_union_keep_their_types(hint: Any, value: Any) -> 
     assert echo.decode_result(echo.encode_result(value)) == value
 
 
-def test_keys_without_an_annotation_arrive_as_text() -> None:
+def test_keys_without_an_annotation_arrive_as_text_with_a_warning() -> None:
     echo = signature(Any)
-    assert echo.decode_result(echo.encode_result([{1: "a"}, {"1": "b"}])) == [{"1": "a"}, {"1": "b"}]
+    echo.encode_result({"1": "a"})
+    signature(dict[int, dict[float, str]]).encode_result({1: {2.5: "a"}})
+    with pytest.warns(UserWarning, match="arrive as text"):
+        assert echo.decode_result(echo.encode_result([{1: "a"}, {"1": "b"}])) == [{"1": "a"}, {"1": "b"}]

@@ -1,11 +1,10 @@
 """`kvctl task queue` and `kvctl task schedule`."""
 
-from contextlib import suppress
+import warnings
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvstore.client.errors import PermissionDenied
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.commands.task.arguments import Workflow, parse_arguments
 from kvstore.kvctl.commands.task.output import show_record
@@ -143,7 +142,7 @@ async def task_schedule(
         raise usage("task schedule: give only one of --pause, --resume and --delete, and no task with --delete")
     if not name and (paused or resume or delete):
         raise usage("task schedule: name the schedule")
-    client, before = session.client, []
+    client = session.client
     if delete:
         await client.tasks.delete_schedule(name, queue=queue)
         return
@@ -152,23 +151,21 @@ async def task_schedule(
 
         made = make_task(task, *parse_arguments("task schedule", arguments or []), {"queue": queue})
         made.is_workflow = workflow
-        with suppress(PermissionDenied):  # setting a schedule needs no permission to read it
-            before = await client.tasks.schedules(name=name)
-        await client.tasks.set_schedule(
-            name,
-            made,
-            cron=cron,
-            every=seconds(every, "--every") if every else 0,
-            time_zone=time_zone,
-            paused=paused,
-            may_overlap=overlap,
-        )
+        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
+            await client.tasks.set_schedule(
+                name,
+                made,
+                cron=cron,
+                every=seconds(every, "--every") if every else 0,
+                time_zone=time_zone,
+                paused=paused if paused or resume else None,
+                may_overlap=overlap,
+            )
+        for warning in caught:
+            say(f"Warning: {escaped(str(warning.message))}.")
     elif paused or resume:
         await client.tasks.pause_schedule(name, paused, queue=queue)
     found = await client.tasks.schedules(name=name)
-    for gone in [one for one in before if one.queue not in {kept.queue for kept in found}]:  # it may be another team's
-        was = " ".join(_schedule_row(gone)[1:3])
-        say(f"Warning: this has replaced the schedule {escaped(name)} of the queue {escaped(gone.queue)} ({was}).")
     for schedule in found:
         show_record(session, schedule, "\t".join(_schedule_row(schedule)))
     if session.write_out is WriteOut.TABLE:

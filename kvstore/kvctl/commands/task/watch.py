@@ -12,7 +12,7 @@ from kvstore.client.task_states import FINISHED, state_word
 from kvstore.kvctl.commands.task.arguments import POLL_SECONDS
 from kvstore.kvctl.commands.task.output import note, show_record, task_row
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import escaped, flush
+from kvstore.kvctl.formats import escaped, flush, say
 from kvstore.kvctl.session import NoTable, Session
 
 if TYPE_CHECKING:
@@ -45,7 +45,10 @@ async def task_watch(
     if ids:
         tasks: Sequence[TaskInfo] = await asyncio.gather(*[session.client.tasks.get(id_) for id_ in ids])
     else:
-        tasks = [task async for task in session.client.tasks.find_all(state="running", limit=WATCHED_MAX)]
+        tasks = [task async for task in session.client.tasks.find_all(state="running", limit=WATCHED_MAX + 1)]
+        if tasks[WATCHED_MAX:]:
+            say(f"more than {WATCHED_MAX} tasks are running; the others are not watched")
+            tasks = tasks[:WATCHED_MAX]
     with _bars() if session.is_for_people else _lines(session) as show:
         while tasks:
             for task in tasks:

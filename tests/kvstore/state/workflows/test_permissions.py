@@ -2,15 +2,21 @@
 
 import pytest
 
-from kvstore.common.task_rules import qualified
+from kvstore.auth.table import Identity
+from kvstore.common.task_rules import new_id, qualified
 from kvstore.errors import KvError
+from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest
-from kvstore.pb.tasks_pb2 import RUNNING, Task
+from kvstore.pb.tasks_pb2 import RUNNING, Task, TaskCommand, TaskSetScheduleResponse
+from kvstore.services.tasks.checks import check_early
 from kvstore.state.receipts import OPAQUE
+from kvstore.state.tasks import redirects
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.schedules import list_schedules
 from tests.kvstore.state.test_auth import HASHED, permission, setup
-from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, increment, run, signal, then
+from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, assert_counters_match, increment, run, signal, then
 
 READ, WRITE, READWRITE = Permission.READ, Permission.WRITE, Permission.READWRITE
 USERS = {
@@ -147,3 +153,61 @@ async def test_a_child_gets_a_qualified_id_only_from_a_worker_that_reads_it(runs
     request.complete.checkpoint.reads_child_id = True
     await runs.must(request)
     assert runs.journal()[-1].data.decode() == qualified("q", "c")
+
+
+@pytest.mark.parametrize(
+    "holders", [["other", "readable"], ["readable", "other"], ["other", *"abcdefghij", "readable"]]
+)
+async def test_an_expired_id_never_selects_the_users_task_in_another_queue(runs, holders):
+    """The queues take the plain id in turn, while the owner's second queue comes to have it in qualified form."""
+    runs.user = "root"
+    for queue in holders:
+        await runs.submit(Task(id="x", queue=queue))
+        await runs.submit(Task(id="x", queue="writable" if queue == "other" else "elsewhere"))
+        await runs.cancel("x", is_exact=True)
+        await runs.cancel("x", is_exact=True, dismiss=True)
+    runs.user = "owner"
+    with pytest.raises(KvError, match="no such task"):
+        await runs.cancel("x")
+
+
+async def set_nightly(runs, user, queue, **fields):
+    runs.user = user
+    schedule = {"name": "nightly", "every_ms": 1000, "task": {"queue": queue}, **fields}
+    response = TaskSetScheduleResponse.FromString(await runs.must(TaskCommand(set_schedule={"schedule": schedule})))
+    return response.moved_from, sorted([one.task.queue for one in list_schedules(runs.store, "", 9)])
+
+
+async def test_root_takes_no_schedule_away_from_its_team(runs):
+    await set_nightly(runs, "owner", "writable")
+    assert await set_nightly(runs, "owner", "q") == ("", ["q"])
+    await set_nightly(runs, "root", "q", paused=True)
+    assert await set_nightly(runs, "root", "other") == ("", ["other", "q"])
+    assert await set_nightly(runs, "root", "third") == ("other", ["q", "third"])
+
+
+@pytest.mark.parametrize("level", [schema.LEVEL_RUN_STATUS])
+async def test_a_name_that_another_team_has_is_refused_for_the_feature_level(runs):
+    await set_nightly(runs, "owner", "q")
+    command = TaskCommand(set_schedule={"schedule": {"name": "nightly", "task": {"queue": "other"}}})
+    check_early(runs.store, runs.ledger, command, Identity("worker", runs.store.auth.revision))  # apply denies it
+    with pytest.raises(KvError, match=r"feature level 7.*--hold-feature-level"):
+        check_early(runs.store, runs.ledger, command, Identity("stranger", runs.store.auth.revision))
+
+
+@pytest.mark.parametrize("stores_ids", [False, True])
+async def test_the_stored_id_of_a_skipped_task_is_redirected_for_as_long_as_its_twin_exists(runs, stores_ids):
+    runs.user, skipped = "owner", new_id()
+    await runs.submit(Task(id="first", queue="writable", unique_key="k"))
+    await runs.step("a", tasks=[Task(id=skipped, queue="writable", unique_key="k")], stores_ids=stores_ids)
+    await runs.wait(2 * redirects.CHECK_SECONDS)
+    assert redirects.follow(TaskRows(runs.store), skipped) == ("first" if stores_ids else skipped)
+    assert_counters_match(runs.store)
+    runs.user = "stranger"
+    with pytest.raises(KvError):
+        await runs.cancel(skipped)
+    runs.user = "owner"
+    await runs.cancel("first")
+    await runs.cancel("first", dismiss=True)
+    await runs.wait(2 * redirects.CHECK_SECONDS)
+    assert redirects.REDIRECTS not in runs.row_kinds()

@@ -5,6 +5,7 @@ from contextvars import ContextVar
 from itertools import count as numbers
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.tasks import App, Retry, TaskFailed, Worker, current
 from kvstore.tasks import workflows as wf
@@ -75,6 +76,16 @@ async def renamed():
     await wf.step(note, f"paid with {payment['id']}")
 
 
+def charge_renamed(number, currency="EUR") -> dict:
+    count("charge")
+    return {"id": number}
+
+
+async def renamed_and_moved():
+    await wf.step(note, "paid with 7")
+    await wf.step(charge_renamed, 7)
+
+
 async def broken():
     try:
         raise KeyError("a bug")
@@ -139,6 +150,7 @@ async def test_new_code_may_add_remove_and_reorder_steps(member, code, verdict, 
     [
         (other_arguments, "the step charge, but entry 1 of the journal is the step charge with other arguments"),
         (renamed, "the step charge_elsewhere, but entry 1 of the journal is the step charge"),
+        (renamed_and_moved, "the step charge_renamed, but entry 1 of the journal is the step charge"),
         (broken, "the step count to handle KeyError.*, but entry 1 of the journal is the step charge"),
     ],
 )
@@ -155,6 +167,26 @@ async def test_replay_that_goes_astray_stops_before_any_step_and_resumes_with_fi
         await handle.retry()
         await handle.result(SECONDS)
     assert await counts(app) == {"charge": 1, "note": 1}
+
+
+@pytest.mark.parametrize("sleep", [wf.sleep, asyncio.sleep])
+async def test_run_that_sleeps_anew_says_so(member, app, sleep, caplog):
+    async def before():
+        await sleep(1000)
+
+    async def after():
+        await sleep(2000)
+
+    old, order = release(member, before)
+    async with old, working(old):
+        await suspended(handle := await app.submit(order))
+        await handle.signal("wake")
+        await suspended(handle)
+    with capture_logs() as lines:
+        async with release(member, after)[0] as new, working(new):
+            await handle.signal("wake")
+            await until(lambda: any("waits anew" in line["event"] for line in lines))
+    assert "waits anew" not in caplog.text
 
 
 async def test_worker_that_does_not_know_a_patch_puts_the_run_back(member, app):

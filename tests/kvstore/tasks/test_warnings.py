@@ -1,0 +1,118 @@
+"""What would lose or skip something without an error works or is reported. Correct use gets no warning."""
+
+from dataclasses import dataclass
+
+import pytest
+from structlog.testing import capture_logs
+
+from kvstore.tasks import App, Worker, current
+from kvstore.tasks.signature import Signature
+from kvstore.tasks.workflows import step
+from tests.kvstore.services.member import RunningMember
+from tests.kvstore.tasks.workers import working
+from tests.support.waiting import until
+
+
+@App().task(queue="idle")
+def mail(): ...
+
+
+@pytest.fixture
+async def app(tmp_path):
+    async with RunningMember(tmp_path / "state") as member, App(member.url, name="shop") as app:
+        yield app
+
+
+@pytest.fixture
+def warned():
+    with capture_logs() as lines:
+        yield lambda text: sum(text in line["event"] for line in lines if line["log_level"] == "warning")
+
+
+async def test_the_stored_id_of_a_follow_up_leads_to_the_task_that_has_its_unique_key(app):
+    def edit():
+        return current().submit(mail.using(unique_key="k"))
+
+    @app.workflow
+    async def edit_in_step():
+        return await step(edit)
+
+    first, functions = await app.submit(mail.using(unique_key="k")), (app.task(edit), edit_in_step)
+    async with working(app):
+        for function in functions:
+            stored = await (await app.submit(function)).result(30)
+            assert (await app.handle(stored).info()).id == first.id
+
+
+@pytest.mark.parametrize(
+    ("option", "has_signal", "looks", "count"),
+    [("unique_key", False, False, 1), ("unique_key", False, True, 0), ("id", False, False, 0), ("id", True, False, 1)],
+)
+async def test_transaction_that_a_duplicate_has_prevented(app, warned, option, has_signal, looks, count):
+    run = app.workflow(name="run")(lambda: None).using(**{option: "k"})
+    await app.submit(run)
+    async with app.transaction() as change:
+        id_ = change.submit(run)
+        change.signal(id_, "go") if has_signal else change.put("key")
+    assert not looks or change.duplicates
+    del change
+    assert warned("did not commit") == count
+
+
+async def test_setting_a_schedule_warns_of_what_it_undoes_or_ignores(app):
+    await app.schedule("s", mail.task(), every=60, paused=True)
+    await app.schedule("s", mail.task(), every=60, paused=False)
+    await app.client.tasks.pause_schedule("s")
+    with pytest.warns(UserWarning, match="resumed the paused schedule s"):
+        await app.schedule("s", mail.task(), every=60)
+    with pytest.warns(UserWarning, match="ignores the id mine"):
+        await app.schedule("s", mail.using(id="mine").task(), every=60)
+    app.declare_schedule("declared", mail.task(), every=60)
+    await app.sync_schedules()
+    await app.client.tasks.pause_schedule("declared")
+    with pytest.warns(UserWarning, match="until the app shop synchronizes"):
+        await app.schedule("declared", mail.task(), every=30, paused=True)
+
+
+@pytest.mark.parametrize("is_wrong", [False, True])
+async def test_worker_reports_skipped_hooks_and_dead_letters_that_it_leaves(app, warned, is_wrong):
+    async def hook(*_): ...
+
+    app.around_task(hook if is_wrong else lambda *_: None)
+    await app.submit(app.task(name="divide", retries=0)(lambda: 1 / (not is_wrong)))
+    await Worker(app, until_empty=True).run()
+    assert warned("asynchronous task hooks") == warned("dead letters") == is_wrong
+
+
+async def test_run_that_its_quota_holds_back_says_so_and_goes_on_when_that_is_raised(app, warned):
+    @app.workflow
+    async def grow():
+        for number in range(3):
+            await step(str.zfill, str(number), 20_000)
+
+    async def is_reported():
+        return "held back: the tasks of" in (await handle.info()).progress
+
+    await app.client.set_prefix_quota("kvstore/tasks/", max_bytes=10_000)
+    async with App(app.endpoints, timeout=0.3) as impatient:
+        impatient.workflow(name=grow.name)(grow.__wrapped__)
+        handle = await app.submit(grow)
+        async with working(impatient):
+            await until(is_reported)
+            await app.client.set_prefix_quota("kvstore/tasks/", max_bytes=100_000)
+            await handle.result(30)
+    assert warned("waits for the cluster")
+
+
+@dataclass
+class Item:
+    parts: "list[Item]"
+
+
+def test_fields_that_a_dataclass_lacks_are_logged(warned):
+    def pack(item: Item): ...
+
+    Signature("pack", pack).decode_arguments(b'[[{"parts": [{"parts": []}]}], {}]')
+    assert not warned("fields")
+    Signature("pack", pack).decode_arguments(b'[[{"parts": [{"parts": [], "size": 1}]}], {}]')
+    assert warned("fields") == 1
