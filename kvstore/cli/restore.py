@@ -68,7 +68,9 @@ def restore(
     ] = False,
     at: Annotated[
         str | None,
-        typer.Option(metavar="POINT", help="Restore a shipped log to a time or a revision. Default: latest"),
+        typer.Option(
+            metavar="POINT", help="Restore a shipped log to a time or a revision that it reaches. Default: latest"
+        ),
     ] = None,
     timeline: Annotated[
         str,
@@ -232,7 +234,7 @@ def _from_store(
     config: ServerConfig, path: str, kind: _Kind, target: "Target", timeline: str, key_file: Path | None, bump: int
 ) -> "tuple[Restored, list[str]]":
     from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
-    from kvstore.server.recovery.point_in_time import log_source
+    from kvstore.server.recovery.point_in_time import WARNING, log_source
     from kvstore.server.recovery.rescue import directory_source
 
     folder = bucket.Bucket(path).folder or Path()
@@ -246,11 +248,18 @@ def _from_store(
         if kind == "backup":
             return restore_from(config, backup_source(path, keys, meter), bump)
         catalog = read_catalog(path)
-        source = log_source(catalog, catalog.choose(timeline, target.time), target, keys, meter)
-        return restore_from(config, source, bump, catalog.ends())
+        chosen = catalog.choose(timeline, target.time)
+        made, notes = restore_from(config, log_source(catalog, chosen, target, keys, meter), bump, catalog.ends())
+    # A cluster goes on beyond its last base backup, so half of the bump is kept as a margin.
+    seen = max([base.revision for one in catalog.timelines if one is not chosen for base in one.bases], default=0)
+    if bump and seen > made.loaded.revision - bump // 2:
+        notes.insert(0, f"{WARNING}another timeline has passed revision {seen}; give --bump-revision {seen + bump}")
+    return made, notes
 
 
 def _report(config: ServerConfig, made: "Restored", notes: list[str]) -> None:
+    from kvstore.server.recovery.point_in_time import WARNING
+
     loaded = made.loaded
     keys = f"more than {loaded.keys}" if loaded.has_more_keys else loaded.keys
     typer.echo(
@@ -259,7 +268,7 @@ def _report(config: ServerConfig, made: "Restored", notes: list[str]) -> None:
     )
     typer.echo(f"member {made.member_id:x} of cluster {made.cluster_id:x}: start it with the same options")
     for note in notes:
-        typer.echo(note)
+        typer.echo(note, err=note.startswith(WARNING))
 
 
 def _fail(text: str, code: int) -> NoReturn:

@@ -486,10 +486,12 @@ class Shipping:
     restorable_time_ns: int  # Unix time of the newest state that can be restored, or 0 if there is none
     lag: float  # seconds since the oldest write that is not yet restorable, or 0 if there is none
     is_stale: bool  # the lag is above a minute
+    problem: str = ""  # what an operator must repair, and how: a vanished folder, or corrupt files
 
     @classmethod
     def of(cls, message: peer_pb2.ShippingStatus) -> Shipping:
-        return cls(message.is_standby, message.restorable_time, message.lag_ms / 1000, message.is_stale)
+        lag = message.lag_ms / 1000
+        return cls(message.is_standby, message.restorable_time, lag, message.is_stale, message.problem)
 
 
 @dataclass(frozen=True, slots=True)

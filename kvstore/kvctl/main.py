@@ -73,7 +73,7 @@ MODULES: Final = {
     "feature_level": ("feature-level",),
     "endpoint": ("endpoint status", "endpoint health", "endpoint hashkv"),
     "backup": ("backup create", "backup verify", "backup list"),
-    "destination": ("backup status", "backup timelines"),
+    "destination": ("backup status", "backup timelines", "backup init"),
     "snapshot": ("snapshot save", "snapshot status"),
     "check": ("check", "check perf", "check datascale"),
     "auth": (

@@ -840,6 +840,7 @@ class ShippingStatus(_message.Message):
     RESTORABLE_TIME_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
     IS_STALE_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     is_standby: _builtins.bool
     """Another member ships to the same URL, and this one only follows the progress."""
     restorable_time: _builtins.int
@@ -848,6 +849,8 @@ class ShippingStatus(_message.Message):
     """Age of the oldest write that cannot be restored. 0 if all writes can."""
     is_stale: _builtins.bool
     """The lag is above one minute."""
+    problem: _builtins.str
+    """What an operator must repair, and how. Empty if there is nothing."""
     def __init__(
         self,
         *,
@@ -855,10 +858,11 @@ class ShippingStatus(_message.Message):
         restorable_time: _builtins.int = ...,
         lag_ms: _builtins.int = ...,
         is_stale: _builtins.bool = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_stale", b"is_stale", "is_standby", b"is_standby", "lag_ms", b"lag_ms", "restorable_time", b"restorable_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_stale", b"is_stale", "is_standby", b"is_standby", "lag_ms", b"lag_ms", "problem", b"problem", "restorable_time", b"restorable_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -28,7 +28,7 @@ def test_each_recovery_procedure_works_as_documented(tmp_path: Path) -> None:
         site.paste("m1", "deploy#3-start:2", THREE_HEALTHY)
         site.run("m3", f"until {SHIPPED}; do sleep 1; done; kvctl put color green; kvctl put color red")
         site.paste("m3", f"{PAGE}check-the-shipped-log", "m3\tshipper\trestorable up to")
-        site.paste("m3", f"{PAGE}check-the-shipped-log:2", "restorable from .*\nVerified")
+        site.paste("m3", f"{PAGE}verify-the-files", "restorable from .*\nVerified")
 
         site.run("m1 m2", "systemctl kill kvstore; rm -r /var/lib/kvstore/data")
         site.paste(ALL, f"{PAGE}force-a-new-cluster")

@@ -199,6 +199,14 @@ groups:
           action: "Find the cause in the members' logs under `could not ship the log`. Check the backup store, its credentials and its free space."
           runbook: docs/operations/disaster-recovery.md#ship-the-log
 
+      - alert: KvstoreBackupCorrupt
+        expr: max by (job) (kvstore_log_shipping_corrupt_files{job=~"kvstore.*"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} backup files of {{ $labels.job }} are corrupt"
+          action: "The members replace what the newest state needs. Check the store, then run `kvctl backup verify --delete-corrupt DESTINATION`."
+          runbook: docs/operations/disaster-recovery.md#verify-the-files
+
       - alert: KvstoreAuditEventsDropped
         expr: increase(kvstore_audit_events_dropped_total{job=~"kvstore.*"}[10m]) > 0
         labels: {severity: critical}

@@ -16,7 +16,7 @@ from typing import IO, Any, Final, NamedTuple, Self, final
 
 from kvstore.backup.complete import disk
 from kvstore.backup.complete.bucket import Bucket, open_file
-from kvstore.backup.complete.codec import BackupError, Decoder, PieceFile, is_encoded
+from kvstore.backup.complete.codec import BackupError, Corrupt, Decoder, PieceFile, is_encoded
 from kvstore.backup.complete.drivers import Stored, is_fault_of_file
 from kvstore.common.fsync import sync_directory
 
@@ -110,7 +110,7 @@ class Archive:
                         pass
             except StoreError as error:
                 name, cause = self.decoder.name, error.__cause__ or error
-                raise BackupError(f"the store in {name} was corrupt when it was backed up: {cause}") from error
+                raise Corrupt(f"the store in {name} was corrupt when it was backed up: {cause}") from error
 
     def unpack(self, folder: Path, on_progress: OnProgress = lambda _: None) -> None:
         """Unpack the store durably into `folder`. After an error, the caller must remove the incomplete folder."""

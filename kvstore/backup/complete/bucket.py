@@ -79,7 +79,8 @@ def _within(limits: tuple[float, float], value: float) -> float:
 class Bucket:
     """A folder, given as a path or a URL. The name of a file may contain slashes."""
 
-    def __init__(self, location: str | Path) -> None:
+    def __init__(self, location: str | Path, check: Callable[[], None] | None = None) -> None:
+        """`check` is called before and after each request to a folder, and raises if it is the wrong folder."""
         try:
             place = parse_location(location)
         except ValueError as error:
@@ -87,7 +88,7 @@ class Bucket:
         self.location = str(place)
         self.folder = place if isinstance(place, Path) else None
         self.link = Link()
-        self._driver: Driver = FolderDriver(place) if isinstance(place, Path) else ObjectDriver(place)
+        self._driver: Driver = FolderDriver(place, check) if isinstance(place, Path) else ObjectDriver(place)
         self._prefix = ""
 
     def sub(self, name: str) -> Self:

@@ -1,8 +1,9 @@
 """Lists the timelines in a backup destination, and chooses the timeline to restore.
 
 A timeline is chosen automatically only if its lineage (lineage.py) shows that all entries of the other timelines and of
-the backup files were restored or deliberately discarded. The newest timeline is not preferred, because members that
-restart on empty disks also begin a new timeline. Reading blocks, and raises BackupError.
+the backup files were restored or deliberately discarded, and that their clusters have not run since. The newest
+timeline is not preferred, because staging clusters and members that restart on empty disks also begin one. Reading
+blocks, and raises BackupError.
 """
 
 from collections.abc import Iterator, Sequence
@@ -18,6 +19,7 @@ from kvstore.backup.complete.lineage import Lineage, Position
 from kvstore.backup.complete.timeline import (
     FOLDER,
     Base,
+    Heartbeat,
     Part,
     Timeline,
     cluster_of,
@@ -47,6 +49,7 @@ class Summary:
     lineage: Lineage
     term: int  # the term of the last entry; 0 if it is unknown
     keys: int | None  # the approximate number of keys at the timeline's end
+    alive: Heartbeat
 
     @property
     def name(self) -> str:
@@ -64,6 +67,11 @@ class Summary:
     @property
     def size(self) -> int:
         return sum([base.size for base in self.bases]) + sum([part.size for part in self.parts])
+
+    def supersedes(self, other: "Summary") -> bool:
+        """Whether this timeline's cluster has taken the place of the other one, as opposed to running beside it."""
+        lineage = self.lineage
+        return lineage.settles(other.name, other.end) and lineage.saw_end_of(other.name, other.alive.time, self.name)
 
     def columns(self) -> list[str]:
         cluster = cluster_of(self.name)
@@ -133,7 +141,8 @@ class Catalog:
     def choice_needed(self, time: int | None = None) -> str:
         """Return why the operator has to choose a timeline, or "" if one can be chosen automatically."""
         if (complete := self._complete(time)) is None:
-            return f"each timeline in {self.location} lacks writes that another one has" if self.timelines else ""
+            cause = "lacks writes that another one has, or was restored from a cluster that went on running"
+            return f"each timeline in {self.location} {cause}" if self.timelines else ""
         files = [one.name for one in self.files_beyond(complete) if time is None or one.header.time_ns <= time]
         return f"the backup {files[-1]} has writes that the shipped log lacks, and --from takes it too" if files else ""
 
@@ -147,14 +156,14 @@ class Catalog:
         """
         begun = [one for one in self.timelines if time is None or started_at(one.name) <= time] or self.timelines[:1]
         for one in reversed(begun):
-            if all(other is one or one.lineage.settles(other.name, other.end) for other in begun):
+            if all(other is one or one.supersedes(other) for other in begun):
                 return one
         return None
 
-    def ends(self) -> dict[str, Position]:
-        """Return the position of the last entry of each timeline, and of each cluster's backup files."""
+    def ends(self) -> Lineage:
+        """Return where each timeline and each cluster's backup files end, which a restore leaves on purpose."""
         ends = [(one.name, one.end) for one in self.timelines] + [(one.source, one.end) for one in self.files]
-        return dict(sorted(ends))
+        return Lineage("", dict(sorted(ends)), {one.name: one.alive.time for one in self.timelines})
 
 
 def read_catalog(location: str) -> Catalog:
@@ -201,7 +210,7 @@ def _summary(timeline: Timeline) -> Summary | None:
         keys = None
         with _unless_transient(), timeline.open_part(parts[-1]) as (header, _):
             term, keys = int(header.last.partition("/")[0]), header.keys
-    return Summary(timeline, bases, parts, lineage, term, keys) if bases or parts else None
+    return Summary(timeline, bases, parts, lineage, term, keys, timeline.heartbeat()) if bases or parts else None
 
 
 @contextmanager

@@ -36,6 +36,10 @@ class BackupError(Exception):
     """A backup operation failed. The message is one line that names the file and the cause."""
 
 
+class Corrupt(BackupError):
+    """The file is damaged, so no key and no other version could read it."""
+
+
 class KeyNeeded(BackupError):
     """The file is encrypted, and no key was given."""
 
@@ -162,7 +166,7 @@ class Decoder:
         first_line = file.readline(64)
         found = _FIRST_LINE.fullmatch(first_line)
         if found is None or found[1] != kind.encode():
-            raise BackupError(f"{name} is not a kvstore {kind}, or its beginning is corrupt")
+            raise Corrupt(f"{name} is not a kvstore {kind}, or its beginning is corrupt")
         if int(found[2]) != _VERSION:
             raise BackupError(f"{name} has format {int(found[2])}, which this version cannot read; use a newer one")
         self.offset = len(first_line)  # how much of the file has been read
@@ -200,7 +204,7 @@ class Decoder:
         return self._chain.last
 
     def corrupt(self, cause: str) -> BackupError:
-        return BackupError(f"{self.name} is corrupt: {cause}; copy it again, or use another file")
+        return Corrupt(f"{self.name} is corrupt: {cause}; copy it again, or use another file")
 
     def _decrypted(self) -> Iterator[bytes]:
         from cryptography.cobblestone import Cobblestone256Decryptor
@@ -237,7 +241,7 @@ class Decoder:
         data = self.file.read(size)
         self.offset += len(data)
         if len(data) < size:
-            raise BackupError(f"{self.name} is truncated after {self.offset} bytes; copy it again, or use another file")
+            raise Corrupt(f"{self.name} is truncated after {self.offset} bytes; copy it again, or use another file")
         return data
 
 

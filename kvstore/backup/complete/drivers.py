@@ -6,7 +6,7 @@ A driver makes each request once and reports the cause of a failure. Deadlines a
 import math
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -103,8 +103,9 @@ class Driver(Protocol):
 class FolderDriver:
     """The driver for a local folder. It ignores timeouts, so a caller that must not hang calls it in a thread."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, check: Callable[[], None] | None) -> None:
         self._root = root
+        self._check = check or (lambda: None)
 
     def put(self, path: str, pieces: bytes | Iterable[bytes], chunk_bytes: int, seconds: float) -> None:
         with self._errors(path) as target:
@@ -145,7 +146,11 @@ class FolderDriver:
     @contextmanager
     def _errors(self, path: str) -> Iterator[Path]:
         try:
-            yield self._root / path
+            self._check()
+            try:
+                yield self._root / path
+            finally:
+                self._check()
         except OSError as error:
             kind = {FileNotFoundError: Missing, PermissionError: Forbidden}.get(type(error), BucketError)
             raise kind(f"{self._root / path}: {error.strerror or error}") from error

@@ -7,8 +7,10 @@ discarded (catalog.py).
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import NamedTuple, Self
+
+from kvstore.backup.complete.timeline import started_at
 
 
 class Position(NamedTuple):
@@ -23,6 +25,8 @@ class Lineage:
     parent: str = ""  # the timeline whose state the cluster began with
     # Maps each timeline to a position. Its writes up to that position were either restored or deliberately discarded.
     settled: Mapping[str, Position] = field(default_factory=dict)
+    # The time of each timeline's heartbeat when it was left. A restore from a file or a data directory cannot know it.
+    alive: Mapping[str, int] = field(default_factory=dict)
 
     def settles(self, name: str, end: Position) -> bool:
         """Whether all writes of the timeline `name`, which ends at `end`, were restored or deliberately discarded.
@@ -33,19 +37,25 @@ class Lineage:
         known = self.settled.get(name)
         return known is not None and end.entry <= known.entry and end.term <= known.term
 
-    def branch(self, parent: str, at: Position, left_behind: Mapping[str, Position]) -> "Lineage":
+    def saw_end_of(self, name: str, heartbeat: int, own: str) -> bool:
+        """Whether the cluster of the timeline `name` has not run since this lineage's timeline `own` left it."""
+        known = self.alive.get(name, started_at(own))
+        return heartbeat == known or 0 <= heartbeat <= max(known, 0)
+
+    def branch(self, parent: str, at: Position, left_behind: "Lineage") -> "Lineage":
         """Return the lineage of a new cluster that continues the timeline `parent` from the position `at`.
 
         `parent` is "" if the old cluster shipped no log.
         """
         settled = dict(self.settled)
-        for name, end in [*left_behind.items(), *([(parent, at)] if parent else [])]:
+        for name, end in [*left_behind.settled.items(), *([(parent, at)] if parent else [])]:
             known = settled.get(name, end)
             settled[name] = Position(max(known.entry, end.entry), max(known.term, end.term))
-        return Lineage(parent or self.parent, settled)
+        alive = {**dict.fromkeys(self.settled if parent else (), started_at(parent)), **self.alive, **left_behind.alive}
+        return Lineage(parent or self.parent, settled, alive)
 
     def encode(self) -> str:
-        return json.dumps({"parent": self.parent, "settled": self.settled}, sort_keys=True, separators=(",", ":"))
+        return json.dumps(asdict(self), sort_keys=True, separators=(",", ":"))
 
     @classmethod
     def decode(cls, text: str) -> Self:
@@ -56,6 +66,6 @@ class Lineage:
         try:
             found = json.loads(text)
             settled = {name: Position(int(entry), int(term)) for name, (entry, term) in found["settled"].items()}
-            return cls(str(found["parent"]), settled)
+            return cls(str(found["parent"]), settled, {name: int(at) for name, at in found.get("alive", {}).items()})
         except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError):
             return cls()

@@ -2,13 +2,15 @@
 
     log/TIMELINE/base/INDEX-REVISION-TIME.db       a complete backup of the state after entry INDEX
     log/TIMELINE/parts/LAST-FIRST-BYTES-TIME.log   the committed entries FIRST to LAST
+    log/TIMELINE/alive                             the cluster's newest heartbeat
+    log/corrupt-PATH                               marks a file that `kvctl backup verify` has found corrupt
 
 A timeline is one unbroken history of one cluster. Its name is in the replicated state, and a restore removes it. So
 clusters never share a folder, not even if they have the same id.
 
-Committed entries are the same on every member, and no file is changed once it is there. So members need no lock to
-write to one timeline: parts may overlap, and files of the same name have the same entries. The names alone say what
-can be restored. TIME is the cluster time of the file's last entry, in nanoseconds.
+Committed entries are the same on every member, and no backup or part is changed once it is there. So members need no
+lock to write to one timeline: parts may overlap, and files of the same name have the same entries. The names alone say
+what can be restored. TIME is the cluster time of the file's last entry, in nanoseconds.
 """
 
 import re
@@ -22,10 +24,12 @@ from typing import Final, NamedTuple, Self, final
 from kvstore.backup.complete import codec
 from kvstore.backup.complete.archive import Archive
 from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.drivers import Missing, Transient
 
 FOLDER: Final = "log"
 BASES: Final = "base"
 PARTS: Final = "parts"
+ALIVE: Final = "alive"
 KIND: Final = "log"
 ENTRY_HEAD: Final = Struct(">QBI")  # precedes each entry in a part: term, kind, bytes of data
 
@@ -71,6 +75,16 @@ class PartHeader(NamedTuple):
     keys: int | None = None  # approximate number of keys in the cluster; not written by earlier releases
 
 
+class Heartbeat(NamedTuple):
+    """Says that the cluster was running at a cluster time, and had acknowledged nothing after an entry by then.
+
+    It tells an idle cluster from one that has ended, or whose log is no longer shipped.
+    """
+
+    time: int = 0  # 0 if there is no heartbeat, as with earlier releases, and -1 if it cannot be read
+    entry: int = 0
+
+
 class Span(NamedTuple):
     """A period in which any moment can be restored. It runs from the backup `base` to the end of the file `end`."""
 
@@ -108,6 +122,11 @@ def timeline_names(root: Bucket) -> list[str]:
 def has_log(root: Bucket) -> bool:
     """Whether a folder holds a shipped log: either in subfolders for its timelines, or directly."""
     return bool(timeline_names(root) or Timeline(root).bases())
+
+
+def corruption_mark(path: str) -> str:
+    """Return the name of the file that marks the destination's file `path` as corrupt."""
+    return f"{FOLDER}/corrupt-{path.replace('/', '_')}"
 
 
 def chain_after(index: int, parts: Iterable[Part]) -> list[Part]:
@@ -175,6 +194,19 @@ class Timeline:
             texts = [str(found.get(field)) for field in ("timeline", "previous", "last")]
             count = found.get("keys")
             yield PartHeader(texts[0], texts[1], texts[2], count if type(count) is int else None), decoder
+
+    def heartbeat(self) -> Heartbeat:
+        try:
+            with self.bucket.open(ALIVE) as file:
+                found = codec.Decoder(file, self.bucket.url(ALIVE), ALIVE, ()).header
+            return Heartbeat(int(found["time"]), int(found["entry"]))
+        except Transient:
+            raise
+        except (codec.BackupError, LookupError, TypeError, ValueError) as error:
+            return Heartbeat(0 if isinstance(error, Missing) else -1)
+
+    def write_heartbeat(self, heartbeat: Heartbeat) -> None:
+        self.bucket.put(ALIVE, b"".join(codec.encode(ALIVE, heartbeat._asdict(), [])))
 
     def write_part(self, part: Part, header: PartHeader, body: bytes, key: bytes | None) -> Part:
         """Store a part, and return it with the size of its file."""

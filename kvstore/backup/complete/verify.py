@@ -7,12 +7,12 @@ from functools import partial
 from itertools import pairwise
 from typing import Final, TypeVar, final
 
-from kvstore.backup.complete.archive import Archive, Listed, OnProgress
+from kvstore.backup.complete.archive import Archive, Listed, OnProgress, job_files
 from kvstore.backup.complete.bucket import DOWNLOADS, Bucket
-from kvstore.backup.complete.catalog import Summary
-from kvstore.backup.complete.codec import BackupError, Decoder
+from kvstore.backup.complete.catalog import Catalog, Summary
+from kvstore.backup.complete.codec import BackupError, Corrupt, Decoder
 from kvstore.backup.complete.drivers import Missing, is_fault_of_file
-from kvstore.backup.complete.timeline import Base, Part, PartHeader, Span, body_of, spans
+from kvstore.backup.complete.timeline import FOLDER, Base, Part, PartHeader, Span, body_of, corruption_mark, spans
 from kvstore.common.times import shown_ns
 
 T = TypeVar("T")
@@ -37,6 +37,8 @@ class Verifier:
         self._keys = keys
         self._is_deep = is_deep
         self._on_progress = on_progress
+        self._corrupt: dict[str, str] = {}  # the problem of each corrupt file, by its path in the destination
+        self._needed: set[str] = set()  # those of them that no later base backup has replaced
 
     def backup_file(self, bucket: Bucket, listed: Listed) -> None:
         def read() -> bool:
@@ -48,11 +50,16 @@ class Verifier:
                 f"{bucket.url(listed.name)} is a snapshot in etcd's format, which `kvctl snapshot status` checks"
             )
         else:
-            self._checked(read, listed.size)
+            self._checked(read, listed.name, listed.size)
 
     def timeline(self, summary: Summary) -> list[Span]:
         """Verify the files of a timeline, and return the periods that the intact files can restore."""
-        bases = [base for base in summary.bases if self._checked(partial(self._read_base, summary, base), base.size)]
+        earlier = set(self._corrupt)
+        bases = [
+            base
+            for base in summary.bases
+            if self._checked(partial(self._read_base, summary, base), _path(summary, base), base.size)
+        ]
         parts = list(self._intact_parts(summary))
         found, where = spans(bases, parts), summary.timeline.bucket.location
         for before, after in pairwise(found):
@@ -62,7 +69,35 @@ class Verifier:
         elif found[-1].end.last < summary.newest.last:
             until, entry = shown_ns(found[-1].end.time), found[-1].end.last + 1
             self.findings.problems.append(f"{where} cannot restore entry {entry}, nor the writes after {until}")
+        else:
+            return found
+        self._needed |= self._corrupt.keys() - earlier
         return found
+
+    def publish(self, catalog: Catalog, *, deletes: bool) -> None:
+        """Mark the corrupt files in the destination, where members find them, and remove the marks that are outdated.
+
+        deletes: whether to delete the corrupt files instead, except while a timeline's newest state depends on them.
+        """
+        root = Bucket(catalog.location)
+        timelines = [one for one in catalog.timelines if one.timeline.name and catalog.named in ("", one.name)]
+        files = [] if catalog.named else [name for name, _ in job_files(root)]
+        files += [_path(one, file) for one in timelines for kind in (one.bases, one.parts) for file in kind]
+        for path in self._corrupt.keys() & set(files) - self._needed if deletes else ():
+            root.delete(path)
+            files.remove(path)
+            self.findings.problems.remove(problem := self._corrupt[path])
+            self._warn(f"deleted, because {problem.partition('; ')[0]}")
+        if not timelines:
+            return
+        present = {corruption_mark(path): path in self._corrupt for path in files}
+        start = corruption_mark(f"{FOLDER}/{catalog.named}" if catalog.named else "")
+        marks = {name: size for name, size in root.list(FOLDER) if name.startswith(start)}
+        for name in [name for name, is_corrupt in present.items() if is_corrupt and name not in marks]:
+            root.put(name, b"deep" * self._is_deep)
+        for name, is_deep in marks.items():  # only --deep can tell that what it has found is gone
+            if name not in present or not (present[name] or (is_deep and not self._is_deep)):
+                root.delete(name)
 
     def _intact_parts(self, summary: Summary) -> Iterator[Part]:
         fingerprints: dict[int, str] = {}
@@ -70,16 +105,16 @@ class Verifier:
             for start in range(0, len(summary.parts), _BATCH):
                 batch = summary.parts[start : start + _BATCH]
                 for part, read in [(part, pool.submit(self._read_part, summary, part)) for part in batch]:
-                    if (header := self._checked(read.result, part.size)) is None:
+                    if (header := self._checked(read.result, _path(summary, part), part.size)) is None:
                         continue
                     if header.previous and fingerprints.get(part.first - 1, header.previous) != header.previous:
-                        url = summary.timeline.bucket.url(part.name)
-                        self.findings.problems.append(f"{url} does not continue the part before it")
+                        problem = f"{summary.timeline.bucket.url(part.name)} does not continue the part before it"
+                        self.findings.problems.append(self._corrupt.setdefault(_path(summary, part), problem))
                         continue
                     fingerprints[part.last] = header.last
                     yield part
 
-    def _checked(self, read: Callable[[], T], size: int) -> T | None:
+    def _checked(self, read: Callable[[], T], path: str, size: int) -> T | None:
         self._on_progress(size)
         try:
             result = read()
@@ -89,6 +124,8 @@ class Verifier:
             if not is_fault_of_file(error):
                 raise
             self.findings.problems.append(str(error))
+            if isinstance(error, Corrupt):
+                self._corrupt[path] = str(error)
             return None
         self.findings.files += 1
         return result
@@ -124,3 +161,7 @@ class Verifier:
     def _warn(self, text: str) -> None:
         if text not in self.findings.warnings:
             self.findings.warnings.append(text)
+
+
+def _path(summary: Summary, file: Base | Part) -> str:
+    return f"{FOLDER}/{summary.timeline.name}/{file.name}"

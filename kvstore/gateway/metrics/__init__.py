@@ -117,6 +117,11 @@ class Metrics(Collector):
             "Unix time of the newest state that the shipped log can restore; 0 if there is none.",
             shipper.restorable_time / 1e9,
         )
+        yield gauge(
+            "kvstore_log_shipping_corrupt_files",
+            "Backups and files of the shipped log that the last `kvctl backup verify` has found corrupt.",
+            shipper.corrupt_files,
+        )
         yield counter(
             "kvstore_log_shipping_failures_total",
             "The number of failed attempts to ship the log, to check it, to take its base backup or to prune it.",

@@ -114,11 +114,18 @@ async def backup_verify(
     deep: Annotated[
         bool, typer.Option("--deep", help="Also unpack the store into TMPDIR and read every row of it.")
     ] = False,
+    delete_corrupt: Annotated[
+        bool,
+        typer.Option(
+            "--delete-corrupt", help="Delete a destination's corrupt files, once the log no longer needs them."
+        ),
+    ] = False,
 ) -> None:
     """Check that a backup is complete and unchanged. The exit code is 1 if it is not.
 
     For a --backup-dir or --backup-url, this reads every backup and every file of the shipped log, and prints which
-    moments can be restored. --deep also finds corruption that the member's own files had when the backup was taken.
+    moments can be restored. It marks corrupt files there, so that the members report them and take a new base backup.
+    --deep also finds corruption that the member's own files had when the backup was taken.
 
     Examples:
 
@@ -129,8 +136,10 @@ async def backup_verify(
     with reported(file):
         keys = read_keys(key_file)
         if _is_folder(file):
-            verify_destination(session, file, keys, is_deep=deep)
+            verify_destination(session, file, keys, is_deep=deep, deletes=delete_corrupt)
             return
+        if delete_corrupt:
+            raise usage("--delete-corrupt needs a destination, not one file")
         if not is_backup(file):
             raise Failure(f"{file} is not a kvstore backup; if it is a snapshot, see `kvctl snapshot status`")
         with open_file(file) as source:

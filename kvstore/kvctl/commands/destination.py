@@ -1,4 +1,4 @@
-"""The `kvctl backup` subcommands for a --backup-dir or --backup-url: status, timelines and verification."""
+"""The `kvctl backup` subcommands for a --backup-dir or --backup-url: status, timelines, init and verification."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -23,7 +23,8 @@ PROBLEMS_SHOWN: Final = 20
 async def backup_status(session: NoFields) -> None:
     """Show up to when the shipped log can be restored, as each member has found by listing its files.
 
-    The exit code is 1 if no member ships the log, or if writes that are older than a minute cannot be restored.
+    The exit code is 1 if no member ships the log, if writes that are older than a minute cannot be restored, if the
+    backup folder has vanished, or if `kvctl backup verify` has found corrupt files.
 
     Example:
 
@@ -34,11 +35,15 @@ async def backup_status(session: NoFields) -> None:
     found = [peer for peer in peers if peer.shipping]
     if not found:
         raise Failure("no member reports that it ships the log; set --backup-url or --backup-dir on the members")
+    if problems := [peer.shipping.problem for peer in found if peer.shipping and peer.shipping.problem]:
+        raise Failure(escaped(problems[0]))
     if stale := [peer.member.name for peer in found if peer.shipping and peer.shipping.is_stale]:
         raise Failure(f"the shipped log is stale; the log of {escaped(', '.join(stale))} gives the cause")
 
 
 def shipping_text(shipping: Shipping) -> str:
+    if shipping.problem:
+        return f"FAILING: {escaped(shipping.problem)}"
     if not shipping.restorable_time_ns:
         return "nothing can be restored" + ("" if shipping.is_stale else " yet")
     until = f"restorable up to {shown_ns(shipping.restorable_time_ns)}"
@@ -57,6 +62,29 @@ def _status_row(peer: Peer) -> list[str]:
 def _status_json(peer: Peer) -> dict[str, Any]:
     shipping = peer.shipping and asdict(peer.shipping)
     return {"member": peer.member.name, "is_reachable": peer.is_reachable, "shipping": shipping}
+
+
+async def backup_init(
+    session: NoFields,
+    folder: Annotated[str, typer.Argument(metavar="FOLDER", help="A --backup-dir, or a file:// --backup-url.")],
+) -> None:
+    """Accept a backup folder that was emptied or replaced on purpose. This needs no cluster.
+
+    Members refuse a folder that is not the one they have used, since it may be the mount point of a missing share.
+    Within seconds of this command, they continue with a new base backup. An object store does not need it.
+
+    Example:
+
+    kvctl backup init /mnt/backups
+    """
+    from kvstore.backup.complete.bucket import Bucket
+    from kvstore.backup.complete.identity import initialize
+
+    with reported(folder):
+        if (path := Bucket(folder).folder) is None or not path.is_dir():
+            raise Failure(f"{escaped(folder)} is not a directory")
+        initialize(path)
+    session.show({"destination": str(path)}, f"Members now accept {escaped(str(path))}")
 
 
 async def backup_timelines(
@@ -102,11 +130,14 @@ def _choice_needed(catalog: "Catalog") -> str:
     return problem and f"{escaped(problem)}; a restore needs --timeline, and cannot be unattended"
 
 
-def verify_destination(session: Session, destination: str, keys: Sequence[bytes], *, is_deep: bool) -> None:
+def verify_destination(
+    session: Session, destination: str, keys: Sequence[bytes], *, is_deep: bool, deletes: bool
+) -> None:
     """Verify all backup files and timelines in a folder, or one timeline. Raises BackupError, Failure."""
     from kvstore.backup.complete.archive import list_backups
     from kvstore.backup.complete.bucket import Bucket
     from kvstore.backup.complete.catalog import read_catalog
+    from kvstore.backup.complete.drivers import BucketError
     from kvstore.backup.complete.verify import Verifier
     from kvstore.cli.progress import Progress
 
@@ -120,6 +151,10 @@ def verify_destination(session: Session, destination: str, keys: Sequence[bytes]
             verifier.backup_file(bucket, file)
         spans = [(one.name, span) for one in timelines for span in verifier.timeline(one)]
     findings = verifier.findings
+    try:
+        verifier.publish(catalog, deletes=deletes)
+    except BucketError as error:
+        findings.warnings.append(f"the members were not told the result; repeat this with the right to write: {error}")
     findings.warnings += filter(None, [_choice_needed(catalog)])
     if session.is_json:
         restorable = [{"timeline": name, "from_ns": span.base.time, "to_ns": span.end.time} for name, span in spans]
@@ -131,7 +166,10 @@ def verify_destination(session: Session, destination: str, keys: Sequence[bytes]
         for text in [f"Warning: {text}" for text in findings.warnings] + findings.problems[:PROBLEMS_SHOWN]:
             say(escaped(text))
     if findings.problems:
-        raise Failure(f"{escaped(bucket.location)} has {len(findings.problems)} problems; -w json lists them all")
+        raise Failure(
+            f"{escaped(bucket.location)} has {len(findings.problems)} problems; -w json lists them all. "
+            "Running members take a new base backup if one is needed, and --delete-corrupt then removes corrupt files"
+        )
 
 
 def _show_rows(session: Session, document: Any, titles: Sequence[str], rows: Iterable[list[str]]) -> None:

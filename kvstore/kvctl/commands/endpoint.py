@@ -61,7 +61,7 @@ async def _say_shipping(session: Session, url: str) -> None:
         async with session.new_client((url,)) as client:
             found = [peer.shipping for peer in (await client.peers()).peers if peer.shipping]
         if found:
-            worst = max(found, key=lambda one: (one.is_stale, not one.is_standby, one.lag))
+            worst = max(found, key=lambda one: (one.problem, one.is_stale, not one.is_standby, one.lag))
             print(f"Shipped log: {shipping_text(worst)}", file=sys.stderr)
 
 

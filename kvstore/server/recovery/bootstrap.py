@@ -40,7 +40,7 @@ from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.members.peers import lost_data
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.recovery.new_cluster import Meter, restore_from
-from kvstore.server.recovery.point_in_time import Target, log_source
+from kvstore.server.recovery.point_in_time import WARNING, Target, log_source
 from kvstore.server.recovery.replay import opened
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import ClusterTable, Member, cluster_id
@@ -184,6 +184,8 @@ def _build(config: ServerConfig, root: Bucket, running: int) -> tuple[Restored, 
 
     async def source(folder: Path) -> list[str]:
         notes = await log_source(catalog, chosen, Target(), read_keys(config.backup_key_file), Meter())(folder)
+        for note in [note for note in notes if note.startswith(WARNING)]:
+            log.warning("the restored state lacks writes", reason=note.removeprefix(WARNING))
         async with opened(folder) as store:
             former.extend(ClusterTable(store).members())
         return notes

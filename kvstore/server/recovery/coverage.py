@@ -6,7 +6,8 @@ A timeline consists of base backups and *parts*, which are files of consecutive 
 from collections.abc import Callable
 from typing import Final, final
 
-from kvstore.backup.complete.timeline import Base, Part, Timeline, chain_after
+from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.timeline import FOLDER, Base, Part, Timeline, chain_after, corruption_mark
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
 AUDIT_SECONDS: Final = 15.0  # the time between full listings; it grows by this much per _PAGE_NAMES parts
@@ -17,8 +18,9 @@ _PAGE_NAMES: Final = 1000
 class Coverage:
     """The known files of a timeline. Use it on the event loop, one listing at a time. Listings raise BackupError."""
 
-    def __init__(self, timeline: Timeline, now: Callable[[], float]) -> None:
-        self.timeline = timeline
+    def __init__(self, root: Bucket, name: str, now: Callable[[], float]) -> None:
+        self.timeline = Timeline.of(root, name)
+        self._root = root
         self.listed_at: float | None = None  # when the last complete listing succeeded
         self.audit_seconds = AUDIT_SECONDS  # the time between two complete listings
         self._now = now
@@ -29,6 +31,9 @@ class Coverage:
         self.last = 0  # the index of the last entry in any file
         self.last_part: Part | None = None  # the newest part, which may end before the base backup
         self.unusable: set[str] = set()  # the files that this member could not read
+        self.corrupt: set[str] = set()  # the files that `kvctl backup verify` has marked
+        self.corrupt_count = 0  # these, and the marked files of backup jobs
+        self._bad: list[Part] = []  # the unusable parts
         self._start = 0  # the index of the last entry in the oldest usable base backup
         self._added: list[Base | Part] | None = None  # the files stored since the current listing began
 
@@ -67,24 +72,35 @@ class Coverage:
         unusable, added = set(self.unusable), list[Base | Part]()
         self._added = added
         try:
-            bases, parts = await in_daemon_thread(lambda: _newest_files(self.timeline, unusable))
+            corrupt, backups = await in_daemon_thread(self._marked)
+            bases, parts = await in_daemon_thread(lambda: _newest_files(self.timeline, unusable | corrupt))
         finally:
             self._added = None
+        self.corrupt, self.corrupt_count = corrupt, len(corrupt) + backups
         self.base = self.point = self.last_part = None
         self.parts, self.data_bytes, self.last, self.listed_at = [], 0, 0, self._now()
-        self._start = bases[0].last if bases else 0
+        self._start, self._bad = bases[0].last if bases else 0, []
         listed: list[Base | Part] = [*bases[-1:], *sorted(parts, key=lambda part: part.first)]
         for file in listed + added:
             self._note(file)
         self.audit_seconds = AUDIT_SECONDS * (1 + len(parts) // _PAGE_NAMES)
 
+    def _marked(self) -> tuple[set[str], int]:
+        """Return the timeline's files that are marked as corrupt, and the number of such backup files. Blocks."""
+        own = corruption_mark(f"{FOLDER}/{self.timeline.name}/")
+        marks = [name for name, _ in self._root.list(FOLDER) if name.startswith(corruption_mark(""))]
+        backups = [name for name in marks if not name.startswith(corruption_mark(f"{FOLDER}/"))]
+        return {name.removeprefix(own).replace("_", "/") for name in marks if name.startswith(own)}, len(backups)
+
     def _note(self, file: Base | Part) -> None:
         self.last = max(self.last, file.last)
         if isinstance(file, Part) and (self.last_part is None or file.last > self.last_part.last):
             self.last_part = file
-        if not file.size or file.name in self.unusable or (self.base is not None and file.last <= self.base.last):
+        if self.base is not None and file.last <= self.base.last:
             return
-        if isinstance(file, Base):
+        if not file.size or file.name in self.unusable or file.name in self.corrupt:
+            self._bad += [file] if isinstance(file, Part) else []
+        elif isinstance(file, Base):
             self._start = self._start or file.last
             self.base, self.parts = file, [part for part in self.parts if part.last > file.last]
             self.data_bytes = sum([part.data_bytes for part in self.parts])
@@ -95,6 +111,9 @@ class Coverage:
             self.data_bytes += file.data_bytes
             if self.point is not None and file.first - 1 <= self.point.last < file.last:
                 self.point = file
+        # A restore chooses parts by their names, so it may read a bad one even if another has the same entries.
+        if self.base and any(self.base.last < bad.last and bad.first <= self.restorable for bad in self._bad):
+            self.point = self.base
 
 
 def _newest_files(timeline: Timeline, unusable: set[str]) -> tuple[list[Base], list[Part]]:

@@ -101,7 +101,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
             )
         drop_unfinished(store)
         group = WriteGroup(store, emit_events=False)
-        replace_members(group, identity.cluster_id, [own], next_lineage(store, {}), is_same_cluster=True)
+        replace_members(group, identity.cluster_id, [own], next_lineage(store), is_same_cluster=True)
         group.commit(index, term)
         revision = store.current_revision
     sync_directory(path)

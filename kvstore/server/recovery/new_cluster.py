@@ -6,7 +6,7 @@ Members that were restored from different states by mistake therefore refuse eac
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -50,7 +50,7 @@ class Meter:
 
 
 def restore_from(
-    config: ServerConfig, source: Source, bump: int = 0, left_behind: Mapping[str, Position] | None = None
+    config: ServerConfig, source: Source, bump: int = 0, left_behind: Lineage | None = None
 ) -> tuple[Restored, list[str]]:
     """Create config.data_dir from a source, and return the result with notes for the operator. Blocks.
 
@@ -59,13 +59,13 @@ def restore_from(
     """
     try:
         with new_directory(config.data_dir) as part:
-            return asyncio.run(_build(config, part, source, bump, left_behind or {}))
+            return asyncio.run(_build(config, part, source, bump, left_behind or Lineage()))
     except BackupError as error:
         raise RestoreError(str(error)) from error
 
 
 async def _build(
-    config: ServerConfig, part: Path, source: Source, bump: int, left_behind: Mapping[str, Position]
+    config: ServerConfig, part: Path, source: Source, bump: int, left_behind: Lineage
 ) -> tuple[Restored, list[str]]:
     folder = part / "store"
     notes = await source(folder)
@@ -92,10 +92,10 @@ async def _build(
     return Restored(cluster, own, loaded), notes
 
 
-def next_lineage(store: MvccStore, left_behind: Mapping[str, Position]) -> str:
+def next_lineage(store: MvccStore, left_behind: Lineage | None = None) -> str:
     """Return the encoded lineage for a new cluster created from this store. A lineage lists ancestor timelines."""
     table, at = ClusterTable(store), Position(store.applied_index, store.applied_term)
-    return Lineage.decode(table.lineage()).branch(table.timeline(), at, left_behind).encode()
+    return Lineage.decode(table.lineage()).branch(table.timeline(), at, left_behind or Lineage()).encode()
 
 
 def backup_source(location: str, keys: Sequence[bytes], meter: Meter) -> Source:

@@ -13,7 +13,7 @@ from datetime import timedelta
 from itertools import takewhile
 from pathlib import Path
 from time import time_ns
-from typing import final
+from typing import Final, final
 
 from kvstore.backup.complete.bucket import DOWNLOADS
 from kvstore.backup.complete.catalog import Catalog, Summary, table
@@ -32,6 +32,9 @@ from kvstore.server.recovery.replay import entry_time, opened, replay
 from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.command import encode_batch
 from raft.types import INDEX_MAX, Entry
+
+LOSS_SECONDS: Final = 10  # a working shipper may be this far behind, so a time this close to the log's end is restored
+WARNING: Final = "Warning: "  # begins a note which says that the result may not be what was asked for
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +117,7 @@ class _Rebuilding:
         self._meter = meter
         self._has_plain_files = False
         self._is_cut = False  # whether only the first requests of the last entry were applied
+        self._alive = chosen.alive
         self._bases = chosen.bases
         self._base = base
         self._parts = chosen.parts
@@ -135,9 +139,10 @@ class _Rebuilding:
             else:
                 await replay(store, self._batches(store, target.before_index))
                 is_reached = store.applied_index + 1 == target.before_index
-            if not is_reached:
-                self._check_end(store)
-            return self._notes(store, is_reached)
+            if is_reached:
+                return self._notes(store, is_reached)
+            self._check_end(store)
+            return self._check_heartbeat(store) + self._notes(store, is_reached)
 
     # Replay
 
@@ -233,6 +238,18 @@ class _Rebuilding:
             )
         if revision is not None:
             raise RestoreError(f"the log in {self._location} ends at {state}, before revision {revision}")
+
+    def _check_heartbeat(self, store: MvccStore) -> list[str]:
+        """Raise RestoreError if the log is not known to reach the target time, or return warnings if it nearly does."""
+        alive, time, lost = self._alive, self._target.time, self._alive.entry - store.applied_index
+        known = last_time(store) if lost > 0 else max(last_time(store), alive.time)
+        text = f"the log in {self._location} is complete only up to {shown_ns(known)}"
+        if lost > 0:
+            text += f", and lacks at least {lost} entries that the cluster had at {shown_ns(alive.time)}"
+        # An earlier release wrote no heartbeat, and a restore to a time at which it was idle must keep working.
+        if time is not None and alive.time and time > known + LOSS_SECONDS * 10**9:
+            raise RestoreError(f"{text}; `--from {self._location} --at latest` restores that state")
+        return [WARNING + text] if (lost > 0 if time is None else time > known) else []
 
     def _notes(self, store: MvccStore, is_reached: bool) -> list[str]:
         target = self._target

@@ -17,6 +17,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final, final
 
 import structlog
@@ -25,7 +26,8 @@ from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.catalog import read_catalog
 from kvstore.backup.complete.codec import BackupError
 from kvstore.backup.complete.drivers import Forbidden
-from kvstore.backup.complete.timeline import FOLDER, Timeline, new_name, started_at
+from kvstore.backup.complete.identity import VANISHED, Identity
+from kvstore.backup.complete.timeline import FOLDER, new_name, started_at
 from kvstore.common.times import shown_ns
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
@@ -48,6 +50,7 @@ from raft.storage.base import LogStorage
 log = structlog.get_logger(__name__)
 
 SHIP_SECONDS: Final = 2.0
+HEARTBEAT_SECONDS: Final = 8.0  # below point_in_time.LOSS_SECONDS, so that a running cluster can be restored to now
 CHECK_SECONDS: Final = 0.25
 PRUNE_SECONDS: Final = 3600.0
 READ_BACK_SECONDS: Final = 3600.0
@@ -79,7 +82,12 @@ class LogShipper:
         location = config.backup_url or config.backup_dir
         self.failures = 0
         self.last_failure = ""  # the reason of the last failure
-        self._root = Bucket(location) if location and config.backup_log_retention else None
+        folder = Bucket(location).folder if location else None
+        self._identity = Identity(folder, config.data_dir) if folder else None
+        # The backup job shares this, so that it does not write to a folder that has vanished either.
+        self.destination = Bucket(location, self._identity and self._identity.check) if location else None
+        self._root = self.destination if config.backup_log_retention else None
+        self._is_new = not replica.store.applied_index
         self._replica = replica
         self._storage = storage
         self._backups = backups
@@ -96,6 +104,11 @@ class LogShipper:
         self._prune_at = replica.now() + PRUNE_SECONDS
         self._warn_at = 0.0
         self._warn_stale_at = self._started + WARN_SECONDS  # no warning at first: the first base backup takes time
+
+    @property
+    def corrupt_files(self) -> int:
+        """The number of corrupt files that the last `kvctl backup verify` has found."""
+        return self._coverage.corrupt_count if self._coverage else 0
 
     @property
     def lag_seconds(self) -> float:
@@ -141,12 +154,17 @@ class LogShipper:
     def status(self) -> ShippingStatus | None:
         if self._root is None:
             return None
-        lag = self.lag_seconds
+        lag, problem = self.lag_seconds, ""
+        if self._identity and self._identity.has_vanished:
+            problem = f"the backup folder {VANISHED}"
+        elif self.corrupt_files:
+            problem = f"{self.corrupt_files} files are corrupt; run `kvctl backup verify --delete-corrupt DESTINATION`"
         return ShippingStatus(
             is_standby=self._writer is None and bool(self._replica.config.backup_url) and not self._replica.leads,
             restorable_time=self.restorable_time,
             lag_ms=math.ceil(lag * 1000),
             is_stale=lag > STALE_SECONDS,
+            problem=problem,
         )
 
     async def compact(self, index: int) -> None:
@@ -170,9 +188,6 @@ class LogShipper:
     def start(self) -> None:
         if self._root is not None:
             self._supervisor.start(self._supervise(self._root))
-            self._supervisor.start(self._check_permission(self._root))
-            if self._replica.config.backup_on_bootstrap == "restore":
-                self._supervisor.start(self._check_choice(self._root))
 
     async def name_timeline(self) -> None:
         """Before a backup, try to give the cluster a timeline name, which identifies the cluster in its backups.
@@ -193,15 +208,21 @@ class LogShipper:
     async def _supervise(self, root: Bucket) -> None:
         """Restart the shipping or standby tasks whenever this member's role or the timeline changes."""
         current, is_shared = None, bool(self._replica.config.backup_url)
+        await self._published.wait()
+        if self._identity and self._is_new and is_shared and self._replica.cluster.timeline():
+            await self._retry(partial(in_daemon_thread, self._identity.expect), RETRY_SECONDS_MAX)
+        self._supervisor.start(self._check_permission(root))
+        if self._replica.config.backup_on_bootstrap == "restore":
+            self._supervisor.start(self._repeat(partial(self._check_choice, root), READ_BACK_SECONDS, WARN_SECONDS))
         while True:
             replica = self._replica
             name, term = replica.cluster.timeline(), replica.node.term if is_shared else 0
             has_stepped_in = term == self._stepped_in[0] and replica.now() < self._stepped_in[1]
             ships = not is_shared or replica.leads or has_stepped_in
-            if self._published.is_set() and current != (name, term, ships):
+            if current != (name, term, ships):
                 await self._session.stop()
                 if current is None or name != current[0]:
-                    self._coverage = Coverage(Timeline.of(root, name), replica.now) if name else None
+                    self._coverage = Coverage(root, name, replica.now) if name else None
                     self._oldest_write = (0, 0)
                 current, self._writer = (name, term, ships), None
                 self._session.start(self._ship(root, self._coverage) if ships else self._stand_by(self._coverage, term))
@@ -236,7 +257,7 @@ class LogShipper:
     async def _check_choice(self, root: Bucket) -> None:
         """Warn in advance if --backup-on-bootstrap=restore would be unable to decide which backups to restore.
 
-        That happens, for example, after the cluster was restored from a backup file.
+        That happens, for example, after a restore from a backup file, or when a staging cluster ships here too.
         """
         while not self.restorable_time:  # noqa: ASYNC110
             await asyncio.sleep(SHIP_SECONDS)
@@ -283,6 +304,7 @@ class LogShipper:
         writer = TimelineWriter(self._replica, self._storage, self._backups, coverage, self._session)
         await self._retry(lambda: writer.resume(root), RETRY_SECONDS_MAX)
         self._writer = writer
+        self._session.start(self._repeat(writer.beat, HEARTBEAT_SECONDS, RETRY_SECONDS_MAX))
         self._session.start(self._audit(writer, coverage))
         self._session.start(self._repeat(lambda: self._renew(writer), CHECK_SECONDS, RENEW_RETRY_SECONDS_MAX))
         self._session.start(self._repeat(lambda: self._prune(writer), CHECK_SECONDS, RETRY_SECONDS_MAX))

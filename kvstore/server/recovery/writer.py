@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar, final
 
@@ -12,7 +13,7 @@ from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.catalog import is_encrypted
 from kvstore.backup.complete.codec import BackupError, KeyNeeded, missing_key
 from kvstore.backup.complete.drivers import Forbidden, is_fault_of_file
-from kvstore.backup.complete.timeline import Base, Part, PartHeader, Timeline, body_of
+from kvstore.backup.complete.timeline import Base, Heartbeat, Part, PartHeader, Timeline, body_of
 from kvstore.common.room import require_disk
 from kvstore.common.times import shown_ns
 from kvstore.errors import KvError
@@ -69,6 +70,7 @@ class TimelineWriter:
         # any point in time can be restored with a single key.
         self._keys: list[tuple[int, bytes | None]] = []
         self._wants_base = False  # set when the encryption key has changed, or a file cannot be read
+        self._own_parts: set[Part] = set()  # the parts that are taken to be of this cluster, not of a clone
         self._key_count: int | None = None
         self._counting: asyncio.Task[None] | None = None
         self._lacks_room = False  # whether the destination has no room for a base backup
@@ -98,11 +100,17 @@ class TimelineWriter:
         coverage, before = self._coverage, self._coverage.restorable
         await coverage.list_all()
         if coverage.restorable < before:
-            log.warning("files of the shipped log are gone, so a new base backup is taken", index=coverage.restorable)
+            log.warning("shipped files are gone or corrupt, so a new base backup is taken", index=coverage.restorable)
         if coverage.last > self._store.applied_index:
             await self._replica.linearizable()
             if coverage.last > self._store.applied_index:
                 raise Diverged
+        # A cloned machine ships to the same timeline. If it is behind this cluster, only its entries give it away.
+        listed = set(coverage.parts)
+        if self.shipped and (others := listed - self._own_parts):
+            with suppress(Forbidden):
+                await self._compare(max(others), (), with_body=False)
+        self._own_parts = {part for part in coverage.parts if part in listed or part in self._own_parts}
         await self._check_key()
 
     async def read_back(self) -> None:
@@ -112,17 +120,21 @@ class TimelineWriter:
             # If the part ends before the base backup, read only its header. Restoring the latest state does not need
             # such a part, and it may be encrypted with an earlier key.
             is_needed = coverage.base is None or part.last > coverage.base.last
-            if found := await self._read(part, partial(_last_fingerprint, self._timeline, part, keys, is_needed)):
-                own = applied_entries(self._storage, self._store, part.last, part.last)
-                if own and fingerprint(own[0]) != found:
-                    raise Diverged
-                if part.last == self.shipped:
-                    self._previous = found
+            if (found := await self._compare(part, keys, with_body=is_needed)) and part.last == self.shipped:
+                self._previous = found
         while (base := coverage.base) is not None:
             key = await self._read(base, partial(_key_of, self._timeline, base, keys))
             self._wants_base |= key != (self._keys[-1][1] or b"")
             if key is not None:
                 break
+
+    async def _compare(self, part: Part, keys: Sequence[bytes], *, with_body: bool) -> str | None:
+        """Return the fingerprint of a part's last entry, or None if the part is unusable. Raises Diverged."""
+        found = await self._read(part, partial(_last_fingerprint, self._timeline, part, keys, with_body))
+        own = applied_entries(self._storage, self._store, part.last, part.last)
+        if found and own and fingerprint(own[0]) != found:
+            raise Diverged
+        return found
 
     async def _read(self, file: Base | Part, read: Callable[[], T]) -> T | None:
         """Return the result of `read`. If the file is unusable, treat it as missing from now on and return None."""
@@ -143,6 +155,16 @@ class TimelineWriter:
     async def _check_key(self) -> None:
         if await in_daemon_thread(self._backups.key) != self._keys[-1][1]:
             self._wants_base = True
+
+    async def beat(self) -> None:
+        """Store a heartbeat, unless the cluster has no quorum."""
+        time = self._now()
+        with suppress(KvError):
+            await self._replica.linearizable()
+            await in_daemon_thread(partial(self._timeline.write_heartbeat, Heartbeat(time, self._store.applied_index)))
+
+    def _now(self) -> int:
+        return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._store))
 
     # Parts
 
@@ -193,6 +215,7 @@ class TimelineWriter:
         await self._check_key()
         stored = await in_daemon_thread(lambda: self._timeline.write_part(part, header, encode_entries(entries), key))
         self.shipped, self._previous = part.last, header.last
+        self._own_parts.add(stored)
         self._coverage.add(stored)
 
     async def _count_keys(self) -> int | None:
@@ -240,6 +263,8 @@ class TimelineWriter:
                 self._use_key(key)
                 header = frozen.header
                 base = Base(header.index, header.revision, max(last_time(self._store), 0), header.store_bytes)
+                while base.name in self._coverage.corrupt:  # an idle cluster would reuse the name, and so the mark
+                    base = base._replace(time=base.time + 1)
                 await in_daemon_thread(lambda: self._bucket.put(base.name, frozen.encoded(key), base.size))
         finally:
             self._use_key(key)  # switch keys even if the backup failed, since the old key may have leaked
@@ -270,9 +295,8 @@ class TimelineWriter:
                 await in_daemon_thread(lambda: pruning.drop_before(self._timeline, index))
 
     async def prune(self) -> None:
-        since = min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._store))
-        since -= int(self._replica.config.backup_log_retention * 1e9)
-        store_bytes, unusable = self._store.engine.size_bytes(), set(self._coverage.unusable)
+        since = self._now() - int(self._replica.config.backup_log_retention * 1e9)
+        store_bytes, unusable = self._store.engine.size_bytes(), self._coverage.unusable | self._coverage.corrupt
         early = await in_daemon_thread(lambda: pruning.prune_log(self._timeline, since, store_bytes, unusable))
         if early is not None:
             log.warning("pruned the shipped log early to save disk space", restorable_since=shown_ns(early.time))

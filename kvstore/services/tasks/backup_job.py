@@ -54,11 +54,14 @@ class BackupJob:
         config = self._server.config
         assert config.backup_dir is not None, "only members with a backup directory take this job"
         await self._server.shipper.name_timeline()
-        local = Bucket(config.backup_dir)
+        destination = self._server.shipper.destination
+        assert destination is not None
+        local = Bucket(config.backup_dir) if config.backup_url else destination
+        await in_daemon_thread(local.list)  # fails if the folder has vanished
         await self._refuse_if_encrypted(local)
         header, path = await self._write(config.backup_dir, try_restore)
         name = header.file_name
-        buckets = [local, *([Bucket(config.backup_url)] if config.backup_url else [])]
+        buckets = [local, *([destination] if config.backup_url else [])]
         made = {"file": local.url(name), "bytes": (await in_daemon_thread(path.stat)).st_size}
         for bucket in buckets[1:]:
             try:

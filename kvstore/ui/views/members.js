@@ -53,10 +53,11 @@ function summary() {
 
 /** Say up to when the shipped log can be restored. The report of a stale member is preferred, a standby's last. */
 function shippedLog() {
-  const rank = ({ is_stale: isStale, is_standby: isStandby }) => (isStale ? 0 : isStandby ? 2 : 1);
+  const rank = ({ is_stale: isStale, is_standby: isStandby, problem }) => (problem || isStale ? 0 : isStandby ? 2 : 1);
   const found = peers.map(({ standing }) => standing?.shipping).filter(Boolean);
   const [shipping] = found.toSorted((a, b) => rank(a) - rank(b));
   if (!shipping) return nothing;
+  if (shipping.problem) return html`<p class="problem" role="alert">Backups: ${shipping.problem}.</p>`;
   const { restorable_time: time, lag_ms: lag, is_stale: isStale } = shipping;
   const missing = lag ? `The writes of the last ${span(Math.ceil(lag / 1000))} are missing.` : "No write is missing.";
   const text = time ? `can be restored up to ${moment(milliseconds(time))}. ${missing}` : "cannot restore anything.";

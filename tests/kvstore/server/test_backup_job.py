@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.complete import codec
+from kvstore.backup.complete import codec, identity
 from kvstore.backup.complete.archive import KIND, UNCOPIED, Archive, Header, list_backups
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.codec import BackupError
@@ -34,7 +34,7 @@ async def back_up(member: LiveMember, task: str = "", attempt: int = 1, **argume
 
 
 def names(folder: Path) -> set[str]:
-    return {path.name for path in folder.iterdir()}
+    return {path.name for path in folder.iterdir() if not path.name.startswith(identity.PREFIX)}
 
 
 def failing(error: Exception) -> Callable:
@@ -61,6 +61,16 @@ async def test_failed_jobs_do_not_prune_good_backups(member: LiveMember, tmp_pat
         archive = Archive(file, "", codec.read_keys(tmp_path / "key"))
         archive.verify()
     assert archive.is_encrypted
+
+
+async def test_job_fails_while_its_share_is_unmounted(member: LiveMember, tmp_path: Path) -> None:
+    await back_up(member)
+    (tmp_path / "remote").rename(tmp_path / "unmounted")
+    with pytest.raises(codec.BackupError, match="has vanished"):
+        await back_up(member)
+    assert not (tmp_path / "remote").exists()
+    (tmp_path / "unmounted").rename(tmp_path / "remote")
+    await back_up(member)
 
 
 async def test_all_attempts_of_a_job_count_as_one_backup_for_retention(member: LiveMember, tmp_path: Path) -> None:

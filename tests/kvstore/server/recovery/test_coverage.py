@@ -23,10 +23,19 @@ async def test_shipping_resumes_after_the_last_log_part_even_if_base_backups_are
     tmp_path: Path, bases: list[int], parts: list[tuple[int, int]], expected: int
 ) -> None:
     """If shipping resumed after the newest base backup, no state between the base backups could be restored."""
-    bucket = Bucket(tmp_path)
+    bucket = Timeline.of(Bucket(tmp_path), "t").bucket
     for file in [Base(last, 1, 1) for last in bases] + [Part(last, first, 1, 1) for first, last in parts]:
         bucket.put(file.name, b"contents")
-    coverage = Coverage(Timeline(bucket), lambda: 0.0)
+    coverage = Coverage(Bucket(tmp_path), "t", lambda: 0.0)
     await coverage.list_all()
     assert coverage.next_part_after == expected
     assert coverage.restorable == max(bases[-1], expected)
+
+
+async def test_intact_part_does_not_make_up_for_an_empty_one_that_a_restore_would_read(tmp_path: Path) -> None:
+    bucket = Timeline.of(Bucket(tmp_path), "t").bucket
+    for file, data in {Base(10, 1, 1): b"base", Part(12, 11, 1, 1): b"part", Part(13, 11, 1, 1): b""}.items():
+        bucket.put(file.name, data)
+    coverage = Coverage(Bucket(tmp_path), "t", lambda: 0.0)
+    await coverage.list_all()
+    assert coverage.restorable == 10

@@ -51,7 +51,7 @@ def test_lost_backup_files_raise_the_shipping_lag_until_a_new_base_backup(
         newest = metric(member, "restorable_timestamp_seconds")
 
         s3.forbid("PUT")
-        base, *_, middle, last = sorted(s3.files)
+        base, *_, middle, last = sorted(name for name in list(s3.files) if name.endswith((".db", ".log")))
         if fault == "all vanish":
             s3.files.clear()
         elif fault == "a part vanishes":
@@ -181,7 +181,7 @@ def test_backup_verify_checks_every_file_of_a_destination(tmp_path: Path) -> Non
         for key in "abcd":
             put_shipped(client, folder, key)
         assert kvctl("backup", "create", str(folder / "a.db"), f"--endpoints={member.address}")[0] == 0
-    files = sorted(path for path in folder.rglob("*") if path.is_file())
+    files = sorted(path for path in folder.rglob("*") if path.suffix in (".db", ".log"))
     code, found = verify()
     assert (code, found["files"], len(found["restorable"])) == (0, len(files), 1)
     for path in files:

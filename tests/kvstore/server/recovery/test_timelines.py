@@ -130,7 +130,7 @@ def test_restore_requires_a_choice_if_a_backup_file_is_from_another_cluster(
 
 
 def test_lineage_does_not_cover_parent_entries_of_a_later_term() -> None:
-    lineage = Lineage.decode(Lineage().branch("old", Position(105, 2), {}).encode())
+    lineage = Lineage.decode(Lineage().branch("old", Position(105, 2), Lineage()).encode())
     assert lineage.settles("old", Position(103, 2))
     assert not lineage.settles("old", Position(103, 3))
     assert Lineage.decode('{"settled": [1]}') == Lineage()

@@ -1,0 +1,170 @@
+"""A destination that vanishes, is corrupt, stops growing or is used by two clusters is never taken for a good one."""
+
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from kvstore.backup.complete.drivers import BucketError
+from kvstore.backup.complete.identity import Identity, initialize
+from kvstore.backup.complete.lineage import Lineage, Position
+from kvstore.backup.complete.timeline import ALIVE, Heartbeat, PartHeader, new_name
+from kvstore.client import SyncClient
+from kvstore.embedded import Member
+from kvstore.server.recovery import coverage, shipper
+from tests.kvstore.server.recovery.support import flip_byte, kvctl, metric, put_shipped, restore, running, timelines
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.usefixtures("quick")
+
+SECOND = 10**9
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(coverage, "AUDIT_SECONDS", 0.05)
+    monkeypatch.setattr(shipper, "HEARTBEAT_SECONDS", 0.05)
+    return tmp_path / "share"
+
+
+def status(member: Member) -> tuple[int, str]:
+    return kvctl("backup", "status", f"--endpoints={member.address}")
+
+
+def wait_for_heartbeat(folder: Path) -> None:
+    now = time.time_ns()
+    wait_for(lambda: timelines(folder)[0].heartbeat().time > now, "a heartbeat")
+
+
+def test_unmounted_share_fails_shipping_even_after_a_restart(folder: Path, tmp_path: Path) -> None:
+    settings = {"backup_url": folder.as_uri()}
+    with running(tmp_path / "data", **settings) as client:
+        put_shipped(client, folder, "a")
+    folder.rename(tmp_path / "unmounted")
+    folder.mkdir()
+    with Member(tmp_path / "data", **settings) as member, SyncClient(member.address) as client:
+        client.put("b", "v")
+        wait_for(lambda: metric(member, "failures_total"), "a failure")
+        code, said = status(member)
+        assert (code, "has vanished" in said, metric(member, "lag_seconds") > 0) == (1, True, True)
+        assert not any(folder.iterdir())
+
+        assert kvctl("backup", "init", str(folder))[0] == 0
+        wait_for(lambda: "no write is missing" in status(member)[1], "a new base backup")
+    assert restore(tmp_path, folder).keys() == list("ab")
+
+
+def test_only_a_newer_identity_replaces_the_known_one(folder: Path, tmp_path: Path) -> None:
+    initialize(hidden := tmp_path / "under the mount point")
+    (identity := Identity(folder, tmp_path)).check()
+    folder.rename(tmp_path / "unmounted")
+    hidden.rename(folder)
+    with pytest.raises(BucketError, match="has vanished"):
+        identity.check()
+    initialize(folder)
+    identity.check()
+
+
+def test_new_member_accepts_the_log_of_an_earlier_release_but_no_empty_folder(folder: Path, tmp_path: Path) -> None:
+    (identity := Identity(folder, tmp_path)).expect()
+    with pytest.raises(BucketError, match="has vanished"):
+        identity.check()
+    (folder / "log" / new_name(1, 0)).mkdir(parents=True)
+    identity.check()
+
+
+@pytest.mark.parametrize("source", ["share", pytest.param("clone", marks=pytest.mark.long)])
+def test_copy_does_not_replace_an_idle_cluster_that_went_on_running(folder: Path, tmp_path: Path, source: str) -> None:
+    with running(tmp_path / "data", backup_dir=str(folder)) as production:
+        put_shipped(production, folder, "a")
+        shutil.copytree(tmp_path / "data", tmp_path / "clone")
+        with running(restore(tmp_path, tmp_path / source).data_dir, backup_dir=str(folder)) as staging:
+            put_shipped(staging, folder, "staging", 2)
+        wait_for_heartbeat(folder)
+    assert "went on running" in restore(tmp_path, folder).refusal()
+    chosen = restore(tmp_path, folder, f"--timeline={timelines(folder)[0].name}")
+    with running(chosen.data_dir, backup_dir=str(folder)) as client:
+        put_shipped(client, folder, "b", 3)
+    assert restore(tmp_path, folder).keys() == list("ab")
+
+
+def test_cluster_leaves_a_timeline_to_which_a_cloned_machine_has_shipped(folder: Path, tmp_path: Path) -> None:
+    with running(tmp_path / "data", backup_dir=str(folder)) as client:
+        for key in "ab":
+            put_shipped(client, folder, key)
+        (shared,) = timelines(folder)
+        part = shared.parts()[-1]
+        shared.write_part(part._replace(time=part.time + 1), PartHeader(shared.name, "", "9/9"), b"", None)
+        put_shipped(client, folder, "c", 2)
+    assert "--timeline NAME" in restore(tmp_path, folder).refusal()
+
+
+def test_second_try_of_a_restore_warns_that_its_revision_is_too_low(folder: Path, tmp_path: Path) -> None:
+    with running(tmp_path / "data", backup_dir=str(folder)) as client:
+        put_shipped(client, folder, "a")
+    bump = ("--bump-revision=1000", "--mark-compacted", f"--timeline={timelines(folder)[0].name}")
+    first = restore(tmp_path, folder, *bump)
+    with running(first.data_dir, backup_dir=str(folder)) as client:
+        put_shipped(client, folder, "b", 2)
+    assert ["give --bump-revision" in one.said for one in (first, restore(tmp_path, folder, *bump))] == [False, True]
+
+
+def test_later_restores_of_a_copy_remember_when_it_left_its_original() -> None:
+    copy, later = new_name(2, 100 * SECOND), new_name(3, 300 * SECOND)
+    lineage = Lineage().branch("original", Position(5, 1), Lineage()).branch(copy, Position(9, 2), Lineage())
+    ended = [Lineage.decode(lineage.encode()).saw_end_of("original", at * SECOND, later) for at in (0, 99, 200, -1)]
+    assert ended == [True, True, False, False]
+
+
+def test_time_beyond_the_log_is_restored_only_if_the_cluster_was_idle(folder: Path, tmp_path: Path) -> None:
+    with running(tmp_path / "data", backup_dir=str(folder)) as client:
+        put_shipped(client, folder, "a")
+        wait_for_heartbeat(folder)
+    (timeline,) = timelines(folder)
+    end, entry = timeline.heartbeat()
+
+    def outcome(seconds: int) -> str:
+        done = restore(tmp_path, folder, f"--at=@{end / SECOND + seconds - 0.001}")
+        return "refused" if done.code and "--at latest" in done.said else "warned" if "Warning" in done.said else "ok"
+
+    assert [outcome(seconds) for seconds in (0, 5, 20)] == ["ok", "warned", "refused"]
+    timeline.write_heartbeat(Heartbeat(end + 30 * SECOND, entry))
+    assert outcome(20) == "ok"
+    timeline.write_heartbeat(Heartbeat(end + 30 * SECOND, entry + 2))
+    assert outcome(20) == "refused"
+    assert "lacks at least 2 entries" in restore(tmp_path, folder).said
+    timeline.bucket.delete(ALIVE)  # as earlier releases leave it
+    assert outcome(20) == "warned"
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    ["log/*/base/*.db", *[pytest.param(one, marks=pytest.mark.long) for one in ("log/*/parts/*.log", "kvstore-*.db")]],
+)
+def test_what_verify_finds_is_reported_and_healed(folder: Path, tmp_path: Path, pattern: str) -> None:
+    with Member(backup_dir=str(folder)) as member, SyncClient(member.address) as client:
+        assert kvctl("job", "run", "backup", f"--endpoints={member.address}")[0] == 0
+        for key in "ab":
+            put_shipped(client, folder, key)
+        flip_byte(file := max(folder.glob(pattern)), -20)
+        assert kvctl("backup", "verify", str(folder))[0] == 1
+        wait_for(lambda: metric(member, "corrupt_files") == 1, "the alert's metric")
+        code, said = status(member)
+        assert (code, "--delete-corrupt" in said) == (1, True)
+        wait_for(lambda: metric(member, "lag_seconds") == 0, "a new base backup")
+        assert restore(tmp_path, folder).keys() == list("ab")
+        assert (kvctl("backup", "verify", "--delete-corrupt", str(folder))[0], file.exists()) == (0, False)
+        wait_for(lambda: status(member)[0] == 0, "the end of the alert")
+
+
+def test_verify_deletes_no_file_that_is_needed_or_only_lacks_its_key(folder: Path, tmp_path: Path) -> None:
+    for name in ("ab", "cd"):
+        (tmp_path / name).write_text(name * 32)
+    with running(tmp_path / "data", backup_dir=str(folder), backup_key_file=str(tmp_path / "ab")) as client:
+        for key in "ab":
+            put_shipped(client, folder, key)
+    files, verify = set(folder.rglob("*")), ("backup", "verify", "--delete-corrupt", str(folder))
+    assert (kvctl(*verify, f"--key-file={tmp_path / 'cd'}")[0], set(folder.rglob("*"))) == (1, files)
+    flip_byte(base := max(folder.glob("log/*/base/*.db")), -20)
+    assert (kvctl(*verify)[0], base.exists()) == (1, True)
