@@ -1,4 +1,4 @@
-"""The simulation of backups: clusters ship their logs to a faulty object store, and are lost and restored.
+"""The simulation of backups: clusters ship their logs to a faulty object store or share, and are lost and restored.
 
 The members, their logs and RocksDB, the shipper, retention, the backup job and the restore are real. Time, threads, the
 network and the object store are simulated.
@@ -6,7 +6,7 @@ network and the object store are simulated.
     __main__.py  the command line (`make sim WHAT=backups`)
     world.py     runs one seed: its faults, cluster losses and backup jobs
     cluster.py   the members of a cluster, and the client that writes to them
-    store.py     the object store and its faults
+    store.py     the object store, the share and their faults
     threads.py   runs blocking code in virtual time
     checks.py    the guarantees of backups, and the restores that test them
 """

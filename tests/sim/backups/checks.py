@@ -5,7 +5,7 @@ import re
 import shutil
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, final
 
@@ -18,11 +18,11 @@ from kvstore.cli.restore import _from_store
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.restore import RestoreError
-from kvstore.server.recovery.point_in_time import Target
+from kvstore.server.recovery.point_in_time import WARNING, Target
 from kvstore.server.recovery.shipper import SHIP_SECONDS
 from kvstore.settings.config import ServerConfig
 from raft.testing.loop import SECOND
-from tests.sim.backups.cluster import RETENTION, URL, Cluster, Member, State
+from tests.sim.backups.cluster import RETENTION, Cluster, Member, State
 from tests.sim.backups.store import Store
 from tests.sim.backups.threads import Threads
 from tests.sim.member.clocks import WALL
@@ -39,11 +39,12 @@ _LOG_FILE: Final = re.compile(r"log/(?P<timeline>[^/]+)/(?P<kind>base|parts)/(?P
 @dataclass
 class File:
     cluster: Cluster
-    kind: str  # "base", "parts" or "job"
+    kind: str  # "base", "parts", "job" or "alive"
     backup: str  # identifies the backup; all attempts of one job count as one backup
     stored: float
     first: int = 0  # the first log index in a part of the shipped log; `last` is the last index in any file
     last: int = 0
+    requested: float = 0.0
 
 
 @final
@@ -60,11 +61,15 @@ class Checker:
         self._rng = env.options.stream("checks")
         self._files: dict[str, File] = {}
         self._vanished: list[tuple[float, File]] = []
+        self._corrupt: dict[str, File] = {}  # the files that `corrupt` has changed, and that are still there
+        self._is_verifying = False
         self._now = threads.monotonic
 
     # The store's files
 
     def _change(self, path: str, data: bytes | None) -> Callable[[], None]:
+        if self._is_verifying:
+            return partial(self.store.write, path, data)
         member = self._caller()
         return partial(self._apply, member.cluster, member.job, self._now(), path, data)
 
@@ -73,14 +78,20 @@ class Checker:
         env.note("delete" if data is None else "put", path, member=cluster.name)
         if old and old.cluster is not cluster:
             env.complain(f"{cluster.name} has deleted or replaced a file of {old.cluster.name}: {path}")
+        self.store.write(path, data)
+        if was_corrupt := self._corrupt.pop(path, None):
+            self._vanished.append((self._now(), was_corrupt))
+        if path.endswith("/alive") and data:
+            if old and requested < old.requested:  # a late request has brought an older heartbeat back
+                cluster.seen_running.clear()
+            self._files[path] = File(cluster, "alive", path, self._now(), requested=requested)
+            return
         if data is None:
-            self.store.objects.pop(path, None)
             if old:
                 self._check_deletion(old, path, requested)
             return
         if self.key_file and b'"encrypted":true' not in data:
             env.complain(f"a file is not encrypted: {path}")
-        self.store.objects[path] = data
         if (found := _LOG_FILE.match(path)) is None:
             self._files[path] = File(cluster, "job", job, self._now(), last=int(re.search(rb'"index":(\d+)', data)[1]))
         else:
@@ -98,7 +109,11 @@ class Checker:
         listed its files.
         """
         self._env.marks[f"pruned_{file.kind}"] += 1
-        files = [*self._files.values(), *[one for time, one in self._vanished if time > requested - 60]]
+        files = [
+            *self._files.values(),
+            *self._corrupt.values(),
+            *[one for time, one in self._vanished if time > requested - 60],
+        ]
         left = {one.backup for one in files if one.cluster is file.cluster and one.kind == file.kind}
         if file.backup not in left and len(left) < {"job": KEEP, "base": 2, "parts": 0}[file.kind]:
             self._env.complain(f"retention leaves too few backups: {len(left)} after deleting {path}")
@@ -111,12 +126,46 @@ class Checker:
         for path in rng.choice([paths[-1:], paths[-3:-2], some[:1], bases[-1:], bases, some, paths]):
             self._env.note("vanishes", path)
             self._env.injected["vanished"] += 1
-            del self.store.objects[path]
+            self.store.write(path, None)
             self._vanished.append((self._now(), file := self._files.pop(path)))
-            if file.kind != "job":
-                cluster = file.cluster
-                cluster.owed, cluster.whole, cluster.has_unnoticed_loss = 0, (math.inf, 0.0), True
-                cluster.vanished = self._now()
+            self._lose(file, self._now())
+
+    def _lose(self, file: File, noticeable: float) -> None:
+        cluster = file.cluster
+        if file.kind == "alive":
+            cluster.seen_running.clear()
+        if file.kind != "job":
+            cluster.owed, cluster.whole, cluster.has_unnoticed_loss = 0, (math.inf, 0.0), True
+            cluster.vanished = max(cluster.vanished, noticeable)
+
+    def corrupt(self) -> None:
+        """Change a bit in the header or the body of a file. Some time later, the operator verifies the destination."""
+        rng, loop = self._rng, self._env.loop
+        paths = [path for path, file in self._files.items() if file.kind != "alive"]
+        bases = [path for path in paths if self._files[path].kind == "base"]
+        for path in rng.choice([paths[-1:], paths[-3:-2], bases[-1:], rng.sample(paths, min(len(paths), 1))]):
+            self._env.note("corrupt", path)
+            self._env.injected["corrupt"] += 1
+            data, seconds = bytearray(self.store.read(path)), rng.log_uniform(0.5, 15)
+            data[rng.choice([60, -20])] ^= 1
+            self.store.write(path, bytes(data))
+            self._corrupt[path] = file = self._files.pop(path)
+            self._lose(file, self._now() + seconds)
+            loop.call_later(seconds, self._verify_corrupt, context=loop.root.context)
+
+    def _verify_corrupt(self) -> None:
+        problems = "\n".join(self._verify(deletes=self._rng.chance(0.5)))
+        for path in list(self._corrupt):
+            if self.store.read(path) is None:
+                self._env.marks["corrupt_deleted"] += 1
+                self._vanished.append((self._now(), self._corrupt.pop(path)))
+            elif path not in problems:
+                self._env.complain(f"a corrupt file verifies: {path}")
+        for cluster in self.clusters:
+            found = len([file for file in self._corrupt.values() if file.cluster is cluster and file.kind != "job"])
+            if found:
+                cluster.vanished = max(cluster.vanished, self._now())
+            cluster.corrupt_found = found
 
     def _files_of(self, cluster: Cluster, *kinds: str) -> list[File]:
         return [file for file in self._files.values() if file.cluster is cluster and file.kind in kinds]
@@ -142,11 +191,16 @@ class Checker:
         cluster.has_unnoticed_loss &= not has_audited
         if now - max(troubled_until, self.store.troubled_until("put"), cluster.vanished + AUDIT) >= PROMISE:
             cluster.whole = (min(cluster.whole[0], now), now - PROMISE)
+            cluster.seen_running.append(now)
             _owe(cluster, now - PROMISE, math.inf, f"it was acknowledged {PROMISE:.0f} s before, without faults")
         for member in cluster.serving():
             shipper, applied = member.server.shipper, member.server.store.current_revision
             if re.match(r"\w+\(", shipper.last_failure):
                 self._env.complain(f"the shipper of {member.name} has raised {shipper.last_failure}")
+            if has_audited and cluster.corrupt_found and shipper.restorable_time:
+                self._env.marks["corrupt_reported"] += 1
+                if not shipper.status().problem:
+                    self._env.complain(f"{member.name} does not report the corrupt files that were found")
             if cluster.has_unnoticed_loss:
                 continue
             lag, restorable = shipper.lag_seconds, (shipper.restorable_time - WALL) / SECOND
@@ -179,11 +233,11 @@ class Checker:
         kind = "backup" if source.endswith(".db") else "shipped log"
         _, notes = _from_store(config, source, kind, target, timeline, self.key_file, 0)
         with closing(MvccStore.open(StateFolders(config.data_dir).find())) as store:
-            return State.of(store), notes[-1]
+            return replace(State.of(store), is_warned=any(note.startswith(WARNING) for note in notes)), notes[-1]
 
     def _try(self, source: str, target: Target = LATEST, timeline: str = "") -> State | str:
         """Restore from the files as they are at this moment. Return the state, or the error message on failure."""
-        config = Cluster(self._env, "probe", 1).members[0].config
+        config = Cluster(self._env, self.store, "probe", 1).members[0].config
         try:
             return self._threads.frozen(lambda: self.restore(config, source, target, timeline)[0])
         except (RestoreError, BackupError) as error:
@@ -194,6 +248,8 @@ class Checker:
     def choose_target(self, cluster: Cluster) -> tuple[Target, float]:
         """Return a random restore target (a time or a revision) and its time, usually within the retention period."""
         rng, end = self._rng, min(cluster.lost, self._now())
+        if rng.chance(0.25):  # the cluster may have been lost by now, or may not ship
+            return Target(time=WALL + int(self._now() * SECOND)), self._now()
         moment = end - RETENTION * rng.choice([1, 1, 2]) * rng.random()
         write = next((write for write in cluster.writes if cluster.sent[write.key] >= moment), None)
         if write and rng.chance(0.4):
@@ -202,13 +258,15 @@ class Checker:
 
     def probe(self, cluster: Cluster, target: Target = LATEST, moment: float = 0.0) -> None:
         """Restore a cluster's timeline by name, and check the result."""
-        result = self._try(URL, target, cluster.timeline) if cluster.timeline else "nothing has been shipped"
+        result = self._try(self.store.url, target, cluster.timeline) if cluster.timeline else "nothing has been shipped"
         self._env.note("probe", f"{target} {isinstance(result, State) and result.revision}", member=cluster.name)
         if isinstance(result, State):
             self._env.marks["latest" if target == LATEST else "past_time" if target.time else "revision"] += 1
             self.check(result, target, cluster, cluster.owed)
         elif target == LATEST and cluster.owed:
             self._env.complain(f"{cluster.name} cannot be restored, although {cluster.owed_because}\n{result}")
+        elif "is complete only up to" in result and ("lacks at least" in result or not cluster.keeps(moment)):
+            self._env.marks["time_beyond_log"] += 1
         elif target != LATEST and cluster.keeps(moment):
             self._env.complain(f"a moment in the retention period of {cluster.name} is lost: {moment:.1f}\n{result}")
 
@@ -224,7 +282,7 @@ class Checker:
             self.probe(cluster, target, moment)
         elif kind == "unnamed" or not jobs:
             self.probe_unnamed(rng.choice([LATEST, target]))
-        elif isinstance(result := self._try(f"{URL}/{(path := rng.choice(jobs))}"), State):
+        elif isinstance(result := self._try(f"{self.store.url}/{(path := rng.choice(jobs))}"), State):
             self._env.marks["backup_file"] += 1
             self._check_prefix(result, self._files[path].cluster)
         else:
@@ -232,7 +290,7 @@ class Checker:
 
     def probe_unnamed(self, target: Target = LATEST) -> None:
         """Restore without --timeline, and check the result."""
-        result = self._try(URL, target)
+        result = self._try(self.store.url, target)
         self._env.note("probe", f"{target} {isinstance(result, State) and result.timeline}")
         if isinstance(result, State):
             self.check_unnamed(result, target, self._now())
@@ -257,6 +315,15 @@ class Checker:
         self._env.marks["chose_among_timelines"] += sum([bool(one.timeline) for one in self.clusters]) > 1
         if behind:
             self._env.complain(f"a restore has left {len(behind)} shipped writes behind, such as {min(behind)}")
+        until = began if target.time is None else min(began, (target.time - WALL) / SECOND)
+        for other in self.clusters if cluster else ():
+            has_log = any(file.stored < until for file in self._files_of(other, "base", "parts"))
+            if (
+                other is not cluster
+                and has_log
+                and any(cluster.started + PROMISE < at < began for at in other.seen_running)
+            ):
+                self._env.complain(f"a restore has preferred {cluster.name} to {other.name}, which ran beside it")
 
     def check(self, state: State, target: Target, cluster: Cluster, owed: int) -> None:
         """Check that a restored state holds a prefix of the cluster's writes, which ends at the target."""
@@ -268,6 +335,10 @@ class Checker:
             key for key in state.keys if cluster.sent.get(key, 0) > moment + CLOCK_ERROR and key in cluster.sent
         ]:
             self._env.complain(f"a restore to {moment:.1f} has later writes: {later}")
+        if target.time is not None and (not state.is_warned or self._files_of(cluster, "alive")):
+            due = moment - CLOCK_ERROR - PROMISE * state.is_warned
+            if lacking := [one for one in cluster.writes if one.acknowledged < due and one.key not in state.keys]:
+                self._env.complain(f"a restore to {moment:.1f} has succeeded with older data: it lacks {lacking[0]}")
         for write in cluster.writes[:owed] if target.revision is None else ():
             if write.key not in state.keys and write.acknowledged < moment - CLOCK_ERROR:
                 self._env.complain(f"a restore lacks {write}, although {cluster.owed_because}")
@@ -294,17 +365,28 @@ class Checker:
         for cluster in self.clusters:
             self.probe(cluster)
         self.probe_unnamed()
-        if problems := self._threads.frozen(partial(self._verify, {cluster.timeline for cluster in running})):
+        if problems := self._verify({cluster.timeline for cluster in running}, deletes=True):
             self._env.complain(f"the destination does not verify: {problems}")
 
-    def _verify(self, timelines: set[str]) -> list[str]:
-        verifier, bucket = Verifier(read_keys(self.key_file), is_deep=False, on_progress=lambda _: None), Bucket(URL)
-        for listed in list_backups(bucket):
-            verifier.backup_file(bucket, listed)
-        for summary in read_catalog(URL).timelines:
-            if summary.name in timelines:  # skip the timelines of lost clusters, since nothing repairs those
-                verifier.timeline(summary)
-        return verifier.findings.problems
+    def _verify(self, timelines: set[str] | None = None, *, deletes: bool) -> list[str]:
+        """Run `kvctl backup verify`. timelines: skips the others, since nothing repairs those of lost clusters."""
+
+        def verify() -> list[str]:
+            verifier = Verifier(read_keys(self.key_file), is_deep=False, on_progress=lambda _: None)
+            bucket, catalog = Bucket(self.store.url), read_catalog(self.store.url)
+            for listed in list_backups(bucket):
+                verifier.backup_file(bucket, listed)
+            for summary in catalog.timelines:
+                if timelines is None or summary.name in timelines:
+                    verifier.timeline(summary)
+            verifier.publish(catalog, deletes=deletes)
+            return verifier.findings.problems
+
+        self._is_verifying = True
+        try:
+            return self._threads.frozen(verify)
+        finally:
+            self._is_verifying = False
 
 
 def _owe(cluster: Cluster, before: float, revision: float, reason: str) -> None:

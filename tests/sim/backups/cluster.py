@@ -3,14 +3,18 @@
 import asyncio
 import math
 import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple, final
+from pathlib import Path
+from typing import Any, Final, NamedTuple, final
 
 from kvstore.backup.complete.lineage import Lineage
 from kvstore.errors import KvError
 from kvstore.mvcc.store import MvccStore, StoreOptions
+from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.rpc_pb2 import Member as MemberMessage
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.server.data.directory import BootstrapError, OpenMember, open_member
 from kvstore.server.recovery.bootstrap import check_backups
@@ -21,11 +25,11 @@ from kvstore.state.command import Op
 from raft.runtime import Runtime
 from raft.testing.loop import MILLISECOND, SECOND, Process
 from raft.transport.grpc import PeerIdentity
+from tests.sim.backups.store import FOLDER, Store
 from tests.sim.member.clocks import WALL
 from tests.sim.member.environment import Environment
 from tests.sim.member.network import Network, SimLeaderCalls, SimTransport
 
-URL: Final = "s3://bucket"
 RETENTION: Final = 60.0  # seconds
 
 
@@ -45,6 +49,7 @@ class State:
     keys: dict[bytes, int] = field(default_factory=dict)  # key: revision
     revision: int = 1
     timeline: str = ""  # the timeline that the state was restored from
+    is_warned: bool = False  # the restore has warned that it may lack writes
     given_up: set[bytes] = field(default_factory=set)  # writes that an earlier restore dropped on purpose
 
     @classmethod
@@ -56,9 +61,12 @@ class State:
 
 @final
 class Cluster:
-    def __init__(self, env: Environment, name: str, size: int, **settings: object) -> None:
+    def __init__(self, env: Environment, store: Store, name: str, size: int, **settings: object) -> None:
         self.env = env
+        self.store = store
         self.name = name
+        self.size = size
+        self._settings = settings
         self.rng = env.options.stream(name)
         self.network = Network(env.options, env.loop, env.injected)
         self.members = [Member(self, f"m{number}", size, settings) for number in range(1, size + 1)]
@@ -66,7 +74,10 @@ class Cluster:
         self.created = self.now
         self.lost = math.inf  # the time at which the cluster was lost
         self.origin: State | None = None  # known once the members have formed a cluster
+        self.started = math.inf  # when they did
         self.is_restored = False
+        self.is_changing = False  # a member is being replaced
+        self.idle_until = 0.0  # the client writes nothing until this time
         self.timeline = ""
         self.sent: dict[bytes, float] = {}  # key: when its put was sent, whatever the outcome
         self.writes: list[Write] = []
@@ -77,6 +88,8 @@ class Cluster:
         self.vanished = -math.inf  # when a file of the cluster's timeline last vanished
         self.has_unnoticed_loss = False  # a file has vanished, and the next audit is not due yet
         self.whole = (math.inf, 0.0)  # the time range (from, to) in which every write was shipped
+        self.seen_running: list[float] = []  # the times at which the destination had to show that the cluster ran
+        self.corrupt_found = 0  # how many of its files the last verification has marked
 
     @property
     def now(self) -> float:
@@ -95,7 +108,7 @@ class Cluster:
     async def write(self) -> None:
         while not self.env.calm:
             await asyncio.sleep(self.rng.log_uniform(3, 20) if self.rng.chance(0.01) else self.rng.log_uniform(0.01, 2))
-            if serving := self.serving():
+            if (serving := self.serving()) and self.now >= self.idle_until:
                 key = f"{self.name}/{len(self.sent)}".encode()
                 self.sent[key] = self.now
                 member = self.rng.choice(serving)
@@ -105,6 +118,44 @@ class Cluster:
         with suppress(KvError):
             result = await server.propose_one(Op.PUT, PutRequest(key=key, value=key).SerializeToString())
             self.writes.append(Write(key, result.revision, server.store.applied_index, self.now))
+
+    async def replace_member(self) -> None:
+        """Add a learner, promote it, and remove another member, which may be the leader."""
+        self.is_changing = True
+        old = self.rng.choice(present := [one for one in self.members if not one.is_removed])
+        new = Member(self, f"m{len(self.members) + 1}", self.size, self._settings)
+        peers = tuple((one.config.name, one.config.listen_peer_urls) for one in [*present, new])
+        new.config = replace(new.config, initial_cluster=peers, initial_cluster_state="existing")
+        await self._change(MemberChange.ADD, new, lambda row: row is not None)
+        self.members.append(new)
+        # The share may be missing from the start, which only the cluster's history can tell the new member.
+        if self.store.share and self.timeline and self.rng.chance(0.5):
+            new.unmount(self.rng.log_uniform(10, 40))
+        new.start()
+        await self._change(MemberChange.PROMOTE, new, lambda row: not row.is_learner)
+        old.is_leaving = True
+        await self._change(MemberChange.REMOVE, old, lambda row: row is None)
+        old.is_removed = True
+        old.kill()
+        self.is_changing = False
+        self.env.marks["member_replaced"] += 1
+
+    async def _change(self, op: int, member: "Member", is_done: Callable[[Any], bool]) -> None:
+        async def ask(server: KvServer, message: MemberMessage) -> None:
+            with suppress(KvError):
+                await server.membership.change(MemberChange(op=op, member=message))
+
+        urls = member.config.listen_peer_urls
+        while True:
+            await asyncio.sleep(1)
+            if (leader := self.leader()) is None:
+                continue
+            rows = leader.server.cluster.members()
+            row = next((one for one in rows if one.peer_urls == urls), None)
+            if (row is not None or op != MemberChange.PROMOTE) and is_done(row):
+                return
+            message = MemberMessage(ID=row.id) if row else MemberMessage(peerURLs=urls, isLearner=True)
+            await asyncio.wait([leader.process.spawn(ask(leader.server, message))], timeout=10)
 
     def lose(self) -> None:
         self.lost = self.now
@@ -126,6 +177,13 @@ class Member:
         self.job = ""  # the member's current or most recent backup job
         self._opened: OpenMember | None = None
         self._lives = 0
+        self.is_leaving = self.is_removed = False
+        self.is_mounted = True
+        self._mount = self.folder / "mount"
+        if (share := cluster.store.share) and not self._mount.is_symlink():
+            (share / FOLDER).mkdir(parents=True, exist_ok=True)
+            self.folder.mkdir(exist_ok=True)
+            self._mount.symlink_to(share)
         self.config = ServerConfig(
             name=name,
             data_dir=self.folder / "0",
@@ -135,14 +193,29 @@ class Member:
             initial_cluster_given=True,
             heartbeat_interval=200,
             log_segment_bytes=4096,
-            backup_url=URL,
+            backup_url=cluster.store.url_through(self._mount),
             backup_dir=self.folder / "backups",
             backup_log_retention=RETENTION,
             **settings,
         )
 
+    def unmount(self, seconds: float) -> None:
+        """Leave the empty mount point in place of the share for a while."""
+
+        def mount(target: Path) -> None:
+            self._mount.unlink()
+            self._mount.symlink_to(target)
+            self.is_mounted = target == self.cluster.store.share
+
+        env = self.cluster.env
+        env.note("unmounted", f"for {seconds:.1f} s", member=self.name)
+        env.injected["unmounted"] += 1
+        (self.folder / "mount point").mkdir(exist_ok=True)
+        mount(self.folder / "mount point")
+        env.loop.call_later(seconds, mount, self.cluster.store.share, context=env.loop.root.context)
+
     def start(self) -> None:
-        if not self.process.alive and self.cluster.lost == math.inf:
+        if not self.process.alive and not self.is_removed and self.cluster.lost == math.inf:
             self.process = Process(self.cluster.env.loop, self.name)
             self.process.thread_delay = lambda: 2 * MILLISECOND
             self.process.spawn(self._live())
@@ -174,7 +247,7 @@ class Member:
         error = await server.wait_failed()
         # Members that restore independently at bootstrap may get different states, and must then refuse each other. An
         # exit for that reason is not a violation.
-        if self.config.backup_on_bootstrap != "restore" or "refuses us" not in str(error):
+        if not self.is_leaving and (self.config.backup_on_bootstrap != "restore" or "refuses us" not in str(error)):
             env.complain(f"{self.name} has exited: {error!r}")
         self.restart(5)
 

@@ -20,11 +20,12 @@ from structlog.testing import capture_logs
 
 from kvstore.backup.complete import bucket, timeline, verify
 from kvstore.backup.complete.codec import BackupError
-from kvstore.errors import KvError
+from kvstore.errors import TIMEOUT_CONNECTION_LOST, KvError
 from kvstore.mvcc.engine import Engine
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.data.restore import RestoreError
 from kvstore.server.maintenance.expiry import KeyExpiry
+from kvstore.server.members import static_join
 from kvstore.server.members.failure_detector import FailureDetector
 from kvstore.server.members.leader_calls import MEMBERS
 from kvstore.server.recovery import bootstrap, coverage, point_in_time, shipper, writer
@@ -32,7 +33,7 @@ from kvstore.server.recovery.point_in_time import Target
 from kvstore.server.tasks.timers import TaskClock
 from kvstore.services.tasks import backup_job
 from tests.sim.backups.checks import AUDIT, KEEP, LATEST, PROMISE, Checker
-from tests.sim.backups.cluster import URL, Cluster, Member
+from tests.sim.backups.cluster import Cluster, Member
 from tests.sim.backups.store import CALLS, LATE_SECONDS
 from tests.sim.backups.threads import InlinePool, Threads
 from tests.sim.member.environment import Environment
@@ -43,6 +44,7 @@ MARKS: Final = (
     *("latest", "past_time", "revision", "backup_file", "asked_for_timeline", "chose_among_timelines"),
     *("pruned_base", "pruned_parts", "pruned_job", "job_retried", "snapshot_installed", "restore_failed"),
     *("restored_by_operator", "restored_unattended", "bootstrap_refused", "bootstrapped_again", "clone"),
+    *("share", "member_replaced", "corrupt_reported", "corrupt_deleted", "time_beyond_log", "clone_of_idle_cluster"),
 )
 _JOB_STEPS: Final = 11  # the calls of `in_daemon_thread` in one backup job
 _MEMORY: Final = Path("/dev/shm")
@@ -88,6 +90,8 @@ class World(Environment):
         self._change_key()
         self._start(self._new_cluster())
         weights = {checker.store.begin_fault: 3, self._disturb_member: 4, checker.vanish: 1, self._change_key: 1}
+        weights |= {checker.corrupt: 1, self._replace_member: 1, self._unmount: 2}
+        self.marks["share"] += checker.store.share is not None
         # Each seed omits some kinds of faults, because one kind could hide the effects of another.
         faults, mean_seconds = [one for one in weights.items() if rng.chance(0.7)], rng.choice([40, 80, 160])
         works = [self._watch(), self._repeat(12, checker.probe_anything), self._replace_clusters()]
@@ -120,7 +124,9 @@ class World(Environment):
         while True:
             await asyncio.sleep(0.5)
             for cluster in self.running():
-                if cluster.origin is None or len(cluster.serving()) <= self._size // 2:
+                is_unmounted = not all(one.is_mounted for one in cluster.members if not one.is_removed)
+                is_down = cluster.origin is None or len(cluster.serving()) <= self._size // 2
+                if is_down or is_unmounted or cluster.is_changing:
                     cluster.troubled_until = max(cluster.troubled_until, cluster.now)
                 self.checker.note_promises(cluster)
 
@@ -134,6 +140,21 @@ class World(Environment):
         if not self.calm and self.rng.chance(0.25):
             self.loop.call_later(0.1, self._disturb_member, context=self.loop.root.context)
 
+    def _replace_member(self) -> None:
+        for cluster in self.running()[-1:]:
+            if cluster.origin and not cluster.is_changing and self.loop.time() < SECONDS - 40:
+                self.note("replacing", member=cluster.name)
+                cluster.client.spawn(cluster.replace_member())
+
+    def _unmount(self) -> None:
+        """Unmount the share on one member or on all. A member that has never seen it cannot miss it."""
+        members = [one for cluster in self.running() for one in cluster.serving() if one.server.shipper.restorable_time]
+        if self.checker.store.share and members:
+            seconds = self.rng.log_uniform(2, 25)
+            for member in self.rng.choice([members, [self.rng.choice(members)]]):
+                if member.is_mounted:
+                    member.unmount(seconds)
+
     def _disturb_member(self) -> None:
         rng = self.rng
         cluster = rng.choice(self.running() or self.checker.clusters)
@@ -143,7 +164,12 @@ class World(Environment):
         kind = rng.choice(["kill", "stop", "pause", *(["partition", "transfer"] if self._size > 1 else [])])
         self.note(kind, f"for {seconds:.1f} s", member=member.name)
         self.injected[kind] += 1
-        if len(serving) < self._size or cluster.network.cuts.total() or cluster.has_unnoticed_loss:
+        if (
+            len(serving) < self._size
+            or cluster.is_changing
+            or cluster.network.cuts.total()
+            or cluster.has_unnoticed_loss
+        ):
             cluster.troubled_until = max(cluster.troubled_until, cluster.now + seconds)
         if kind == "kill":
             member.restart(seconds)
@@ -174,6 +200,7 @@ class World(Environment):
     def _new_cluster(self, on_bootstrap: str = "warn") -> Cluster:
         return Cluster(
             self,
+            self.checker.store,
             f"c{self.operations}",
             self._size,
             backup_on_bootstrap=on_bootstrap,
@@ -194,7 +221,7 @@ class World(Environment):
         while not cluster.serving():
             await asyncio.sleep(0.01)
         member = cluster.serving()[0]
-        cluster.origin = member.origin
+        cluster.origin, cluster.started = member.origin, cluster.now
         if member.config.backup_on_bootstrap != "warn":
             cluster.is_restored = bool(member.origin.timeline)
             self.marks["restored_unattended"] += cluster.is_restored
@@ -211,7 +238,12 @@ class World(Environment):
                 return
             self.operations += 1
             running = self.running()
-            is_clone = len(running) == 1 and running[0].origin is not None and rng.chance(0.25)
+            is_clone = len(running) == 1 and running[0].origin is not None and rng.chance(0.4)
+            if is_clone and rng.chance(0.6):  # only its heartbeat then shows that the original goes on
+                running[0].idle_until = self.loop.time() + 45
+                self.marks["clone_of_idle_cluster"] += 1
+                self.loop.call_later(35, self.checker.probe_unnamed)
+                await asyncio.sleep(4)
             for cluster in [] if is_clone else rng.sample(running, rng.choice([1, len(running)])):
                 self.note("lost", member=cluster.name)
                 self.injected["cluster_lost"] += 1
@@ -238,7 +270,9 @@ class World(Environment):
         self.note("restore", f"{target} {name}", member=new.name)
         owed = old.owed
         try:
-            state, note = await self.threads.run(partial(checker.restore, first.config, URL, target, name))
+            state, note = await self.threads.run(
+                partial(checker.restore, first.config, checker.store.url, target, name)
+            )
             if name:
                 checker.check(state, target, old, min(owed, old.owed))
             else:
@@ -329,6 +363,14 @@ class World(Environment):
                     seen[url] = MemberView(ticket="waiting")
         return seen
 
+    async def _ask_members(self, url: str, *_: object) -> bytes:
+        if view := (await self._look((url,), None)).get(url):
+            return view.SerializeToString()
+        raise TIMEOUT_CONNECTION_LOST.fresh()
+
+    def note(self, event: str, detail: str = "", **columns: str) -> None:
+        super().note(event, detail.replace(str(self.path), ""), **columns)
+
     def _log(self, _: object, level: str, event: dict[str, Any]) -> Any:
         if level in ("error", "critical", "exception") and "EMPTY cluster" not in event["event"]:
             self.complain(f"{self.loop.current.name} has logged an error: {event}")
@@ -350,8 +392,10 @@ class World(Environment):
                 time.sleep(0.001)
 
         run, names = {"in_daemon_thread": threads.run}, self.options.stream("names")
+        store = self.checker.store
         replaced = {
-            bucket: {"time": threads, "ObjectDriver": lambda _: self.checker.store},
+            bucket: {"time": threads, "ObjectDriver": lambda _: store, "FolderDriver": store.folder_driver},
+            static_join: {"ask_members": self._ask_members},
             timeline.secrets: {"token_hex": lambda size: f"{names.below(256**size):0{2 * size}x}"},
             shipper: run | {"PRUNE_SECONDS": 10.0, "READ_BACK_SECONDS": 20.0, "RENEW_RETRY_SECONDS_MAX": 4.0},
             writer: run | {"RENEW_PARTS": self.rng.choice([1, 4, 10, 1000])},
