@@ -30,6 +30,7 @@ def start(r: Raft) -> None:
     if r.config.pre_vote:
         become_pre_candidate(r)
         _ask(r, pre_vote=True, transfer=False)
+        _retry_soon(r)
         record_vote(r, r.node_id, True)  # a pre-vote promises nothing, so it need not be saved
     else:
         campaign(r, transfer=False)
@@ -83,24 +84,35 @@ def promised(r: Raft, candidate: NodeId) -> bool:
 def heard_leader(r: Raft, leader_id: NodeId) -> None:
     config = r.config
     reset_election_timer(r)
+    r.failover_until = 0
     if config.lease_reads:
         r.promised_until = r.clock + config.election_ticks
         r.promised_to = leader_id
 
 
 def leader_unreachable(r: Raft) -> None:
-    """Campaign soon, without waiting for the election timeout, because the driver reports that the leader has exited.
+    """Begin a fast failover, because the driver reports that the leader has exited.
 
-    A short random delay keeps the followers from campaigning all at once. If the driver was wrong, the pre-vote does no
-    harm, because members that still hear the leader refuse it. With lease reads the leader relies on the full timeout,
-    so this function does nothing.
+    If the driver was wrong, the pre-votes do no harm, because members that still hear the leader ignore them. They do
+    so only with check-quorum. With lease reads the leader relies on the full election timeout.
     """
-    if r.role is not Role.FOLLOWER or r.leader_id == NO_NODE or not r.config.pre_vote or r.config.lease_reads:
-        return
-    r.leader_lost = True
-    delay = 1 + r.rng.below(2 * r.config.heartbeat_ticks)
-    r.election_timeout = min(r.election_timeout, r.election_elapsed + delay)
-    trace(r, f"cannot reach the leader n{r.leader_id:x}")
+    config = r.config
+    is_safe = config.pre_vote and config.check_quorum and not config.lease_reads
+    if r.role is Role.FOLLOWER and r.leader_id != NO_NODE and is_safe:
+        r.leader_lost = True
+        r.failover_until = r.clock + config.election_ticks
+        _retry_soon(r, 1)
+        trace(r, f"cannot reach the leader n{r.leader_id:x}")
+
+
+def _retry_soon(r: Raft, ticks_min: int = 2) -> None:
+    """During a fast failover, start a pre-vote after a short random delay instead of an election timeout.
+
+    The next tick may come at once, so it takes two ticks to give an attempt under way a whole one.
+    """
+    if r.clock < r.failover_until:
+        delay = ticks_min + r.rng.below(2 * r.config.heartbeat_ticks)
+        r.election_timeout = min(r.election_timeout, r.election_elapsed + delay)
 
 
 def handle_request_vote(r: Raft, m: RequestVote) -> None:
@@ -110,13 +122,21 @@ def handle_request_vote(r: Raft, m: RequestVote) -> None:
     else:
         free = r.vote == m.sender or (r.vote == NO_NODE and r.leader_id == NO_NODE)
     # A log is more up to date if its last term is later, or if it is longer with the same last term (3.6.1).
-    log = r.log
-    up_to_date = m.last_term > log.last_term or (m.last_term == log.last_term and m.last_index >= log.last_index)
-    granted = free and up_to_date
+    theirs, ours = (m.last_term, m.last_index), (r.log.last_term, r.log.last_index)
+    granted = free and theirs >= ours
+    is_rival = r.role is Role.PRE_CANDIDATE and r.clock < r.failover_until
     if granted and not m.pre_vote:
         r.vote = m.sender
-        r.election_elapsed = 0  # give the candidate time to win
+        # Give the candidate time to win. If it fails, it is the one that tries again.
+        r.election_elapsed = r.failover_until = 0
+        r.election_timeout = max(r.election_timeout, r.config.election_ticks)
         trace(r, f"voted for n{m.sender:x}")
+    elif not m.pre_vote:
+        _retry_soon(r)  # the vote is split, or the candidate lacks entries
+    elif granted and is_rival and (theirs != ours or m.sender < r.node_id):
+        # In a fast failover, pre-votes often cross. Both could succeed and split the vote, so the lesser one gives way.
+        become_follower(r, r.term, NO_NODE)
+        _retry_soon(r)
     send(r, RequestVoteResponse(m.sender, r.node_id, m.term if granted else r.term, granted, m.pre_vote))
 
 
@@ -130,6 +150,8 @@ def handle_request_vote_response(r: Raft, m: RequestVoteResponse) -> None:
     if r.role is not wanted or (m.granted and m.term != r.term + (1 if m.pre_vote else 0)):
         return  # a response to an earlier campaign
     record_vote(r, m.sender, m.granted)
+    if not m.granted:
+        _retry_soon(r)
 
 
 def record_vote(r: Raft, voter: NodeId, granted: bool) -> None:

@@ -43,6 +43,7 @@ class Raft:
         "deferred",
         "election_elapsed",
         "election_timeout",
+        "failover_until",
         "first_context",
         "handed_over",
         "heartbeat_commits",
@@ -122,6 +123,7 @@ class Raft:
         self.election_timeout = 0  # in ticks; drawn at random at each reset of the timer
         self.heartbeat_elapsed = 0
         self.leader_lost = False  # the leader has exited, so vote requests are no longer ignored (6.2)
+        self.failover_until = 0  # the `clock` at which a fast failover gives up; 0 after a leader's message or our vote
         # With lease reads: until `promised_until` we vote for nobody but `promised_to`. After a start we do not know
         # what we have promised, so we vote for nobody for an election timeout.
         self.promised_until = config.election_ticks

@@ -98,6 +98,7 @@ inline anyAction() {
 #if CHECK_QUORUM
     :: d_step { LeaderSilent() }
     :: d_step { LeaderUnreachable() }
+    :: d_step { GiveWay(); skip }
 #endif
 #if SLOW_DISKS
     :: HAS(slow, n) && UNSAVED && me.writeFrom == 0 -> try(BeginSave(true))

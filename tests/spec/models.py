@@ -59,6 +59,8 @@ MODELS = {
     "announced-reads": Model(max_term=1, max_log=2, commands=True, announces=True, max_reads=1),
     "announced-disks": Model(nodes=2, voters=2, max_term=2, max_log=2, announces=True, slow_disks=2),
     "announced-members": Model(max_term=2, max_log=3, announces=True, changes=1),
+    "announced-terms": Model(max_term=2, max_log=1, announces=True, slow_disks=1),
+    "announced-joint": Model(voters=2, learners=1, max_term=1, max_log=2, announces=True, changes=1),
     "members": Model(max_term=2, max_log=3, changes=1),
     "learners": Model(nodes=4, learners=1, max_term=2, max_log=2),
     "joins": Model(voters=2, max_term=2, max_log=3, changes=1, learners_too=True),
@@ -73,7 +75,7 @@ REQUIRED = {
     "small": ["Commit", "Truncate"],
     "terms": ["Commit", "Truncate", "RejectAppend"],
     "logs": ["Propose", "Truncate", "AnswerLateAppend"],
-    "elections": ["GrantPreVote", "ProtectLeader", "LoseQuorum", "LeaderUnreachable", "TakeOver"],
+    "elections": ["GrantPreVote", "ProtectLeader", "LoseQuorum", "LeaderUnreachable", "GiveWay", "TakeOver"],
     "votes": ["GrantVote", "LoseUnsavedState", "TearSave"],
     "disk": ["SendUnsavedEntries", "SaveReplacedEntries", "TearSave"],
     "network": ["ReceiveOldTerm", "AnswerLateAppend"],
@@ -84,6 +86,8 @@ REQUIRED = {
     "announced-reads": ["CommitOnFollower", "HoldRead", "ReadOnFollower", "ReadOnLeader"],
     "announced-disks": ["CommitOnFollower", "LoseUnsavedState"],
     "announced-members": ["CommitOnFollower", "LeaveJoint"],
+    "announced-terms": ["CommitOnFollower", "SendUnsavedEntries", "Truncate"],
+    "announced-joint": ["CommitOnFollower", "EnterJoint"],
     "members": ["EnterJoint", "LeaveJoint", "ForgetPeer"],
     "learners": ["Commit", "Truncate"],
     "joins": ["ChangeLearners", "EnterJoint", "LeaveJoint"],
@@ -140,6 +144,15 @@ BUGS = {
     ),
     "follower-commits-other-entries": Bug(
         "announcements", "StateMachineSafety", "me.log.term[goal] == me.term &&\n", "\n"
+    ),
+    "announcement-survives-its-term": Bug(
+        "announced-terms", "DurableCommit", "me.vote = NONE; me.announced = 0", "me.vote = NONE"
+    ),
+    "pair-ignores-outgoing-voters": Bug(
+        "announced-joint",
+        "DurableCommit",
+        "QUORUM(me.config, ONLY(n) | ONLY(me.leader))",
+        "MAJORITY(VOTERS(me.config), ONLY(n) | ONLY(me.leader))",
     ),
     "learners-count": Bug(
         "learners",

@@ -141,6 +141,7 @@ hidden int pos, at, other, peer, slot, agreeing, goal, verified, proposed;
  * Each is checked at every step that could break it. */
 
 hidden byte ElectionSafety, LogMatching, LeaderCompleteness, StateMachineSafety, NoStaleRead, NoLostAcknowledgement;
+hidden byte DurableCommit;
 #define invariant(name, condition) name = (condition); assert(name)
 #define SAME(a, b, i) (a.term[i] == b.term[i] && a.data[i] == b.data[i])
 
@@ -174,6 +175,16 @@ inline checkStateMachineSafety(i) {
         checkLeaderCompleteness(i)
     :: else -> invariant(StateMachineSafety, SAME(me.log, chosen, i))
     fi
+}
+
+/* An entry that a follower is the first to commit is on the disks of a quorum. Losing such an entry takes more terms
+ * and nodes than a model can have, so the other invariants would not notice. */
+inline checkDurableCommit(i) {
+    agreeing = 0;
+    for (other : 0 .. NODES - 1) {
+        agreeing = agreeing | ((node[other].disk.last >= i && SAME(node[other].disk.log, me.log, i)) << other)
+    }
+    invariant(DurableCommit, i <= chosenLast || QUORUM(me.config, agreeing))
 }
 
 /* A read runs at an index that is committed, and that includes all that was committed when the read was requested. */
@@ -302,8 +313,14 @@ inline LeaderSilent() {
 
 /* Fast failover. The report may be wrong. */
 inline LeaderUnreachable() {
-    when(PRE_VOTE && me.role == FOLLOWER && me.leader != NONE); took(LeaderUnreachable);
+    when(PRE_VOTE && CHECK_QUORUM && me.role == FOLLOWER && me.leader != NONE); took(LeaderUnreachable);
     me.contact = EXITED
+}
+
+/* In a fast failover, a pre-candidate gives way to a rival. Safety does not depend on when it does. */
+inline GiveWay() {
+    when(me.role == PRE_CANDIDATE); took(GiveWay);
+    become(FOLLOWER, me.term)
 }
 
 /* The candidate's own vote counts once it is saved: see EndSave. */
@@ -488,7 +505,7 @@ inline commitOnFollower() {
     goal = MIN(me.announced, me.stable);
     if
     :: goal > me.commit && me.snapshot == 0 && me.leader != NONE && me.log.term[goal] == me.term &&
-       QUORUM(me.config, ONLY(n) | ONLY(me.leader)) -> took(CommitOnFollower); commitTo(goal)
+       QUORUM(me.config, ONLY(n) | ONLY(me.leader)) -> took(CommitOnFollower); checkDurableCommit(goal); commitTo(goal)
     :: else
     fi
 }

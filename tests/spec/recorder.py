@@ -253,10 +253,14 @@ class RecordedNode(RawNode):
             sender.write("SendSnapshot", f"{message.to} {message.term} {message.index}")
             sender.write("created", text)
         self.write("Receive", text)
-        target, held = r.transfer_target, r.messages_after_save[:]
+        role, target, held = r.role, r.transfer_target, r.messages_after_save[:]
         super().step(message)
         # A candidate that steps down withdraws its unsent requests, which the specification treats as lost.
         self.known = (self.known[0], sum([m in r.messages_after_save for m in held]), self.known[2])
+        is_pre_vote = isinstance(message, messages.RequestVote) and message.pre_vote
+        if is_pre_vote and (role, r.role) == (Role.PRE_CANDIDATE, Role.FOLLOWER):
+            self.note_output(r)
+            self.write("GiveWay")
         self.note_transfer(target)
         self.note_results()
 

@@ -119,6 +119,7 @@ active proctype replay() {
             :: d_step { line(tells); read(first); sameConfigurationAt(first) }
             :: d_step { line(LeaderSilent); LeaderSilent() }
             :: d_step { line(LeaderUnreachable); LeaderUnreachable() }
+            :: d_step { line(GiveWay); GiveWay(); skip }
             :: d_step { line(Timeout); Timeout(); skip }
             :: d_step { line(RequestVote); read(first); read(second); RequestVote(first, second); skip }
             :: d_step { line(CheckQuorum); CheckQuorum(); skip }

@@ -23,6 +23,8 @@ CHEAP_MODELS = {
     "snapshot-is-acknowledged-early": replace(MODELS["installs"], max_term=1, max_log=1),
     "read-before-first-commit": replace(MODELS["reads"], nodes=2, voters=2),
     "read-ignores-announced-entries": replace(MODELS["announced-reads"], nodes=2, voters=2),
+    "announcement-survives-its-term": replace(MODELS["announced-terms"], crashes=False),
+    "pair-ignores-outgoing-voters": MODELS["announced-joint"],
     "append-carries-other-entries": replace(MODELS["logs"], nodes=2, voters=2, max_term=1),
     "commit-of-unverified-entries": MODELS["small"],
     "heartbeat-ignores-match-index": MODELS["small"],

@@ -2,8 +2,9 @@
 
 import pytest
 
+from raft.core.membership import encode_configuration
 from raft.messages import AppendEntries, Forward, Heartbeat, InstallSnapshot, ReadIndex, ReadIndexResponse, RequestVote
-from raft.types import Configuration
+from raft.types import Configuration, Entry, EntryKind
 from tests.raft.paper.bench import Bench, ack, beat, positions, vote
 
 
@@ -112,6 +113,17 @@ def test_follower_does_not_commit_unless_it_and_the_leader_are_a_quorum(voters: 
     bench = follower("1@1 2@2", voters, learners)
     bench.step(announcement(2))
     assert bench.raw.commit_index == 1
+
+
+@pytest.mark.parametrize(("outgoing", "expected"), [((2, 3, 4), 1), ((1, 2, 3), 2)])
+def test_follower_and_leader_must_also_be_a_majority_of_the_outgoing_voters(outgoing: tuple, expected: int) -> None:
+    """Otherwise the outgoing voters 3 and 4 could elect a leader that lacks the entry (4.3)."""
+    bench = follower(voters=outgoing)
+    data = encode_configuration(Configuration((1, 2), voters_outgoing=outgoing), b"")
+    joint = Entry(2, 2, data, EntryKind.CONFIGURATION)
+    bench.step(AppendEntries(1, 2, 2, 1, 1, [joint], 1), announcement(2))
+    bench.work()
+    assert bench.raw.commit_index == expected
 
 
 def test_follower_does_not_commit_while_a_snapshot_is_being_installed() -> None:

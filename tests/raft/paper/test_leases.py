@@ -7,6 +7,7 @@ from raft.errors import ConfigError
 from raft.messages import (
     Heartbeat,
     HeartbeatResponse,
+    Message,
     ReadIndex,
     ReadIndexResponse,
     RequestVote,
@@ -255,12 +256,75 @@ def test_message_from_the_leader_cancels_fast_failover() -> None:
     assert bench.raw.role is Role.FOLLOWER
 
 
-def test_fast_failover_needs_a_follower_with_pre_vote_and_without_lease_reads() -> None:
-    """Without pre-vote a false alarm would depose the leader, and lease reads rely on the full election timeout."""
+def ticks_of_pre_votes(bench: Bench, ticks: int) -> list[int]:
+    """Let time pass without any response, and return the ticks at which the node has started a pre-vote."""
+    found = []
+    for tick in range(1, ticks + 1):
+        bench.tick(1)
+        found += [tick] * any(m.pre_vote for m in bench.sent_of(RequestVote))
+    return found
+
+
+def failing_over(role: Role = Role.PRE_CANDIDATE) -> Bench:
+    """A node in a fast failover whose pre-vote for term 2, or whose election in that term, has just begun."""
+    bench = follower(election_ticks=100)
+    bench.raw.leader_unreachable()
+    while not ticks_of_pre_votes(bench, 1):
+        pass
+    if role is Role.CANDIDATE:
+        bench.step(RequestVoteResponse(1, 3, 2, True, True))
+    bench.work()
+    assert bench.raw.role is role
+    return bench
+
+
+def test_fast_failover_repeats_the_pre_vote_for_one_election_timeout_and_changes_no_term() -> None:
+    bench = failing_over()
+    ticks = ticks_of_pre_votes(bench, 190)
+    assert len(ticks) > 30
+    assert ticks[-1] <= 102
+    assert (bench.r.term, bench.r.vote) == (1, 0)
+
+
+@pytest.mark.parametrize(
+    ("message", "retries"),
+    [
+        pytest.param(RequestVoteResponse(1, 3, 2, False, False), True, id="its request is refused"),
+        pytest.param(RequestVote(1, 3, 2, 1, 1), True, id="a rival campaigns in the same term"),
+        pytest.param(RequestVote(1, 3, 3, 0, 0), True, id="a later candidate lacks entries"),
+        pytest.param(RequestVote(1, 3, 2, 1, 1, pre_vote=True), False, id="the votes are merely slow"),
+        pytest.param(RequestVote(1, 3, 3, 1, 1), False, id="it votes for a later candidate"),
+        pytest.param(Heartbeat(1, 3, 2, 1), False, id="another candidate has won"),
+    ],
+)
+def test_candidate_in_a_fast_failover_tries_again_only_after_a_refusal(message: Message, retries: bool) -> None:
+    bench = failing_over(Role.CANDIDATE)
+    bench.step(message)
+    assert bool(ticks_of_pre_votes(bench, 3)) == retries
+
+
+@pytest.mark.parametrize(("last_index", "role"), [(2, Role.FOLLOWER), (1, Role.PRE_CANDIDATE)])
+def test_pre_candidate_in_a_fast_failover_gives_way_to_a_longer_log_but_not_to_a_higher_id(
+    last_index: int, role: Role
+) -> None:
+    bench = failing_over()
+    bench.step(RequestVote(1, 3, 2, last_index, 1, pre_vote=True))
+    assert bench.raw.role is role
+    assert ticks_of_pre_votes(bench, 3), "the rival may fail"
+
+
+def test_message_from_the_leader_ends_the_retries_of_a_false_alarm() -> None:
+    bench = failing_over()
+    bench.step(Heartbeat(1, 2, 1, 1), RequestVote(1, 3, 1, 0, 0))
+    assert ticks_of_pre_votes(bench, 99) == []
+
+
+def test_fast_failover_needs_pre_vote_and_check_quorum_and_no_lease_reads() -> None:
+    """Without the first two a false alarm would depose the leader. Lease reads rely on the full election timeout."""
     nobody = Bench(term=1)
     plain = follower(pre_vote=False)
     lease = lease_follower()
-    for bench in (nobody, plain, lease):
+    for bench in (nobody, plain, follower(check_quorum=False), lease):
         bench.raw.leader_unreachable()
         bench.tick(3)
         assert (bench.work(), bench.raw.role) == ([], Role.FOLLOWER)

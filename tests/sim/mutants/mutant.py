@@ -2,7 +2,7 @@
 
 A mutant's `level` names the simulator that must detect it: "raft" (the default) for Raft alone, "member" for whole
 members, "gossip", "backups", "workflows" or "front_door". The levels "apply" and "isolation" name tests in
-tests/properties.
+tests/properties, and "paper" names the tests of the core's rules in tests/raft/paper.
 """
 
 import os
@@ -22,9 +22,15 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).parents[3]
 FOLDER = Path(__file__).parent
-MODULES = {"raft": "tests.sim", "apply": "tests.properties.apply", "isolation": "tests.properties.isolation"}
+MODULES = {
+    "raft": "tests.sim",
+    "paper": "pytest",
+    "apply": "tests.properties.apply",
+    "isolation": "tests.properties.isolation",
+}
 FOLDERS = {  # by level: the folders whose code a cached result depends on
     "raft": ["raft"],
+    "paper": ["raft", "tests/raft/paper"],
     "member": ["raft", "kvstore", "tests/sim/member"],
     "gossip": ["raft/testing/sim", "kvstore/gossip", "tests/sim/gossip"],
     "backups": ["raft", "kvstore", "tests/sim/member", "tests/sim/backups"],
@@ -132,9 +138,21 @@ def simulate(root: Path, *arguments: str, level: str = "raft", mutant: str = "")
     )
 
 
+def failing_paper_test(mutant: Mutant, built: Path | None = None) -> str:
+    """Return the name of the first test in tests/raft/paper that fails with this mutant, or ""."""
+    with mutated(mutant, built) as root:
+        result = simulate(root, "-xq", "--noconftest", "tests/raft/paper", level="paper", mutant=mutant.name)
+    assert result.returncode in {0, 1}, f"{mutant.name}: {result.stdout}{result.stderr}"
+    failed = re.search(r"^FAILED \S+?::(\w+)", result.stdout, re.MULTILINE)
+    return failed[1] if failed else ""
+
+
 def hunt(mutant: Mutant, last: int, built: Path | None = None) -> Found:
     """Return the first seed from 1 to `last` that ends in a violation with this mutant."""
     begin = time.monotonic()
+    if mutant.level == "paper":
+        failed = failing_paper_test(mutant, built)
+        return Found(int(bool(failed)), time.monotonic() - begin, failed)
     with mutated(mutant, built) as root:
         result = simulate(root, f"1..{last}", "--stop", level=mutant.level, mutant=mutant.name)
     seconds = time.monotonic() - begin
