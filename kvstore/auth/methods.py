@@ -226,6 +226,12 @@ METHODS: Final[dict[str, Rule]] = {
 
 WITHOUT_TOKEN: Final = frozenset((anybody, by_message, inside))
 
+# The methods that also work without a quorum, and whose rule is therefore the final decision.
+DECIDED_BY_RULE: Final = frozenset(
+    [f"/etcdserverpb.Maintenance/{name}" for name in ("Status", "Defragment", "Hash", "HashKV", "MoveLeader")]
+    + ["/etcdserverpb.Cluster/MemberList", "/kvstore.v1.Peers/List", "/kvstore.v1.Peers/Time"]
+)
+
 
 def refusal(method: str, table: AuthTable, who: Identity, request: bytes) -> KvError | None:
     try:

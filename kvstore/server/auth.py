@@ -6,12 +6,14 @@
 While authentication is enabled, the RPC server consults the `Guard` (rpc/server/gate.py) before each handler. The rules
 for all methods are in one table (kvstore/auth/methods.py). A token may have been issued by a member that has applied
 more than this one. The token contains the index that this member must apply before it knows the token, and the call
-waits for that. Likewise, a call waits for the keys of the OIDC issuer if its token names an unknown one.
-kvstore/auth/DESIGN.md lists what a service must do.
+waits for that. Likewise, a call waits for the keys of the OIDC issuer if its token names an unknown one. Another member
+may also have acknowledged a change of permissions, so the guard passes the read barrier before any decision that is
+final. kvstore/auth/DESIGN.md lists what a service must do.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+import sys
+from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -29,6 +31,7 @@ from kvstore.errors import (
     AUTH_OLD_REVISION,
     INVALID_AUTH_TOKEN,
     NO_PASSWORD_USER,
+    TOO_MANY_REQUESTS,
     Code,
     KvError,
     token_refused,
@@ -39,7 +42,7 @@ from kvstore.rpc.server.base import Call, Caller, CallHandler, Stream, StreamHan
 from kvstore.rpc.server.gate import handle
 from kvstore.server.background import Background
 from kvstore.server.passwords import Passwords
-from kvstore.server.replica import Replica
+from kvstore.server.replica import Replica, try_linearizable
 from kvstore.state.checks import check_delete_range, check_put, check_range, check_txn, good_peer_urls
 from kvstore.state.command import Op
 from raft.errors import Stopped
@@ -53,7 +56,8 @@ log = structlog.get_logger(__name__)
 
 LOGIN_ATTEMPTS: Final = 5  # a login is retried if users or roles change during its password check
 WAITING_MAX: Final = 1000  # maximum number of calls waiting for the entry that issued their token to be applied
-HELD_MESSAGES_MAX: Final = 1000  # maximum number of messages that a stream buffers during that wait
+HELD_BYTES_MAX: Final = 4 << 20  # how much a stream buffers while its member catches up
+AUTHORIZE_SECONDS: Final = 1.0  # short, because operators need the status of a member that lags or is cut off
 TOKEN_WAIT_SECONDS: Final = 5.0  # how long a call waits for this member to apply the entry that issued its token
 POLL_SECONDS: Final = 1.0  # how often the key files and the OIDC tokens of open streams are checked
 BEARER: Final = "bearer "  # in any case (RFC 9110)
@@ -213,6 +217,11 @@ class Auth:
         finally:
             self._waiting -= 1
 
+    async def learn_permissions(self) -> None:
+        """Wait for the changes of users and roles that were acknowledged, unless this member cannot get them soon."""
+        if self._replica.leader_id:
+            await try_linearizable(self._replica, AUTHORIZE_SECONDS)
+
     # Guard: called by the RPC server while authentication is on
 
     def refusal(self, method: str, caller: Caller, request: bytes) -> KvError | None:
@@ -239,36 +248,35 @@ class Auth:
     def admit(self, method: str, calls: list[Call], handler: CallHandler) -> list[Call]:
         admitted = []
         for call in calls:
-            if self.is_ahead(call):
+            if self.is_ahead(call) or self.refusal(method, call, call.request) is not None:
                 self._background.start(self._admit_later(method, call, handler))
-                continue
-            refused = self.refusal(method, call, call.request)
-            if refused is None:
-                admitted.append(call)
             else:
-                call.fail(refused)
+                admitted.append(call)
         return admitted
 
     async def _admit_later(self, method: str, call: Call, handler: CallHandler) -> None:
-        await self.caught_up(call)
-        refused = self.refusal(method, call, call.request)
-        if refused is None:
-            handle([call], handler)
+        try:
+            await self.check(method, call, call.request)
+        except KvError as error:
+            call.fail(error.with_traceback(None))
         else:
-            call.fail(refused)
+            handle([call], handler)
 
     async def check(self, method: str, caller: Caller, request: bytes) -> None:
         """Raise KvError if the caller may not make this request."""
         await self.caught_up(caller)
-        refused = self.refusal(method, caller, request)
+        refused = self.refusal(method, caller, request) if self.is_on else None
+        # Authentication may have just been enabled. That is worth a wait only for the methods that need root.
+        is_final = method in methods.DECIDED_BY_RULE and (self.is_on or methods.METHODS[method] is methods.root)
+        if refused is not None or is_final:
+            await self.learn_permissions()
+            refused = self.refusal(method, caller, request)
         if refused is not None:
             raise refused.fresh()
 
     def open(self, stream: Stream, factory: StreamHandlerFactory) -> StreamHandler:
-        if not self.is_ahead(stream):
-            return factory(stream)
         early = _Early(stream, factory)
-        self._background.start(early.begin(self.caught_up(stream)))
+        self._background.start(early.begin(self))
         return early
 
     # Logging in
@@ -403,31 +411,36 @@ class Login:
 
 @final
 class _Early(StreamHandler):
-    """A placeholder stream handler, used while `Auth.caught_up` waits for the origin of the caller's token."""
+    """Holds the first messages of a stream until the member knows the caller's token and the current permissions."""
 
     def __init__(self, stream: Stream, factory: StreamHandlerFactory) -> None:
         self._stream = stream
         self._factory = factory
         self._handler: StreamHandler | None = None
         self._held: list[bytes] = []
+        self._held_bytes = 0
         self._half_closed = False
         self._closed = False
 
-    async def begin(self, caught_up: Awaitable[None]) -> None:
-        await caught_up
+    async def begin(self, auth: Auth) -> None:
+        await auth.caught_up(self._stream)
+        await auth.learn_permissions()
         if self._closed:
             return
         handler = self._handler = self._factory(self._stream)
         if self._held:
             handler.received(self._held)
+            self._held = []
         if self._half_closed:
             handler.half_closed()
 
     def received(self, messages: list[bytes]) -> None:
         if self._handler is not None:
             self._handler.received(messages)
-        elif len(self._held) + len(messages) > HELD_MESSAGES_MAX:
-            self._stream.close(INVALID_AUTH_TOKEN)
+            return
+        self._held_bytes += sum(map(sys.getsizeof, messages))
+        if self._held_bytes > HELD_BYTES_MAX:
+            self._stream.close(TOO_MANY_REQUESTS)
         else:
             self._held += messages
 

@@ -19,7 +19,7 @@ from kvstore.state.command import Op
 from kvstore.state.queue_commands import Tasks
 from raft.node import Node
 
-CONFIRM_SECONDS: Final = 3.0  # how long `try_linearizable` waits for a quorum
+CONFIRM_SECONDS: Final = 3.0  # how long `try_linearizable` waits for a quorum by default
 
 
 class Replica(Protocol):
@@ -68,10 +68,10 @@ class Replica(Protocol):
         """Make the process exit. Only the first error is reported."""
 
 
-async def try_linearizable(replica: Replica) -> bool:
+async def try_linearizable(replica: Replica, seconds: float = 0) -> bool:
     """Wait briefly for the read barrier, in a call that must also work without a quorum. Return whether it passed."""
     try:
-        async with asyncio.timeout(CONFIRM_SECONDS):
+        async with asyncio.timeout(seconds or CONFIRM_SECONDS):
             await replica.linearizable()
     except (KvError, TimeoutError):
         return False

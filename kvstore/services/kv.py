@@ -71,11 +71,10 @@ _KEY_TAG: Final = 0x0A
 _SERIALIZABLE: Final = RangeRequest(serializable=True).SerializeToString()
 
 
-def is_serializable(request: Query) -> bool:
-    """Whether the read may be answered from the state of this member, without a barrier."""
-    if isinstance(request, RangeRequest):
-        return request.serializable
-    return all(op.request_range.serializable for branch in (request.success, request.failure) for op in branch)
+def is_serializable(request: TxnRequest) -> bool:
+    """Whether the txn asks to be answered without a barrier. Unlike in etcd, one without operations does not."""
+    ops = [*request.success, *request.failure]
+    return bool(ops) and all(op.request_range.serializable for op in ops)
 
 
 def refuse_read(table: AuthTable, who: Identity, request: Read) -> KvError | None:

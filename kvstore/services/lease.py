@@ -150,8 +150,11 @@ class LeaseService:
         body = await self._leases.time_to_live(call.request)
         if keys:  # The keys come from the leader, so catch up with it before checking the permissions for them.
             await self._server.linearizable()
-        if keys and self._server.auth.is_on:
+        elif self._server.auth.is_on:
+            await self._server.auth.learn_permissions()
+        if self._server.auth.is_on:
             table, who = self._server.auth.table, self._server.auth.identify(call)
+            check(table.refuse_user(who))
             if not table.is_root(who.user):
                 for key in LeaseTimeToLiveResponse.FromString(body).keys:
                     check(table.refuse_read(who, key))

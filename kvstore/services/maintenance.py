@@ -15,7 +15,7 @@ from kvstore.server.maintenance.alarms import text_of
 from kvstore.server.replica import try_linearizable
 from kvstore.server.server import KvServer
 from kvstore.services.downloads import until_stalled
-from kvstore.services.permissions import check_root, while_allowed
+from kvstore.services.permissions import check, check_root, identify, while_allowed
 from kvstore.version import ETCD_VERSION
 
 
@@ -73,6 +73,8 @@ class MaintenanceService(MaintenanceServicer):
         if request.action != pb.AlarmRequest.GET:
             await check_root(self._server, context)
         response = await self._server.alarms.answer(request)
+        if request.action == pb.AlarmRequest.GET:  # the answer has passed the read barrier
+            check(self._server.auth.table.refuse_user(identify(self._server, context)))
         response.header.CopyFrom(self._header())
         return response
 

@@ -18,7 +18,7 @@ from kvstore.server.members.features import VOTER_TARGET
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.services.downloads import until_stalled
-from kvstore.services.permissions import check, check_root, identify, queue_readers, while_allowed
+from kvstore.services.permissions import check, check_root, check_user, identify, queue_readers, while_allowed
 from kvstore.state.command import Op
 
 # Clients that predate `only_check` need at most this level, and look for the result of the check in `level`.
@@ -93,10 +93,7 @@ class PeersService(PeersServicer):
         return pb.CorrectTimeResponse(header=self._server.header_message(0), corrected=corrected)
 
     async def Access(self, request: pb.AccessRequest, context: Any) -> pb.AccessResponse:
-        server = self._server
-        await server.linearizable()
-        check(server.auth.table.refuse_user(who := identify(server, context)))
-        return await self._access(who)
+        return await self._access(await check_user(self._server, context))
 
     async def SetAccess(self, request: AccessSettings, context: Any) -> pb.AccessResponse:
         server = self._server
@@ -131,7 +128,7 @@ class PeersService(PeersServicer):
         return pb.RepairResponse()
 
     async def Check(self, request: pb.CheckRequest, context: Any) -> pb.CheckResponse:
-        await self._server.linearizable()
+        await check_root(self._server, context)
         found = await self._server.corruption.comparison.part(request.key, request.revision)
         return pb.CheckResponse(
             header=self._server.header_message(self._server.store.current_revision),

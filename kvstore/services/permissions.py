@@ -107,6 +107,13 @@ async def check_root(server: KvServer, context: Any) -> None:
         check(server.auth.table.refuse_root(identify(server, context)))
 
 
+async def check_user(server: KvServer, context: Any) -> Identity:
+    """Pass the read barrier, and return the caller. Raises KvError unless the caller is a user."""
+    await server.linearizable()
+    check(server.auth.table.refuse_user(who := identify(server, context)))
+    return who
+
+
 async def check_leases(view: ReadView, who: Identity, leases: list[int], *, write: bool) -> None:
     """Raise KvError unless the caller may read all keys of the leases, or write them if `write` is set."""
     table: AuthTable = view.auth

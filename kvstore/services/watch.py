@@ -6,6 +6,7 @@ and keep-alive streams that require a leader when there is none (leader_streams.
 """
 
 import asyncio
+import sys
 from collections.abc import Callable
 from typing import Final, final
 
@@ -18,7 +19,7 @@ from kvstore.mvcc.watch import WatchStream
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.rpc.server.base import Stream
 from kvstore.rpc.server.interface import RpcServer
-from kvstore.server.auth import LOGGED_OUT, Login
+from kvstore.server.auth import HELD_BYTES_MAX, LOGGED_OUT, Login
 from kvstore.server.server import KvServer
 from kvstore.services.leader_streams import LeaderStreams
 from kvstore.services.permissions import check
@@ -94,8 +95,30 @@ class WatchHandler:
         # Close the stream if it has more unread bytes than this. The hub's limit covers only events, so control
         # responses to a client that never reads would otherwise pile up.
         self._queued_bytes_max = 4 * watches.hub.limits.stream_bytes_max
+        self._held: list[bytes] = []
+        self._held_bytes = 0
+        self._waiting: asyncio.Task[None] | None = None  # runs while a new watch waits for the current permissions
 
     def received(self, messages: list[bytes]) -> None:
+        if self._waiting is None and not (self._server.auth.is_on and any(map(_may_create, messages))):
+            self._handle_all(messages)
+            return
+        self._held += messages
+        self._held_bytes += sum(map(sys.getsizeof, messages))
+        if self._held_bytes > HELD_BYTES_MAX:
+            self.stream.close(TOO_MANY_REQUESTS)
+        elif self._waiting is None:
+            self._waiting = asyncio.create_task(self._authorize_held())
+
+    async def _authorize_held(self) -> None:
+        """Handle the held messages in order, each by the permissions that were acknowledged before it arrived."""
+        while self._held:
+            messages, self._held, self._held_bytes = self._held, [], 0
+            await self._server.auth.learn_permissions()
+            self._handle_all(messages)
+        self._waiting = None
+
+    def _handle_all(self, messages: list[bytes]) -> None:
         for message in messages:
             try:
                 request = WatchRequest.FromString(message)
@@ -155,9 +178,16 @@ class WatchHandler:
         """Keep sending events, as etcd does, although the client sends no more requests."""
 
     def closed(self) -> None:
+        if self._waiting is not None:
+            self._waiting.cancel()
         self._server.user_quotas.forget_watches(self._watches.watchers)
         self._watches.close()
         self._on_closed(self)
+
+
+def _may_create(message: bytes) -> bool:
+    """Whether the WatchRequest does not begin with the tag of `cancel_request` or `progress_request`."""
+    return not message.startswith((b"\x12", b"\x1a"))
 
 
 def _reason(error: KvError) -> str:

@@ -36,7 +36,7 @@ class Guard(Protocol):
         """Return the calls that may proceed now. Fail each other call, or pass it to `handler` later."""
 
     async def check(self, method: str, caller: Caller, request: bytes) -> None:
-        """Check a call to a generated servicer. Raises KvError."""
+        """Check a call to a generated servicer, even if `is_on` is false, which may be outdated. Raises KvError."""
 
     def open(self, stream: Stream, factory: StreamHandlerFactory) -> StreamHandler: ...
 

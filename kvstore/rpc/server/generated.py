@@ -127,7 +127,7 @@ class GeneratedMethod:
         if self._gate.rules.is_leaderless() and wants_leader(ContextCaller(context)):
             raise NO_LEADER.fresh()
         guard = self._gate.rules.guard
-        if guard is not None and guard.is_on:
+        if guard is not None:
             await guard.check(self._path, ContextCaller(context), request)
 
     async def _parsed(self, requests: AsyncIterator[bytes]) -> AsyncIterator[Any]:

@@ -34,7 +34,7 @@ from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.server.user_quotas import client_of
 from kvstore.services.history.follow import follow
-from kvstore.services.permissions import check, identify
+from kvstore.services.permissions import check, check_user, identify
 
 T = TypeVar("T")
 
@@ -176,7 +176,7 @@ class HistoryService(HistoryServicer):
             who = identify(server, context)
             await server.history.set(request.budget, who.user, who.revision)
         else:
-            await server.linearizable()
+            await check_user(server, context)
         first = first_known(store)
         return pb.HistoryBudgetResponse(
             header=server.header_message(store.current_revision),
@@ -193,11 +193,11 @@ class HistoryService(HistoryServicer):
 
     async def Digest(self, request: pb.HistoryDigestRequest, context: Any) -> pb.HistoryDigestResponse:
         server, store = self._server, self._server.store
-        check(store.auth.refuse_read(identify(server, context), b"\0", b"\0"))
         if not 0 < request.from_revision <= request.to_revision:
             raise _bad(f"there are no revisions from {request.from_revision} to {request.to_revision}")
         if server.leader_id or request.to_revision > store.current_revision:
             await server.linearizable()  # catch up, since other members may have applied more revisions or an erasure
+        check(store.auth.refuse_read(identify(server, context), b"\0", b"\0"))
         if request.to_revision > store.current_revision:
             raise FUTURE_REVISION.fresh()
         with self._digests.take(client_of(server.auth, ContextCaller(context))):

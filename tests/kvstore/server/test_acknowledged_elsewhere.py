@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.keys_pb2 import KeysTxnRequest
+from kvstore.pb.keys_pb2_grpc import KeysStub
 from kvstore.pb.rpc_pb2_grpc import AuthStub
 from raft.messages import ReadIndex
 from tests.kvstore.server.live import Live, drop_entries
@@ -38,6 +40,26 @@ async def test_snapshot_hash_and_lease_list_wait_until_a_lagging_member_has_the_
         assert b"acknowledged-key" in file
         assert hashed.hash_revision == revision
         assert lease.ID in [one.ID for one in listed.leases]
+
+
+async def test_txn_of_comparisons_alone_sees_the_write_unless_it_has_only_serializable_reads(tmp_path: Path) -> None:
+    async with Live(tmp_path, 3) as live:
+        leader, behind = await live.leader(), await live.follower()
+        await behind.kv.Put(pb.PutRequest(key=b"lock"))
+        deliver = drop_entries(leader, behind.server.member_id)
+        deleted = await leader.kv.DeleteRange(pb.DeleteRangeRequest(key=b"lock"))
+        is_held = [pb.Compare(key=b"lock", result="GREATER", version=0)]
+        keys = KeysStub(behind._channel)
+        calls = asyncio.gather(
+            behind.kv.Txn(pb.TxnRequest(compare=is_held)),
+            behind.kv.Txn(pb.TxnRequest()),
+            keys.Txn(KeysTxnRequest(compare=is_held)),
+        )
+        stale = pb.RequestOp(request_range=pb.RangeRequest(key=b"lock", serializable=True))
+        assert (await behind.kv.Txn(pb.TxnRequest(compare=is_held, success=[stale]))).succeeded
+        deliver()
+        compared, empty, of_keys = await calls
+        assert (compared.succeeded, of_keys.succeeded, empty.header.revision) == (False, False, deleted.header.revision)
 
 
 async def test_follower_acknowledges_an_auth_change_only_after_asking_the_leader(tmp_path: Path) -> None:

@@ -371,9 +371,9 @@ async def test_stream_with_an_early_token_buffers_a_limited_number_of_messages(p
     handler.received([b"1"])
     handler.received([b"2"])
     handler.half_closed()
-    flooded.received([b""] * (auth_module.HELD_MESSAGES_MAX + 1))
+    flooded.received([bytes(auth_module.HELD_BYTES_MAX)])
     flooded.closed()
-    assert flood.error == errors.INVALID_AUTH_TOKEN
+    assert flood.error == errors.TOO_MANY_REQUESTS
     assert not opened
     await apply_one(peer.server)
     while not opened:  # a background task opens the stream
