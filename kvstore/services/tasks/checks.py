@@ -1,7 +1,10 @@
 """Validates task requests and fills in their defaults, so that every member applies the same values."""
 
 from collections.abc import Sequence
+from functools import cache
 from typing import Any, Final
+
+import structlog
 
 from kvstore.auth.table import Identity
 from kvstore.common.durations import DURATION_MS_MAX
@@ -94,6 +97,7 @@ def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Ide
         for task in with_handlers([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task]):
             if task.trace_context:  # clearing a field of an absent schedule would make the command set one
                 task.ClearField("trace_context")
+                warn_of_dropped_traces()
         if store.auth.enabled and command.HasField("set_schedule"):
             _check_name_is_free(store, command.set_schedule.schedule, who)
     if store.feature_level >= schema.LEVEL_DELIVERY:
@@ -116,6 +120,12 @@ def _check_name_is_free(store: MvccStore, wanted: TaskSchedule, who: Identity) -
             f"kvstore: another team has a schedule {wanted.name}, and sharing a name needs feature level 7; choose "
             "another name, or run `kvctl feature-level --raise` once no member has --hold-feature-level",
         )
+
+
+@cache
+def warn_of_dropped_traces() -> None:
+    """Warn once in the life of the process. A refusal would let tracing make a task fail."""
+    structlog.get_logger(__name__).warning("tasks lose their trace context until `kvctl feature-level --raise`")
 
 
 def _check_not_dropped(rows: TaskRows, tasks: Sequence[Task]) -> None:

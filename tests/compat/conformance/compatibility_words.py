@@ -35,6 +35,9 @@ DIFFERENT_RPCS = {
     "etcdserverpb.Maintenance/HashKV": (
         "The hash is not comparable with etcd's, and it changes when its revision is compacted"
     ),
+    "etcdserverpb.KV/Txn": (
+        "A transaction without operations is linearizable; etcd answers it from the member's own state"
+    ),
     "etcdserverpb.Watch/Watch": "An open watch is closed when its user loses the permission to read its keys",
     "etcdserverpb.Maintenance/Snapshot": "Marks the file as 3.6, which has the same format, so that 3.6 can restore it",
 }

@@ -5,13 +5,14 @@ from random import Random
 from unittest.mock import Mock
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.client import Client, errors
 from kvstore.mvcc import schema
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.services.tasks import lists
+from kvstore.services.tasks import checks, lists
 from kvstore.state.command import Op
 from kvstore.state.tasks import indexing
 from kvstore.state.tasks.reads import list_tasks
@@ -147,7 +148,10 @@ async def test_tasks_from_before_the_upgrade_are_indexed_in_steps(member, client
     monkeypatch.setattr(lists, "POLL_SECONDS", 0)
     ids = await fill(member, client)
     await client.tasks.set_schedule("s", Task(queue="c"), every=10**6)
-    ids += (await client.tasks.submit([Task(trace_context=[{"name": "traceparent", "value": "1"}])])).ids
+    checks.warn_of_dropped_traces.cache_clear()
+    with capture_logs() as logged:
+        ids += (await client.tasks.submit([Task(trace_context=[{"name": "traceparent", "value": "1"}])])).ids
+    assert any("trace context" in line["event"] for line in logged)
     assert not (await client.tasks._definition(ids[-1])).trace_context
     with pytest.raises(errors.UpgradeRequired, match=r"feature level 7.* run `kvctl feature-level --raise`"):
         await page(client, newest_first=True)
