@@ -23,8 +23,6 @@ CHEAP_MODELS = {
     "snapshot-is-acknowledged-early": replace(MODELS["installs"], max_term=1, max_log=1),
     "read-before-first-commit": replace(MODELS["reads"], nodes=2, voters=2),
     "read-ignores-announced-entries": replace(MODELS["announced-reads"], nodes=2, voters=2),
-    "announcement-survives-its-term": replace(MODELS["announced-terms"], crashes=False),
-    "pair-ignores-outgoing-voters": MODELS["announced-joint"],
     "append-carries-other-entries": replace(MODELS["logs"], nodes=2, voters=2, max_term=1),
     "commit-of-unverified-entries": MODELS["small"],
     "heartbeat-ignores-match-index": MODELS["small"],
@@ -47,9 +45,9 @@ def test_model_with_every_feature_compiles(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", CHEAP_MODELS)
+@pytest.mark.parametrize("name", [*CHEAP_MODELS, "announcement-survives-its-term", "pair-ignores-outgoing-voters"])
 def test_planted_bug_yields_a_counterexample(name: str, tmp_path: Path) -> None:
-    found = search(tmp_path, CHEAP_MODELS[name], BUGS[name], spin.QUICK)
+    found = search(tmp_path, CHEAP_MODELS.get(name, MODELS[BUGS[name].model]), BUGS[name], spin.QUICK)
     assert (found.violation, found.exhaustive) == (BUGS[name].violates, False)
     assert "BecomeLeader" in found.counterexample
 
