@@ -32,9 +32,9 @@ from kvstore.client.errors import (
 )
 from kvstore.client.history import HistoryCalls
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, warn
 from kvstore.client.tasks import TaskCalls, TaskInfo
-from kvstore.client.topics.failures import error_text, failure_of
+from kvstore.client.topics.failures import ALREADY_DONE, error_text, failure_of
 from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.topics.inbox import Inbox
 from kvstore.client.topics.options import SubscriptionOptions, subscription_request
@@ -123,6 +123,7 @@ class Consumer:
         self._inbox = Inbox(client, task_calls, QUEUE + request.subscription.name, prefetch, ttl, on_gap)
         self._acked: list[tuple[str, int]] = []  # the task id and fencing token of each unsent acknowledgement
         self._flushing: asyncio.Task[None] | None = None
+        self._work: object = None  # the fencing token, writes and tasks of the last `done` that was committed
         self._spans = ConsumerSpans("messaging.consumer.group.name", request.subscription.name)
 
     async def __aenter__(self) -> Self:
@@ -182,6 +183,7 @@ class Consumer:
         """
         writes, tasks = split_tasks(operations, tasks)
         request = txn.txn(compares, writes) if writes or compares else None
+        work, is_held = (message.token, [*writes, *tasks]), self.has(message)
         complete = partial(self._tasks.complete, message.task, message.token, txn=request, tasks=tasks)
         while True:
             try:
@@ -195,6 +197,10 @@ class Consumer:
                 await asyncio.sleep(RETRY_SECONDS)
         if outcome.completed:
             self._inbox.forget(message.token)
+            if is_held:
+                self._work = work
+            elif work[1] and work != self._work:
+                warn(ALREADY_DONE)
         return outcome.completed
 
     async def ack(self, message: Message) -> None:

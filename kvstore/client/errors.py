@@ -260,6 +260,7 @@ _BY_ERROR: Final[dict[KvError, type[ClientError]]] = {
     table.REQUEST_TOO_LARGE: RequestTooLarge,
     table.TOO_MANY_OPS: TooManyOperations,
     table.DUPLICATE_KEY: DuplicateKey,
+    table.LEASE_TTL_TOO_LARGE: InvalidRequest,
     table.AUTH_FAILED: AuthenticationFailed,
     table.LEASE_NOT_FOUND: LeaseNotFound,
     KEY_REUSED: IdempotencyKeyReused,

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import Any, Final, Unpack
+from typing import Any, Final, Unpack, cast
 
 from kvstore.client import txn as ops
 from kvstore.client.calls import BREAKS_MAX, Calls, Stream, with_header
@@ -12,6 +12,7 @@ from kvstore.client.durations import Duration
 from kvstore.client.errors import ClientError, Compacted, Unavailable, Unimplemented
 from kvstore.client.former_names import client_alias
 from kvstore.client.lease import LeaseCalls
+from kvstore.client.logs import warn
 from kvstore.client.txn import DeleteOptions, GetOptions, PutOptions
 from kvstore.client.types import (
     Bytes,
@@ -28,6 +29,7 @@ from kvstore.client.types import (
 )
 from kvstore.client.watch import Watch, WatchHub, WatchOptions, watch_request
 from kvstore.common import levels
+from kvstore.common.reserved import SKIP_EXPIRED
 from kvstore.pb import history_pb2, keys_pb2, rpc_pb2
 
 TIMEOUT_SECONDS: Final = 5.0
@@ -97,7 +99,7 @@ class KeyCalls:
 
         key, value: bytes, or a `str`, which is encoded as UTF-8.
         ttl: delete the key after this many seconds, or this `timedelta`. A put without it removes the key's TTL.
-        keep_ttl: keep the key's TTL, if it has one.
+        keep_ttl: keep the key's TTL, if it has one. It warns if the key was missing or had expired.
         lease: the id of a lease whose expiry deletes the key. Raises `NotFound` if there is no such lease.
         prev_kv: return the key's previous state in `prev_kv`.
         ignore_value, ignore_lease: keep the current value or lease. Raises `KeyNotFound` if the key does not exist.
@@ -110,7 +112,14 @@ class KeyCalls:
             if keep_ttl:
                 await self._calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
             call = self._calls.mutate(lambda e: e.keys.Put, expiring, timeout, idempotency_key)
-            return PutResult.of(await of_keys_service(call))
+            result = PutResult.of(await of_keys_service(call))
+            with suppress(ClientError):  # the put has succeeded, and its user may lack the permission to read
+                found = keep_ttl and await self.get(
+                    key, revision=result.header.revision, keys_only=True, timeout=timeout
+                )
+                if found and found.kvs and found.kvs[0].version == 1:
+                    warn("keep_ttl found the key missing or expired, and has created it without a TTL")
+            return result
         request = ops.put(key, value, **options)
         return PutResult.of(await self._calls.mutate(lambda e: e.kv.Put, request, timeout, idempotency_key))
 
@@ -271,14 +280,15 @@ class KeyCalls:
         key, it continues from kvstore's history. Older servers raise `Unimplemented`.
         """
         timeout = timeout or self._calls.timeout
-        if not revision:
+        header = (SKIP_EXPIRED, "false" if revision else "true")
+        if not revision and (range_end or prefix or from_key):  # a range must resume at the same revision
             revision = (await self.get(key or b"\0", keys_only=True, serializable=serializable)).header.revision
         request = ops.get(key, range_end, prefix=prefix, from_key=from_key, revision=revision, limit=limit)
         request.keys_only, request.serializable = keys_only, serializable
         is_resumed, breaks = False, 0
         while True:
             last = b""
-            stream, kvs_of = await self._open_range(request, timeout, is_resumed=is_resumed)
+            stream, kvs_of = await self._open_range(request, header, timeout, is_resumed=is_resumed)
             try:
                 async for message in stream.messages(timeout):
                     for kv in map(KeyValue.of, kvs_of(message)):
@@ -300,11 +310,14 @@ class KeyCalls:
                 request.key, is_resumed = last + b"\0", True
 
     async def _open_range(
-        self, request: rpc_pb2.RangeRequest, timeout: float, *, is_resumed: bool
+        self, request: rpc_pb2.RangeRequest, header: tuple[str, str], timeout: float, *, is_resumed: bool
     ) -> tuple[Stream, Callable[[Any], Any]]:
         """Return a stream of the range, and a function that extracts the keys from a stream message."""
         try:
-            return await self._calls.open(lambda e: e.kv.RangeStream, request, timeout), lambda m: m.range_response.kvs
+            stream = await self._calls.open(
+                lambda e: with_header(cast(Any, e.kv.RangeStream), header), request, timeout
+            )
+            return stream, lambda m: m.range_response.kvs
         except Compacted:
             if is_resumed:
                 past = history_pb2.StateAtRequest(**{field.name: value for field, value in request.ListFields()})

@@ -1,11 +1,22 @@
-"""Logging for the code of kvstore that runs inside the user's program."""
+"""Logging and warnings for the code of kvstore that runs inside the user's program."""
 
 import logging
+import sys
+import warnings
 from typing import Any, final
 
 import structlog
 
 from kvstore.common.redaction import redact_urls
+
+
+def warn(text: str) -> None:
+    """Issue `text`, if there is any, as a warning at the nearest caller outside the client."""
+    if text:
+        frame, level = sys._getframe(1), 2
+        while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("kvstore.client"):
+            frame, level = frame.f_back, level + 1
+        warnings.warn(text, stacklevel=level)
 
 
 class Event(dict[str, Any]):

@@ -24,6 +24,7 @@ from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import MessagesPruned, NotFound, SessionExpired, Unavailable, Unimplemented
 from kvstore.client.history import Time
 from kvstore.client.kv import KeysAndLeases
+from kvstore.client.logs import warn
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.failures import error_text, failure_of
 from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
@@ -174,6 +175,7 @@ class Subscription:
             )
         except Unimplemented:
             return None
+        warn(response.warning)
         return response.subscription if response.HasField("subscription") else None
 
     async def _wait_for_turn(self) -> Turn:
@@ -286,8 +288,8 @@ class Subscription:
         lease has withdrawn the change. Use `has` to tell these cases apart.
         Raises `SessionExpired` if another subscriber has taken over.
 
-        Repeating the call for the latest change does nothing. For an earlier change, passing operations or tasks raises
-        `ValueError`.
+        Repeating the call for the latest change returns True, and warns if it has other operations or tasks. For an
+        earlier change, passing any raises `ValueError`.
         """
         writes, tasks = split_tasks(operations, tasks)
         return await self._subscriber.done(self._subscriber.own(change), writes, compares, tasks)

@@ -34,6 +34,7 @@ CURRENT_PASSWORD: Final = "kvstore-current-password"
 # The metadata with which a client asks for an empty message on its stream, at once and then at this interval.
 HEARTBEATS: Final = "kvstore-heartbeats"
 HEARTBEAT_SECONDS: Final = 5.0
+SKIP_EXPIRED: Final = "kvstore-skip-expired"  # the metadata with which RangeStream omits expired keys at any revision
 FORWARDED_FOR: Final = "x-forwarded-for"  # the metadata in which the gateway passes this header on to the audit log
 
 # By default, the Django backend records a task's attempts at DJANGO_KEYS + ID + "/". They are deleted with the task.

@@ -9,6 +9,7 @@ import getpass
 import inspect
 import os
 import sys
+import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from functools import cached_property
@@ -229,7 +230,10 @@ def run_reporting(
         sys.stdout.flush()
 
     try:
-        asyncio.run(main())
+        with warnings.catch_warnings():
+            warnings.simplefilter("default", UserWarning)
+            warnings.showwarning = lambda message, *_, **__: print(f"warning: {message}", file=sys.stderr)
+            asyncio.run(main())
     except Failure as failure:
         return report(failure)
     except (KeyboardInterrupt, asyncio.CancelledError):

@@ -141,8 +141,11 @@ class ReadHistoryResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     LAST_REVISION_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     last_revision: _builtins.int
     """The newest revision that the request covers."""
+    warning: _builtins.str
+    """Set if the result may lack messages that the limit of a topic has dropped."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -155,10 +158,11 @@ class ReadHistoryResponse(_message.Message):
         header: _rpc_pb2.ResponseHeader | None = ...,
         changes: _abc.Iterable[Global___Change] | None = ...,
         last_revision: _builtins.int = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "header", b"header", "last_revision", b"last_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "header", b"header", "last_revision", b"last_revision", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -373,12 +377,15 @@ class StateAtResponse(_message.Message):
     TIME_FIELD_NUMBER: _builtins.int
     KVS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """The revision that was read."""
     time: _builtins.int
     """When that revision was committed. 0: unknown."""
     more: _builtins.bool
     """Set in the last response if `limit` has cut the result short."""
+    warning: _builtins.str
+    """Set if the result may lack messages that the limit of a topic has dropped."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -393,10 +400,11 @@ class StateAtResponse(_message.Message):
         time: _builtins.int = ...,
         kvs: _abc.Iterable[_kv_pb2.KeyValue] | None = ...,
         more: _builtins.bool = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "kvs", b"kvs", "more", b"more", "revision", b"revision", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "kvs", b"kvs", "more", b"more", "revision", b"revision", "time", b"time", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -471,6 +479,7 @@ class DiffResponse(_message.Message):
     TO_TIME_FIELD_NUMBER: _builtins.int
     DIFFERENCES_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     from_revision: _builtins.int
     """The revision of the first state."""
     to_revision: _builtins.int
@@ -481,6 +490,8 @@ class DiffResponse(_message.Message):
     """When `to_revision` was committed. 0: unknown."""
     more: _builtins.bool
     """Set in the last response if `limit` has cut the result short."""
+    warning: _builtins.str
+    """Set if the result may lack messages that the limit of a topic has dropped."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -497,10 +508,11 @@ class DiffResponse(_message.Message):
         to_time: _builtins.int = ...,
         differences: _abc.Iterable[Global___Difference] | None = ...,
         more: _builtins.bool = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["differences", b"differences", "from_revision", b"from_revision", "from_time", b"from_time", "header", b"header", "more", b"more", "to_revision", b"to_revision", "to_time", b"to_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["differences", b"differences", "from_revision", b"from_revision", "from_time", b"from_time", "header", b"header", "more", b"more", "to_revision", b"to_revision", "to_time", b"to_time", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -607,10 +619,13 @@ class FollowResponse(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     CAUGHT_UP_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """All changes up to this revision have been sent, so a new stream can resume at the next one. 0 in a heartbeat."""
     caught_up: _builtins.bool
     """Set in exactly one response: all later changes were made after the request."""
+    warning: _builtins.str
+    """Set if the result may lack messages that the limit of a topic has dropped."""
     @_builtins.property
     def header(self) -> _rpc_pb2.ResponseHeader: ...
     @_builtins.property
@@ -624,10 +639,11 @@ class FollowResponse(_message.Message):
         changes: _abc.Iterable[Global___Change] | None = ...,
         revision: _builtins.int = ...,
         caught_up: _builtins.bool = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "changes", b"changes", "header", b"header", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "changes", b"changes", "header", b"header", "revision", b"revision", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

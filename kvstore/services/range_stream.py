@@ -5,10 +5,11 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any, Final, final
 
+from kvstore.common.reserved import SKIP_EXPIRED
 from kvstore.mvcc.encoding import field, range_response
 from kvstore.mvcc.reads.range_stream import check_range_stream, range_stream
 from kvstore.pb.rpc_pb2 import RangeRequest
-from kvstore.rpc.server.generated import one_stream
+from kvstore.rpc.server.generated import ContextCaller, one_stream
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, identify, may_read_range, while_allowed
@@ -36,7 +37,8 @@ class RangeStreamService:
             await self._server.linearizable()
         table = self._server.auth.table
         check(table.refuse_read(identify(self._server, context), request.key, request.range_end))
-        chunks = range_stream(self._server.store, request, self._server.config.max_request_bytes)
+        skips_expired = ContextCaller(context).text(SKIP_EXPIRED) == "true"
+        chunks = range_stream(self._server.store, request, self._server.config.max_request_bytes, skips_expired)
         async with aclosing(chunks):
             while True:
                 async with self._reads:

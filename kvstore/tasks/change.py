@@ -333,7 +333,9 @@ class Transaction(Change):
     # The ids (from `submit`) of tasks skipped because their id or unique key was taken
     duplicates: tuple[str, ...] = ()
     result: TxnResult | None = None  # `result.responses` has one result for each operation, such as a new count
-    _is_lost = False  # a duplicate task has prevented the commit, and the program has not looked at the outcome
+    _is_lost = (
+        False  # a condition or a duplicate task has prevented the commit, and the program has not looked at the outcome
+    )
 
     if not TYPE_CHECKING:  # a type checker would then accept any attribute
 
@@ -344,12 +346,13 @@ class Transaction(Change):
 
     def __del__(self) -> None:
         if self._is_lost:
-            log.warning("a transaction did not commit because of a duplicate task; check `succeeded`", tasks=self.ids)
+            cause = "a duplicate task" if self.duplicates else "a failed condition"
+            log.warning(f"a transaction did not commit because of {cause}; check `succeeded`", tasks=self.ids)
 
     async def _commit(self, client: Client) -> None:
         if not self.tasks:
             self.result = await client.txn(self._conditions(), self.operations)
-            self.succeeded = self.result.succeeded
+            self.succeeded, self._is_lost = self.result.succeeded, not self.result.succeeded
             return
         submitted = await client.tasks.submit(self.tasks, self.request())
         self.ids, self.result = submitted.ids, submitted.txn
@@ -360,7 +363,7 @@ class Transaction(Change):
         # A program that has chosen the ids of its tasks has asked for a repeat not to write again.
         has_signal = any(isinstance(one, SignalRequest) for one in self.operations)
         is_dropped = bool(self.duplicates and self.operations) and not self.succeeded
-        self._is_lost = is_dropped and (has_signal or not submitted.repeated)
+        self._is_lost = (is_dropped and (has_signal or not submitted.repeated)) or not (self.succeeded or self.ids)
 
 
 class Attempt(Change):

@@ -56,9 +56,8 @@ callers = [threading.Thread(target=lambda: passed.append(is_allowed("many", 5, 3
 [caller.start() for caller in callers]
 [caller.join() for caller in callers]
 assert sorted(passed) == [False] * 15 + [True] * 5
-is_allowed("short", 1, 0.001)
-is_allowed("short", 1, 0.001)
-assert client.get("limits/short/", prefix=True).count == 1
+assert is_allowed("short", 1, 0.001)
+wait(lambda: is_allowed("short", 1, 0.001))
 """,
     "A barrier": """
 import threading

@@ -32,8 +32,8 @@ _OK: Final = grpc.StatusCode.OK
 
 
 def with_header(method: Method[Q, R], header: tuple[str, str]) -> Method[Q, R]:
-    def call(request: Q, /, *, timeout: float, metadata: Headers) -> Awaitable[R]:
-        return method(request, timeout=timeout, metadata=[header, *(metadata or ())])
+    def call(request: Q, /, *, metadata: Headers, **options: Any) -> Awaitable[R]:
+        return method(request, metadata=[header, *(metadata or ())], **options)
 
     return call
 

@@ -18,8 +18,9 @@ from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, final
 
 from kvstore.client.calls import BREAKS_MAX, Calls, Stream
 from kvstore.client.calls.endpoints import Endpoint, wait_for_quota
-from kvstore.client.errors import QuotaExceeded, Unavailable, Unimplemented
+from kvstore.client.errors import QuotaExceeded, RevisionError, Unavailable, Unimplemented
 from kvstore.client.former_names import client_alias
+from kvstore.client.logs import warn
 from kvstore.client.types import Bytes, Change, KeyValue, key_range, to_bytes
 from kvstore.pb import history_pb2 as pb
 
@@ -112,6 +113,7 @@ class Past(Generic[T]):
     async def open(self) -> Any:
         """Open the stream and return its first message, which names the revisions being read."""
         self._stream = await self._calls.open(self._method, self._request, self._timeout)
+        warn(self._stream.message.warning)
         return self._stream.message
 
     async def __aiter__(self) -> AsyncIterator[T]:
@@ -253,6 +255,7 @@ class HistoryCalls:
                             raise Unimplemented(
                                 "the member runs an earlier version that does not support history filters"
                             )
+                        warn(message.warning)
                         for change in map(Change.of, message.changes):
                             if skip:
                                 skip -= 1
@@ -379,14 +382,20 @@ class HistoryCalls:
 
         size: the limit in bytes for compacted changes. With 0, changes are pruned as soon as they are compacted.
         age: the maximum age of a change.
-        prefixes: a shorter or longer maximum age by key prefix. The longest matching prefix applies.
+        prefixes: a shorter or longer maximum age by key prefix. The longest matching prefix applies. Omitting it
+            warns if the policy had prefixes; pass `{}` to remove them.
 
         Without arguments, everything is retained. Revisions that have not been compacted are never pruned.
         """
         seconds = None if age is None else round(age.total_seconds())
         budget = pb.HistoryBudget(bytes=size, age_seconds=seconds)
+        known = await self._calls.read(lambda e: e.history.Budget, pb.HistoryBudgetRequest(), timeout)
+        if prefixes is None and known.budget.prefixes and (size is not None or age is not None):
+            ages = [
+                f"{one.prefix.decode(errors='replace')}={one.age_seconds / 3600:g}h" for one in known.budget.prefixes
+            ]
+            warn(f"the new retention policy removes these ages of prefixes: {', '.join(ages)}")
         if prefixes:
-            known = await self._calls.read(lambda e: e.history.Budget, pb.HistoryBudgetRequest(), timeout)
             if not known.whole_revision:
                 raise Unimplemented("the member runs an earlier version that does not support retention by prefix")
             for prefix, own in prefixes.items():
@@ -457,9 +466,8 @@ class HistoryCalls:
         timeout: the seconds without a reachable member after which `Unavailable` is raised.
 
         After a failover, the stream resumes without gaps or duplicates. If the user's quota has no room for the
-        stream, the start raises `QuotaExceeded`, whereas a stream that resumes waits for room.
-
-        Messages that a topic's limit has dropped may be skipped without an error, unless you follow only that topic.
+        stream, the start raises `QuotaExceeded`, whereas a stream that resumes waits for room. Raises `RevisionError`
+        if changes were pruned, or if the cluster's revision has gone back. It warns if only a topic's limit has pruned.
         """
         first, end = key_range(key, range_end, prefix or not key, from_key)
         request = pb.FollowRequest(
@@ -478,9 +486,9 @@ class HistoryCalls:
 
 
 async def follow_lists(
-    calls: Calls, request: pb.FollowRequest, timeout: float
+    calls: Calls, request: pb.FollowRequest, timeout: float, seen: int = 0, report: Callable[[str], object] = warn
 ) -> AsyncGenerator[list[Change | CaughtUp], None]:
-    """Yield the items of `Client.follow`, in one list per response message."""
+    """Yield the items of `Client.follow`, in one list per response message. The cluster has reached revision `seen`."""
     last, caught_up = (0, 0), False
     now = asyncio.get_running_loop().time
     responded_at = -math.inf  # the time of the last response
@@ -501,6 +509,10 @@ async def follow_lists(
             async with aclosing(stream.messages(timeout)) as messages:
                 async for message in messages:
                     responded_at = now()
+                    if 0 < message.header.revision < seen:
+                        raise RevisionError(f"the cluster has gone back from revision {seen}, as after a restore")
+                    seen = max(seen, message.header.revision)
+                    report(message.warning)
                     new = [one for one in map(Change.of, message.changes) if (one.revision, one.sub) > last]
                     if new:
                         last = new[-1].revision, new[-1].sub

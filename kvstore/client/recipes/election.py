@@ -34,6 +34,7 @@ class Election(LockBase):
         self._client = client
 
     async def __aenter__(self) -> Self:
+        self._is_left = False
         if self._own_session:
             await self._session.__aenter__()
         return self
@@ -45,6 +46,7 @@ class Election(LockBase):
             await self.resign()
         if self._own_session:
             await self._session.__aexit__(kind, error, traceback)
+        self._is_left = True
 
     async def campaign(self, value: Bytes) -> None:
         """Wait, without a timeout, until this candidate is elected. Raises `SessionExpired` if the lease is lost."""

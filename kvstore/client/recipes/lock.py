@@ -15,9 +15,10 @@ from typing import Final, Self
 
 from kvstore.client.errors import ClientError
 from kvstore.client.kv import KeysAndLeases
+from kvstore.client.logs import warn
 from kvstore.client.recipes.lock_queue import Contender, LockBase
 from kvstore.client.recipes.session import Session
-from kvstore.client.types import Bytes, Header
+from kvstore.client.types import Bytes, Header, to_bytes
 
 LOCK_TTL: Final = 10  # seconds, as in etcdctl
 
@@ -25,8 +26,7 @@ LOCK_TTL: Final = 10  # seconds, as in etcdctl
 class Lock(LockBase):
     """A distributed lock, returned by `Client.lock`. Entering acquires it, without a timeout, and leaving releases it.
 
-    Entering raises `SessionExpired` if the session is lost while waiting. The session owns the lock, so two locks with
-    the same name and session do not exclude each other.
+    Entering raises `SessionExpired` if the session is lost while waiting. Each contender needs a session of its own.
     """
 
     def __init__(self, client: KeysAndLeases, name: Bytes, ttl: int = LOCK_TTL, session: Session | None = None) -> None:
@@ -34,7 +34,13 @@ class Lock(LockBase):
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
+        name, locks = to_bytes(self._name), self._session._locks
+        if name in locks:
+            warn(f"this session already uses the lock {name!r}, so both enter it; call `lock` with a new session")
+        self._is_left = False
         async with AsyncExitStack() as stack:
+            locks.append(name)
+            stack.callback(locks.remove, name)
             if self._own_session:
                 await stack.enter_async_context(self._session)
             contender = self._contender = Contender(self._session, self._name)
@@ -47,6 +53,7 @@ class Lock(LockBase):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self._stack.aclose()
+        self._is_left = True
 
     @property
     def header(self) -> Header:

@@ -16,6 +16,7 @@ from typing import Any
 from kvstore.client import txn
 from kvstore.client.errors import CLIENT_CLOSED, Compacted, SessionExpired
 from kvstore.client.kv import KeysAndLeases
+from kvstore.client.lease import BLOCK_ENDED
 from kvstore.client.recipes.session import Session
 from kvstore.client.types import Bytes, GetResult, Header, KeyValue, to_bytes
 
@@ -89,6 +90,7 @@ class LockBase(ABC):
         self._session = Session(client, ttl) if session is None else session
         self._name = name
         self._contender: Contender | None = None
+        self._is_left = False
 
     @property
     def key(self) -> bytes:
@@ -106,7 +108,9 @@ class LockBase(ABC):
         return self._session.is_lost
 
     async def lost(self) -> None:
-        """Wait until `is_lost` is True."""
+        """Wait until `is_lost` is True. Raises `RuntimeError` after the block, unless the lease was lost."""
+        if self._is_left and not self.is_lost:
+            raise RuntimeError(BLOCK_ENDED)
         await self._session.lost()
 
     @property

@@ -37,6 +37,7 @@ class Session:
         self._outlasts_outages = outlasts_outages
         self._kept: KeepAlive | None = None
         self._stack = AsyncExitStack()
+        self._locks: list[bytes] = []  # the names of the locks that are held or awaited with this session
 
     async def __aenter__(self) -> Self:
         self.lease = await self._grant()
@@ -78,13 +79,14 @@ class Session:
             raise SessionExpired(CLIENT_CLOSED)
 
     async def lost(self) -> None:
-        """Wait until `is_lost` is True. Work that relies on the session should then stop."""
+        """Wait until `is_lost` is True. Raises `RuntimeError` after the block, unless it was lost in it."""
         if self._kept is not None:
             await self._kept.lost()
 
     async def run(self, work: Awaitable[T]) -> T:
         """Return the result of `work`, or cancel it and raise `SessionExpired` as soon as the session is lost."""
-        task, lost = asyncio.ensure_future(work), asyncio.ensure_future(self.lost())
+        task = asyncio.ensure_future(work)
+        lost = asyncio.ensure_future(self.lost() if self._kept is None else self._kept._lost.wait())
         try:
             await asyncio.wait([task, lost], return_when=asyncio.FIRST_COMPLETED)
             if not task.done() or task.cancelled():

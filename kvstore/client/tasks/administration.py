@@ -6,6 +6,7 @@ from typing import Final
 from kvstore.client.commits import require_features
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import NotFound, PreconditionFailed
+from kvstore.client.logs import warn
 from kvstore.client.task_ids import is_chosen
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.records import QueueInfo, ScheduleInfo, SubscriptionInfo
@@ -190,7 +191,7 @@ class AdministrationCalls(TaskCallsBase):
 
         Raises `PreconditionFailed` if the request has `keep` set and the existing subscription reads other keys.
         """
-        await self._write(lambda e: e.tasks.SetSubscription, request, timeout)
+        warn((await self._write(lambda e: e.tasks.SetSubscription, request, timeout)).warning)
 
     async def delete_subscription(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a subscription with its backlog and dead letters. The messages stay in their topic.

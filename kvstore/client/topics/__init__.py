@@ -9,13 +9,20 @@ from typing import Final, cast
 from kvstore.client import tracing, txn
 from kvstore.client.calls import Calls
 from kvstore.client.durations import InvalidOption
-from kvstore.client.errors import InvalidRequest, NotFound, PermissionDenied, PreconditionFailed, Unimplemented
+from kvstore.client.errors import (
+    ClientError,
+    NotFound,
+    PermissionDenied,
+    PreconditionFailed,
+    TooManyOperations,
+    Unimplemented,
+)
 from kvstore.client.former_names import client_alias
 from kvstore.client.kv import KeysAndLeases
+from kvstore.client.logs import warn
 from kvstore.client.types import Bytes, TxnResult, to_bytes
 from kvstore.common import topics
 from kvstore.common.reserved import STREAM_KEYS, TOPIC_KEYS
-from kvstore.errors import TOO_MANY_OPS
 from kvstore.pb.keys_pb2 import TopicsRequest
 from kvstore.pb.rpc_pb2 import Compare, PutRequest
 
@@ -176,15 +183,13 @@ class TopicCalls:
                 raise InvalidOption(f"each event must be an argument that is str or bytes, not {type(event).__name__}")
         if expected is not None:
             _check_expected(expected)
-        append = partial(self._append, stream, events, expected, timeout)
+        append, version_key = partial(self._append, stream, events, expected, timeout), STREAM_KEYS + to_bytes(stream)
         try:
-            return await append(STREAM_KEYS + to_bytes(stream))
-        except (PermissionDenied, InvalidRequest) as error:
-            if isinstance(error, InvalidRequest) and error.message != TOO_MANY_OPS.message:
-                raise
-        # Retry without the key that stores the stream's version. Either the user may not access that key, or writing it
-        # exceeds --max-txn-ops.
-        return await append(None)
+            return await append(version_key)
+        except PermissionDenied:
+            last = await append(None)
+        warn(f"without readwrite on {STREAM_KEYS.decode()}STREAM, the numbers of a stream's deleted events are reused")
+        return last
 
     async def _append(
         self,
@@ -206,10 +211,19 @@ class TopicCalls:
                 return last
             when = [txn.version(_event_key(stream, last + 1)).equals(0)]
             puts = [txn.put(_event_key(stream, last + 1 + at), event) for at, event in enumerate(events)]
+            version = []
             if version_key is not None:
                 when.append(txn.mod_revision(version_key).equals(stored[0].mod_revision if stored else 0))
-                puts.append(txn.put(version_key, str(last + len(events))))
-            if (await self._kv.txn(when, puts, timeout=timeout)).succeeded:
+                version.append(txn.put(version_key, str(last + len(events))))
+            try:
+                done = await self._kv.txn(when, [*puts, *version], timeout=timeout)
+            except TooManyOperations:  # the events may still fit by themselves
+                if (done := await self._kv.txn(when, puts, timeout=timeout)).succeeded:
+                    try:
+                        await self._kv.txn(when[1:], version, timeout=timeout)
+                    except ClientError as error:  # raising would make the caller append the events again
+                        warn(f"the events were appended, but only the next append stores the stream's version: {error}")
+            if done.succeeded:
                 return last + len(events)
 
     async def _last_event(self, stream: str, timeout: float | None) -> int:

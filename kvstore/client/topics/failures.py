@@ -7,6 +7,7 @@ from kvstore.client.errors import RateLimited, SessionExpired, Unavailable
 from kvstore.client.tracebacks import stored_error
 from kvstore.common.task_rules import ERROR_LENGTH_MAX
 
+ALREADY_DONE: Final = "the message is already acknowledged, so `done` has not committed these operations and tasks"
 PRUNED: Final = "the message was pruned from the history, or erased"
 BLAMELESS: Final = (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit, Unavailable, SessionExpired, RateLimited)
 

@@ -92,7 +92,9 @@ async def follow_past_gaps(
         if found.from_revision > request.from_revision:
             request.from_revision, request.from_time = found.from_revision, 0
         try:
-            async with aclosing(follow_lists(calls, request, calls.timeout)) as lists:
+            # Pruning waits for a subscription, so a warning about it concerns topics that this one does not read.
+            items_of = follow_lists(calls, request, calls.timeout, request.from_revision - 1, lambda _: None)
+            async with aclosing(items_of) as lists:
                 async for items in lists:
                     if isinstance(last := items[-1], Change):
                         after = max(after, (last.revision, last.sub))

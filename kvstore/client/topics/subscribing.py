@@ -7,6 +7,7 @@ from kvstore.client.calls import Calls
 from kvstore.client.consumer import PREFETCH, Consumer, DeadLetter, dead_letters
 from kvstore.client.history import HistoryCalls, Time
 from kvstore.client.kv import KeysAndLeases
+from kvstore.client.logs import warn
 from kvstore.client.recipes.lock import LOCK_TTL
 from kvstore.client.subscription import Subscription
 from kvstore.client.tasks import TaskCalls
@@ -52,7 +53,7 @@ class SubscriptionCalls:
         on_gap: a function that is called, instead of raising `MessagesPruned`, if unread changes were pruned.
 
         The other arguments configure a new subscription. An existing one must read the same topic or keys, and takes
-        only the options that it does not have yet.
+        only the options that it does not have yet. An option that differs causes a warning.
 
         topic: a topic name or pattern, as for `consume`. `Message.of` converts a change to a message.
         key, range_end, prefix: the keys to read instead, as for `get`. Without a topic or keys, a new subscription
@@ -102,7 +103,8 @@ class SubscriptionCalls:
         ttl: the seconds after which the messages of an unreachable consumer are reassigned.
         on_gap: a function that is called, instead of raising `MessagesPruned`, if unread messages were pruned.
 
-        The other arguments configure a new subscription. An existing one must read the same topic or keys.
+        The other arguments configure a new subscription. An existing one must read the same topic or keys, and an
+        option that differs causes a warning.
 
         topic: a topic name, or a pattern in which `*` matches any text and `?` any character.
         key, range_end, prefix: the keys whose changes to read instead, as for `get`. Without a topic or keys, the
@@ -136,7 +138,7 @@ class SubscriptionCalls:
         """
         request = subscription_request(name, key, keep=False, **options)
         if ordered:
-            await self._calls.repeat(lambda e: e.tasks.SetOrderedSubscription, request, timeout)
+            warn((await self._calls.repeat(lambda e: e.tasks.SetOrderedSubscription, request, timeout)).warning)
         else:
             await self.tasks.set_subscription(request, timeout=timeout)
 

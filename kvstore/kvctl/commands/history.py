@@ -316,11 +316,10 @@ async def _report_other_ttls(client: "Client", prefix: bytes, past: dict[str, An
     async def read_ttls(**to: Any) -> dict[tuple[bytes, int], float]:
         # Revision 1 is the empty store, so this diff lists every key with its TTL.
         found = await client.diff(prefix, prefix=True, from_revision=1, **to, limit=KEYS_MAX)
-        return {
-            (one.key, hash(one.after.value)): one.after_ttl
-            async for one in found
-            if one.after and one.after_ttl is not None
-        }
+        kvs = [(one.after, one.after_ttl) async for one in found]
+        if found.items.more:
+            say(f"Only the TTLs of the first {KEYS_MAX} keys of revision {found.to_revision} were compared")
+        return {(kv.key, hash(kv.value)): ttl for kv, ttl in kvs if kv and ttl is not None}
 
     then, now = await read_ttls(**past), await read_ttls(to_revision=revision)
     if others := [(same[0], ttl, now[same]) for same, ttl in then.items() if now.get(same, ttl) != ttl]:
@@ -412,7 +411,7 @@ async def history_retention(
     if unread_size:
         await session.client.set_unread_retention(parse_size(unread_size, "--unread-size"))
     if size or age or prefix or none:
-        found = await session.client.set_history_retention(*limits, prefixes=prefixes)
+        found = await session.client.set_history_retention(*limits, prefixes=prefixes or None)
     else:
         found = await session.client.history_retention()
     _write_retention(session, found)

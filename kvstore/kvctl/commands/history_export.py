@@ -17,7 +17,7 @@ from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import Key, Only, User, iso_time, kind, point, range_of, when
 from kvstore.kvctl.commands.export import replacing
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import escaped, write
+from kvstore.kvctl.formats import escaped, say, write
 from kvstore.kvctl.printers import change_json
 from kvstore.kvctl.session import Session
 
@@ -53,7 +53,7 @@ async def history_export(
     make = WRITERS.get(file.suffix)
     if make is None:
         raise usage(f"history export: the file extension must be one of {', '.join(WRITERS)}, not {file.suffix!r}")
-    count = 0
+    count = erased = 0
     changes = session.client.history(
         **range_of("history export", key, prefix=prefix),
         **point("from_", from_),
@@ -64,7 +64,9 @@ async def history_export(
     with replacing(str(file)) as out, make(out) as add:
         async for change in changes:
             add(change)
-            count += 1
+            count, erased = count + 1, erased + change.event.kv.erased
+    if erased:
+        say(f"Values that are empty because they were erased: {erased}")
     write(f"exported {count} changes to {file}")
 
 

@@ -9,6 +9,7 @@ import hashlib
 import os
 import sqlite3
 import tempfile
+import warnings
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -22,7 +23,7 @@ from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.kvctl.changes import point, revision_text, when
 from kvstore.kvctl.endpoints import Cluster, query_each, raise_failures, targets
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import quote
+from kvstore.kvctl.formats import quote, say
 from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
@@ -80,6 +81,7 @@ class Replica:
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
         self.changes = 0
+        self.has_erased = False
 
     async def rebuild(self, client: "Client", revision: int) -> None:
         """Rebuild the keys as of `revision`. Raises Failure if a change does not follow from the previous ones."""
@@ -101,13 +103,17 @@ class Replica:
 
         self._database.execute("BEGIN")
         for start in sorted({first, whole}):
-            async for kv in await client.state_at(b"" if start == first else TOPIC_KEYS, prefix=True, revision=start):
+            with warnings.catch_warnings(action="ignore", category=UserWarning):  # topics are read at `whole`
+                kvs = await client.state_at(b"" if start == first else TOPIC_KEYS, prefix=True, revision=start)
+            async for kv in kvs:
                 if start_of(kv.key) == start:
+                    self.has_erased |= kv.erased
                     self._database.execute("INSERT INTO keys VALUES (?, ?, ?, ?, ?, ?)", row_of(kv))
         self._database.execute("COMMIT")
         if first < revision:
             changes = client.history(from_revision=first + 1, to_revision=revision)
-            await self.replay(one async for one in changes if one.revision > start_of(one.event.kv.key))
+            with warnings.catch_warnings(action="ignore", category=UserWarning):  # pruned messages are not needed
+                await self.replay(one async for one in changes if one.revision > start_of(one.event.kv.key))
 
     async def replay(self, changes: AsyncIterator[Change]) -> None:
         """Apply `changes`, which must cover all keys. Raises Failure if a change does not follow from earlier ones."""
@@ -121,6 +127,7 @@ class Replica:
 
     def _write(self, batch: list[Change]) -> None:
         self.changes += len(batch)
+        self.has_erased |= any(change.event.kv.erased for change in batch)
         now: dict[bytes, Row | None] = {}
         for change in batch:
             kv = change.event.kv
@@ -190,6 +197,8 @@ async def history_replay(
     with new_replica(file) as replica:
         await replica.rebuild(session.client, past.revision)
         await replica.add_ttls(session.client, past.revision)
+        if replica.has_erased:
+            say("Some past values were erased, and are empty in the file if their keys had them at that point")
         digest = replica.digest()
     session.show(
         {"revision": past.revision, "changes": replica.changes, "keys": digest.count, "sha256": str(digest)},

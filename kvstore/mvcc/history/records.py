@@ -22,6 +22,7 @@ from kvstore.mvcc.store import EngineReader, MvccStore
 from kvstore.pb.command_pb2 import EntryRecord, Origin
 
 _NO_ORIGIN: Final = Origin()
+_PRUNED: Final = "the limit of a topic or the retention policy has pruned the history of some of these keys"
 
 
 @final
@@ -124,6 +125,12 @@ def check_known(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | 
     first = first_known(reader)
     if revision < min(first, reader.compact_revision):
         raise _before_file(first, f"revision {revision} is older")
+
+
+def pruned_warning(reader: EngineReader, revision: int, parts: Sequence[tuple[bytes, bytes | None]]) -> str:
+    """Return a warning if some keys of these ranges are pruned at `revision`, or "". 0 and 1 mean what is left."""
+    first = max([reader.pruned.highest(*part) for part in parts], default=0)
+    return f"changes before revision {first} may be missing: {_PRUNED}" if 1 < revision < first else ""
 
 
 def pruned_error(reader: EngineReader, what: str, first: int = 0) -> KvError:

@@ -47,10 +47,13 @@ class RangeChunk:
     more: bool = False
 
 
-async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) -> AsyncGenerator[RangeChunk, None]:
+async def range_stream(
+    store: MvccStore, request: RangeRequest, bytes_max: int, skips_expired: bool = False
+) -> AsyncGenerator[RangeChunk, None]:
     """Yield a range in chunks. Call `check_range_stream` first. Raises KvError.
 
     bytes_max: the size of a chunk. A single KeyValue that is larger is a chunk by itself.
+    skips_expired: leave out expired keys even though the request names a revision.
     """
     # Sorting needs the whole range at once. (etcd 3.7 sorts each chunk by itself, and sends some keys twice.)
     if request.count_only or not request.range_end or request.sort_target != RangeRequest.KEY:
@@ -68,7 +71,7 @@ async def range_stream(store: MvccStore, request: RangeRequest, bytes_max: int) 
         with store.view() as view:
             check_revision(view, revision)
             source = source_of(view, low, high, revision)
-            if request.revision <= 0 and view.count_expired(low, high) != 0:
+            if (skips_expired or request.revision <= 0) and view.count_expired(low, high) != 0:
                 source = Unexpired(source, view)
             wanted = min(keys, request.limit - sent) if request.limit > 0 else keys
             kvs, fitted = await _read(view, source, wanted, bytes_max, request.keys_only)

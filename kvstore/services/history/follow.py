@@ -12,6 +12,7 @@ from kvstore.common.key_ranges import range_bounds
 from kvstore.common.memory_budget import Backlog, ResponseBudget
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.history.changes import Bounds, read_history
+from kvstore.mvcc.history.records import pruned_warning
 from kvstore.mvcc.watch import WatchHub
 from kvstore.pb.history_pb2 import FollowRequest, FollowResponse, ReadHistoryRequest
 from kvstore.pb.rpc_pb2 import WatchCreateRequest, WatchResponse
@@ -72,13 +73,14 @@ async def _changes(
         kind=request.kind,
     )
     waiting = FollowResponse()
+    warning = pruned_warning(hub.store, first, parts or [range_bounds(request.key, request.range_end)])
     async with aclosing(read_history(hub.store, wanted, parts)) as lists:
         async for changes in lists:
             if waiting.changes:
                 yield waiting
             # More changes of the last revision may follow, so report progress only up to the revision before it.
-            waiting = FollowResponse(changes=changes, revision=changes[-1].event.kv.mod_revision - 1)
-    waiting.revision = last
+            waiting = FollowResponse(changes=changes, revision=changes[-1].event.kv.mod_revision - 1, warning=warning)
+    waiting.revision, waiting.warning = last, warning
     yield waiting
 
 

@@ -19,7 +19,7 @@ from kvstore.mvcc.encoding import without_value
 from kvstore.mvcc.history.changes import Bounds, read_history
 from kvstore.mvcc.history.digest import digest
 from kvstore.mvcc.history.erasing import preview, read_erasure
-from kvstore.mvcc.history.records import check_known, first_known, revision_at, revision_since, time_of
+from kvstore.mvcc.history.records import check_known, first_known, pruned_warning, revision_at, revision_since, time_of
 from kvstore.mvcc.history.state import differences, state_at
 from kvstore.mvcc.history.ttl_records import ttl_at
 from kvstore.mvcc.reads.meter import metered
@@ -101,9 +101,13 @@ class HistoryService(HistoryServicer):
         if request.from_time:
             request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
         request.to_revision = last
+        first = max(request.from_revision, 0 if request.backwards else request.after.revision)
+        answer, changes = partial(pb.ReadHistoryResponse, header=header, last_revision=last), None
         async with aclosing(with_heartbeats(read_history(store, request, parts))) as lists:
             async for changes in lists:
-                yield pb.ReadHistoryResponse(header=header, changes=changes or (), last_revision=last)
+                yield answer(changes=changes or (), warning=pruned_warning(store, first, parts))
+        if not changes and (warning := pruned_warning(store, first, parts)):
+            yield answer(warning=warning)
 
     @_of_readable_keys
     async def StateAt(self, request: pb.StateAtRequest, parts: list[Bounds]) -> AsyncIterator[pb.StateAtResponse]:
@@ -116,7 +120,7 @@ class HistoryService(HistoryServicer):
             time=time_of(store, revision),
         )
         found = metered(_chained(partial(state_at, store), parts, revision), store.responses, len)
-        yield answer()
+        yield answer(warning=pruned_warning(store, revision, parts))
         async with aclosing(limited(found, request.limit)) as pages:
             async for kvs, more in pages:
                 shown = map(without_value, kvs) if request.keys_only else kvs
@@ -148,7 +152,7 @@ class HistoryService(HistoryServicer):
             )
 
         found = _chained(partial(differences, store), parts, min(old, new), max(old, new))
-        yield answer()
+        yield answer(warning=pruned_warning(store, old, parts) or pruned_warning(store, new, parts))
         async with aclosing(limited(found, request.limit)) as pages:
             async for pairs, more in pages:
                 sides = pairs if old <= new else [(after, before) for before, after in pairs]

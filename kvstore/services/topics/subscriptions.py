@@ -7,11 +7,18 @@ from typing import Any, Final, final
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import ERROR_LENGTH_MAX, NAME_BYTES_MAX, message_prefixes
+from kvstore.common.task_rules import (
+    BACKOFF_MAX_MS,
+    BACKOFF_MS,
+    ERROR_LENGTH_MAX,
+    NAME_BYTES_MAX,
+    RETRIES,
+    message_prefixes,
+)
 from kvstore.common.topics import foreign_syntax, pattern_prefix
 from kvstore.errors import FUTURE_REVISION, NO_SPACE, KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.history.records import pruned_error, revision_since
+from kvstore.mvcc.history.records import pruned_error, pruned_warning, revision_since
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.mvcc.watch import EMPTY_RANGE
 from kvstore.pb import tasks_pb2 as pb
@@ -29,7 +36,7 @@ from kvstore.services.topics import dispatch
 from kvstore.services.topics.lag import LagMeter
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
-from kvstore.state.tasks.consumer_groups import NO_SUBSCRIPTION, OPTIONS, updated
+from kvstore.state.tasks.consumer_groups import NO_SUBSCRIPTION, OPTIONS, has_start, keys_of, updated
 from kvstore.state.tasks.permissions import refuse, refuse_change, refuse_queue, refuse_work_isolated
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
@@ -46,6 +53,9 @@ CLEARING_POLL_SECONDS: Final = 0.05
 CLEARING_POLLS: Final = 40  # maximum number of polls while waiting for old messages to be removed
 
 _ORDERED: Final = "ordered subscriptions"
+_DEFAULTS: Final = Subscription(
+    retries=RETRIES, backoff_ms=BACKOFF_MS, backoff_max_ms=BACKOFF_MAX_MS
+).SerializeToString()
 # The fields that a client may set
 _GIVEN: Final = frozenset(("name", "key", "range_end", "pattern", "kind", "is_ordered", *OPTIONS))
 
@@ -107,9 +117,31 @@ class SubscriptionService:
                 self._complete_for_older_members(request)
         command = TaskCommand(set_subscription=request)
         check_early(server.store, server.tasks.ledger, command, self._tasks.identify(call))
+        warning = pb.TaskSetSubscriptionResponse(warning=self._warning(request)).SerializeToString()
         [result] = await self._propose(call, command)
         await self._wait_cleared(wanted.name)
-        call.reply(server.header(result.revision) + result.body + (self._pause_of(wanted.name) if result.body else b""))
+        pause = self._pause_of(wanted.name) if result.body else b""
+        call.reply(server.header(result.revision) + result.body + pause + warning)
+
+    def _warning(self, request: pb.TaskSetSubscriptionRequest) -> str:
+        """Return how the effect of a request differs from what its caller may expect, or ""."""
+        wanted, known = request.subscription, self._known(request.subscription.name)
+        source = updated(known, wanted)
+        if known is not None and request.keep:
+            # An ordered subscription takes the options that it does not have yet.
+            given = [one for one in OPTIONS if known.HasField(one) or not known.is_ordered]
+            old, new = [Subscription.FromString(_DEFAULTS + one.SerializeToString()) for one in (known, source)]
+            others = [one.removesuffix("_ms") for one in given if getattr(old, one) != getattr(new, one)]
+            return (
+                f"the subscription {known.name} keeps its own {', '.join(others)}; set it to change that"
+                if others
+                else ""
+            )
+        if known is not None and not (has_start(request) or known.is_ordered or keys_of(source) == keys_of(known)):
+            return f"{known.name} reads its new topic or keys only from where it has read to; seek to choose the point"
+        if known is not None and has_start(request) and not self._has_level:
+            return f"below feature level 2, the messages that {known.name} has queued stay, and may arrive twice"
+        return pruned_warning(self._server.store, request.from_revision, [range_bounds(source.key, source.range_end)])
 
     async def _require_ordered(self, call: Call, name: str) -> None:
         who = self._tasks.identify(call)

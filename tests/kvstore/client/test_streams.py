@@ -54,6 +54,7 @@ async def test_publish_conflict_reports_the_expected_and_actual_versions(client:
     assert await conflict(client.publish("orders", "y", key="ann", expected=4, id=id_)) == (4, 1)
 
 
+@pytest.mark.filterwarnings("ignore:without readwrite")
 async def test_append_needs_permissions_only_on_the_streams_prefix() -> None:
     with Member() as member:
         async with Client(member.address) as anybody:

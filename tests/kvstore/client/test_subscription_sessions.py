@@ -171,6 +171,7 @@ async def test_an_ordered_subscription_can_be_paused(client: Client) -> None:
         await client.tasks.set_queue(QUEUE, rate=1)
 
 
+@pytest.mark.filterwarnings("ignore:the subscription view keeps")
 async def test_subscription_can_be_reset_to_unlimited_retries_and_zero_backoff(client: Client) -> None:
     await client.set_subscription("view", topic="orders", ordered=True, retries=0, backoff=60)
     await client.set_subscription("view", retries=math.inf, backoff=0)

@@ -154,6 +154,7 @@ async def test_group_on_ordinary_keys_starts_at_the_requested_revision(client: C
         await client.consume("a/b", topic="orders").__aenter__()
 
 
+@pytest.mark.filterwarnings("ignore:the message is already")
 async def test_done_commits_its_writes_atomically_with_the_acknowledgement(client: Client) -> None:
     await client.publish("orders", "a cat")
     async with client.consume("stock", topic="orders") as messages:

@@ -5,6 +5,7 @@ import secrets
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.client import Client, errors, txn
 from kvstore.common import room
@@ -148,7 +149,9 @@ async def test_an_erased_message_is_not_delivered(tmp_path: Path) -> None:
         async with client.consume("group", topic="mail") as messages:
             assert (await anext(aiter(messages))).value == b"second"
         async with client.subscribe("ordered", "kvstore/topics/mail/", prefix=True) as changes:
-            assert (await anext(aiter(changes))).event.kv.value == b"second"
+            with capture_logs() as logs:
+                assert (await anext(aiter(changes))).event.kv.value == b"second"
+        assert [one["subscription"] for one in logs if "were erased" in one["event"]] == ["ordered"]
 
 
 async def test_invalid_requests_erase_nothing(tmp_path: Path) -> None:

@@ -34,6 +34,7 @@ async def member(level_0, tmp_path):
 
 
 @pytest.mark.parametrize("feature", NEEDS)
+@pytest.mark.filterwarnings("ignore:keep_ttl found")
 async def test_a_denied_request_leaves_the_level_and_a_permitted_one_raises_it(member, feature):
     async with Client(member.url, user="a", password="pw") as client:
         await client.tasks.submit([Task(queue="a")])

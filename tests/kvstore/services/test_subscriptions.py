@@ -131,6 +131,7 @@ async def test_very_long_keys_and_messages_are_delivered(member: RunningMember) 
         assert {len(value) for value in await read(client, "all", 10)} == {4, 1_500_000}
 
 
+@pytest.mark.filterwarnings("ignore:changes before")
 async def test_pruned_messages_are_skipped_and_reported_as_a_gap(member: RunningMember) -> None:
     async with Client(member.url) as client:
         for number in range(8):

@@ -107,6 +107,7 @@ async def test_topic_limit_does_not_drop_messages_of_other_topics(
 
 
 @both_kinds
+@pytest.mark.filterwarnings("ignore:changes before")
 async def test_readers_of_a_wider_range_miss_only_the_dropped_messages(
     member: RunningMember, client: Client, limiter: TopicLimiter, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,6 +211,7 @@ async def test_pruning_many_topics_reads_the_history_once(
     assert events.call_count < 3 * revisions  # measuring the history's size also reads the events
 
 
+@pytest.mark.filterwarnings("ignore:changes before")
 async def test_replay_tolerates_dropped_topic_messages_but_detects_other_missing_changes(
     member: RunningMember, client: Client, limiter: TopicLimiter, tmp_path: Path
 ) -> None:

@@ -276,6 +276,7 @@ async def test_idle_subscriptions_are_not_rewritten_at_every_pruning(member: Run
 
 
 @pytest.mark.usefixtures("level_0")
+@pytest.mark.filterwarnings("ignore:changes before")
 async def test_unread_messages_are_kept_and_gaps_are_exact_below_feature_level_2(tmp_path: Path) -> None:
     """No entry records the check for unread messages, because older members would exit on applying it."""
     async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:

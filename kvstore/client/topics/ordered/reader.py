@@ -10,6 +10,7 @@ from typing import final
 from kvstore.client.calls import Calls
 from kvstore.client.errors import MessagesPruned
 from kvstore.client.history import CaughtUp
+from kvstore.client.logs import Logger
 from kvstore.client.topics.gaps import follow_past_gaps
 from kvstore.client.types import Change
 from kvstore.common.offsets import END_OF_REVISION, Offset
@@ -17,6 +18,8 @@ from kvstore.common.reserved import SUBSCRIPTION_KEYS
 from kvstore.common.topics import is_reclaim, split_key
 from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.tasks_pb2 import TaskSetSubscriptionRequest
+
+log = Logger(__name__)
 
 
 @final
@@ -86,7 +89,6 @@ class ChangeReader:
         commits.
         """
         changes = [one for one in items if type(one) is Change and not one.event.kv.key.startswith(SUBSCRIPTION_KEYS)]
-        changes = [one for one in changes if not one.event.kv.erased]
         if changes and changes[0].revision <= self._last[0]:
             changes = [one for one in changes if (one.revision, one.sub) > self._last]
         if self._reads_topics:
@@ -94,7 +96,9 @@ class ChangeReader:
         if self._pattern is not None:
             topics = [(one, split_key(one.event.kv.key)) for one in changes]
             changes = [one for one, found in topics if found is not None and self._pattern.fullmatch(found[0])]
-        return changes
+        if erased := [one.revision for one in changes if one.event.kv.erased]:
+            log.warning("skipped changes whose values were erased", subscription=self._name, revisions=erased)
+        return [one for one in changes if not one.event.kv.erased] if erased else changes
 
 
 def _is_reclaimed(change: Change) -> bool:

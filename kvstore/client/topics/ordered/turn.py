@@ -26,9 +26,11 @@ from kvstore.client.errors import (
     Unavailable,
     WatchCanceled,
 )
+from kvstore.client.logs import warn
 from kvstore.client.recipes.lock_queue import Contender, first, wait_deleted
 from kvstore.client.task_ids import warn_if_reused
 from kvstore.client.tasks import TaskCalls
+from kvstore.client.topics.failures import ALREADY_DONE
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.common.offsets import Offset, decode_offset, encode_offset, offset_key
 from kvstore.errors import QUOTA_EXCEEDED
@@ -59,6 +61,7 @@ class Turn:
         self._stored: bytes | None = None  # the value of the offset's key
         # The offset of the last commit sent. That commit may or may not have been applied.
         self._unsure: Offset | None = None
+        self._work: object = None  # the offset, operations and tasks of the last commit sent
         self._is_expired = False  # the lock was lost because the lease expired
         self._has_successor = False
         self._committing = asyncio.Lock()  # serializes commits, since each one compares the previous offset
@@ -221,6 +224,11 @@ class Turn:
         async with self._committing:
             if offset < self.offset and (operations or tasks):
                 raise ValueError(f"subscription offset has already advanced past the change at revision {offset[0]}")
+            work = (offset, [*operations, *tasks])
+            if offset > self.offset:
+                self._work = work
+            elif work[1] and work != self._work:
+                warn(ALREADY_DONE)
             while self.offset < offset:
                 self._unsure = offset
                 try:

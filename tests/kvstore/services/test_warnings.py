@@ -1,0 +1,210 @@
+"""A call that may lose, skip or repeat something says so, and its correct use causes no warning."""
+
+import asyncio
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from structlog.testing import capture_logs
+
+from kvstore.client import CaughtUp, Client, SyncClient, errors, txn
+from kvstore.client.history import follow_lists
+from kvstore.kvctl.session import run_reporting
+from kvstore.pb.history_pb2 import FollowRequest
+from kvstore.server.maintenance.topic_limits import TopicLimiter
+from kvstore.tasks import App
+from tests.kvstore.services import test_topic_limits
+from tests.kvstore.services.member import RunningMember
+from tests.kvstore.services.test_topic_limits import ORDERS
+from tests.kvstore.services.test_unread_messages import both_kinds, prune, publish, read
+
+pytestmark = pytest.mark.filterwarnings("error::UserWarning", "error::pytest.PytestUnraisableExceptionWarning")
+member, client, limiter = test_topic_limits.member, test_topic_limits.client, test_topic_limits.limiter
+
+
+async def test_a_lease_ttl_that_is_too_long_is_an_invalid_request(client: Client) -> None:
+    with pytest.raises(errors.InvalidRequest):
+        await client.lease_grant(60 * 10**9)
+
+
+async def test_waiting_for_a_loss_after_the_block_raises(member: RunningMember, client: Client) -> None:
+    async with client.session() as session:
+        kept = client.lease_keep_alive(session.lease)
+        for held in (client.lock("a"), client.lock("a", session=session), client.election("a", session=session), kept):
+            async with held:
+                pass
+            assert not held.is_lost
+            with pytest.raises(RuntimeError, match="block has ended"):
+                await held.lost()
+    with pytest.raises(RuntimeError, match="block has ended"):
+        await session.lost()
+
+    def blocking() -> None:
+        with SyncClient(member.url) as store:
+            with store.lock("a") as lock:
+                pass
+            assert not lock.lost(timeout=0)
+            with pytest.raises(RuntimeError, match="block has ended"):
+                lock.lost()
+
+    await asyncio.to_thread(blocking)
+
+
+async def test_two_locks_of_one_name_and_session_warn(client: Client) -> None:
+    async with client.session() as session:
+        async with client.lock("a", session=session), client.lock("b", session=session):
+            with pytest.raises(UserWarning, match="already uses the lock"):
+                await client.lock("a", session=session).__aenter__()
+        async with client.lock("a", session=session):
+            pass
+
+
+async def test_an_expired_key_is_not_streamed_and_keep_ttl_warns_of_it(member: RunningMember, client: Client) -> None:
+    await client.put("a/1", ttl=1)
+    await client.put("a/1", keep_ttl=True)
+    revision = (await client.put("a/2")).header.revision
+    member.server.clock += 100
+    await client.lease_grant(60)  # this moves the log's time on, and deletes no expired key
+    assert [kv.key async for kv in client.get_stream("a/", prefix=True)] == [b"a/2"]
+    assert [kv.key async for kv in client.get_stream("a/1")] == []
+    assert len([kv async for kv in client.get_stream("a/", prefix=True, revision=revision)]) == 2
+    with pytest.warns(UserWarning, match="without a TTL") as caught:
+        await client.put("a/1", keep_ttl=True)
+    assert caught[0].filename == __file__
+
+
+async def test_wider_readers_are_warned_of_dropped_messages(
+    member: RunningMember, client: Client, limiter: TopicLimiter
+) -> None:
+    await client.set_topic_limits("orders", max_messages=1)
+    await client.put("config")
+    await publish(client, range(4))
+    await limiter.enforce()
+    last = await prune(member, client)
+
+    async def history(revision: int) -> None:
+        [one async for one in client.history(from_revision=revision, to_revision=revision)]
+
+    async def follow(revision: int) -> None:
+        async for one in client.follow(from_revision=revision):
+            if isinstance(one, CaughtUp):
+                return
+
+    async def state(revision: int) -> None:
+        [one async for one in await client.state_at(revision=revision)]
+
+    async def diff(revision: int) -> None:
+        [one async for one in await client.diff(from_revision=revision or 1)]
+
+    async def seek(revision: int) -> None:
+        await client.set_subscription("all", topic="*", from_revision=revision)
+
+    for query in (history, follow, state, diff, seek):
+        await query(0)
+        await query(last)
+        with pytest.warns(UserWarning, match="may be missing"):
+            await query(3)
+    assert [one async for one in client.history("config", from_revision=2)]
+
+
+async def test_follow_raises_if_the_revision_has_gone_back(client: Client) -> None:
+    with pytest.raises(errors.RevisionError, match="gone back from revision 9"):
+        await anext(follow_lists(client._calls, FollowRequest(key=b"a", from_revision=10), 5, seen=9))
+
+
+@both_kinds
+async def test_an_option_that_the_subscription_does_not_take_warns(client: Client, kind: str) -> None:
+    await read(client, kind, 0, retries=5, only_new=True)
+    await read(client, kind, 0, retries=5, backoff=1, only_new=True)
+    with pytest.warns(UserWarning, match="keeps its own retries;"):
+        await read(client, kind, 0, retries=7)
+
+
+async def test_a_new_topic_for_a_group_without_a_seek_warns(client: Client) -> None:
+    await client.set_subscription("mail", topic="a")
+    await client.set_subscription("mail", topic="a", retries=1)
+    await client.set_subscription("mail", topic="b", only_new=True)
+    with pytest.warns(UserWarning, match="seek to choose"):
+        await client.set_subscription("mail", topic="c")
+
+
+@both_kinds
+async def test_a_second_done_with_other_writes_warns(client: Client, kind: str) -> None:
+    await publish(client, range(1))
+    async with getattr(client, kind)("mail", topic="orders") as messages:
+        message = await anext(aiter(messages))
+        for operations in ([txn.put("a")], [txn.put("a")], []):
+            assert await messages.done(message, operations)
+        with pytest.warns(UserWarning, match="already acknowledged"):
+            await messages.done(message, [txn.put("b")])
+
+
+async def test_a_transaction_whose_failure_nobody_reads_warns(member: RunningMember, client: Client) -> None:
+    app = App(member.url)
+
+    async def conflicting() -> Any:
+        async with app.transaction() as change:
+            change.put("a", await change.aget("a") or "1")
+            await client.put("a")
+        return change
+
+    with capture_logs() as logs:
+        assert not (await conflicting()).succeeded
+        assert not logs
+        await conflicting()
+    assert ["failed condition" in one["event"] for one in logs] == [True]
+    await app.client.close()
+
+
+async def test_a_full_append_keeps_the_version_of_its_stream(client: Client) -> None:
+    for version in (128, 256):
+        assert await client.append("s", *["event"] * 128) == version
+        await client.delete("s/", prefix=True)
+
+
+async def test_an_append_without_access_to_the_version_warns(member: RunningMember, client: Client) -> None:
+    for user in ("root", "ann"):
+        await client.auth.user_add(user, "secret")
+        await client.auth.role_add(user)
+        await client.auth.user_grant_role(user, user)
+    await client.auth.role_grant_permission("ann", "readwrite", "s/", prefix=True)
+    await client.auth.enable()
+    async with Client(member.url, user="ann", password="secret") as ann:
+        with pytest.warns(UserWarning, match="are reused"):
+            assert await ann.append("s", "event") == 1
+
+
+async def test_kvctl_prints_that_a_policy_removes_the_ages_of_prefixes(
+    member: RunningMember, client: Client, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def replace(session: Any) -> None:
+        await session.client.set_history_retention(size=10**9)
+
+    await client.set_history_retention(prefixes={"audit/": timedelta(days=2)})
+    for expected in ("warning: the new retention policy removes these ages of prefixes: audit/=48h\n", ""):
+        assert await asyncio.to_thread(run_reporting, replace, "", {"endpoints": member.url}, {}) == 0
+        assert capsys.readouterr().err == expected
+
+
+@both_kinds
+async def test_a_full_topic_frees_the_keys_of_acknowledged_messages(
+    member: RunningMember, client: Client, limiter: TopicLimiter, kind: str
+) -> None:
+    member.server.config.auto_compaction_at_quota = True
+    await client.set_prefix_quota(ORDERS, max_keys=4)
+
+    async def keys_after(*, is_refused: bool) -> int:
+        if is_refused:
+            with pytest.raises(errors.QuotaExceeded):
+                await client.publish("orders", "4", key="4")
+        await limiter.free_full_topics()
+        return (await client.get(ORDERS, prefix=True)).count
+
+    for number in range(4):
+        await client.publish("orders", str(number), key=str(number))
+    assert await keys_after(is_refused=True) == 4, "no subscription has read them"
+    await read(client, kind, 3)
+    assert await keys_after(is_refused=False) == 4
+    assert await keys_after(is_refused=True) in (1, 2)
+    await client.publish("orders", "4", key="4")
+    assert sorted(await read(client, kind, 2)) == [3, 4]
