@@ -278,7 +278,7 @@ def _options_of_environment() -> dict[str, str]:
 
 def _classified(error: Exception, text: str, details: str, permission: str) -> BucketError:  # noqa: PLR0911
     """Classify an error by its text, since obstore has few exception classes."""
-    if found := re.search(r"InvalidCertificate\(\s*(\w+)", details):
+    if found := re.search(r"InvalidCertificate\(\s*(?:Other\w*\(\s*)*(\w+)", details):
         advice = "; set AWS_CA_BUNDLE to the file of its CA" * (found[1] == "UnknownIssuer")
         return Transient(f"{text}; the store's certificate was rejected ({found[1]}){advice}")
     if found := re.search(r'failed to parse "(.*)" as|Invalid encryption type: (.*?)\. ', text):
