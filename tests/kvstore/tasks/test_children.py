@@ -57,3 +57,12 @@ async def test_child_process_is_replaced_if_it_dies_or_reaches_a_limit(
         assert large != busy
         await until((tmp_path / str(busy)).exists, "the end of the process hook")
         await until((tmp_path / str(large)).exists, "the end of the process hook")
+
+
+async def test_child_warns_of_a_hook_that_is_not_registered_on_import(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(app.hooks, "task", [*app.hooks.task, lambda *_: None])
+    async with working(app):
+        await child_pid()
+    assert "not registered on import" in capfd.readouterr().err
