@@ -333,9 +333,7 @@ class Transaction(Change):
     # The ids (from `submit`) of tasks skipped because their id or unique key was taken
     duplicates: tuple[str, ...] = ()
     result: TxnResult | None = None  # `result.responses` has one result for each operation, such as a new count
-    _is_lost = (
-        False  # a condition or a duplicate task has prevented the commit, and the program has not looked at the outcome
-    )
+    _is_lost = False  # a condition or a duplicate task has prevented the commit, and the program has not looked
 
     if not TYPE_CHECKING:  # a type checker would then accept any attribute
 
