@@ -299,6 +299,7 @@ class Checker:
         for cluster in self.clusters if target == LATEST else ():
             end = max([file.last for file in self._files_of(cluster, "base", "parts")], default=0)
             others = [file for file in self._files.values() if file.cluster is not cluster or file.last > end]
+            others += [file for file in self._corrupt.values() if file.cluster is not cluster]
             if cluster.owed and all(cluster.is_restored and file.stored < cluster.created for file in others):
                 self._env.complain(f"a restore has failed, although only {cluster.name} has new writes\n{result}")
 

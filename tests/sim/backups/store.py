@@ -32,7 +32,7 @@ class Store:
         self.objects: dict[str, bytes] = {}
         self.share = env.path / "share" if env.options.stream("share").chance(0.5) else None
         self.url = self.url_through(self.share)  # as the operator sees it
-        self._env = env
+        self.env = env
         self._threads = threads
         self.change = change
         self._rng = env.options.stream("store")
@@ -72,7 +72,7 @@ class Store:
         self._faults.append((kind, calls, probability, until))
         for call in calls:
             self._troubled_until[call] = max(self._troubled_until[call], until)
-        self._env.note("store", f"{kind} {'/'.join(calls)} with probability {probability} until {until:.1f}")
+        self.env.note("store", f"{kind} {'/'.join(calls)} with probability {probability} until {until:.1f}")
 
     def put(self, path: str, pieces: bytes | Iterable[bytes], chunk_bytes: int, seconds: float) -> None:
         data = pieces if isinstance(pieces, bytes) else b"".join(pieces)
@@ -112,10 +112,10 @@ class Store:
         times_out = fault in ("hang", "late") or seconds > deadline
         seconds = deadline if times_out else seconds
         if fault:
-            self._env.injected[fault] += 1
+            self.env.injected[fault] += 1
             self._troubled_until[call] = max(self._troubled_until[call], now + seconds)
         if fault in ("late", "repeat") and call in ("put", "delete"):
-            loop, lands_at = self._env.loop, now + seconds + rng.log_uniform(0.1, LATE_SECONDS)
+            loop, lands_at = self.env.loop, now + seconds + rng.log_uniform(0.1, LATE_SECONDS)
             loop.at(int(lands_at * SECOND), effect, context=loop.root.context)
         sleep(seconds / 2)
         result = None if times_out or fault == "forbidden" else effect()
@@ -159,5 +159,7 @@ class _Mount:
             write()
             if self._root.parent.resolve() == self._store.share:
                 record()
+            elif data is not None:
+                self._store.env.complain(f"{path} was stored on a member's own disk in place of the share")
 
         self._store.call(call, seconds, effect)
