@@ -99,6 +99,8 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
                 "--force-new-cluster was also set at the last start, and the cluster has other members now; remove "
                 f"the flag, or delete {path / FORCED_FILE} if you mean to remove those members"
             )
+        if voters := ClusterTable(store).voters_wanted():
+            log.warning(f"the number of voters is not kept; set it again with `kvctl member voters {voters}`")
         drop_unfinished(store)
         group = WriteGroup(store, emit_events=False)
         replace_members(group, identity.cluster_id, [own], next_lineage(store), is_same_cluster=True)
