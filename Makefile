@@ -207,7 +207,7 @@ spec-mutants: $(DEV_READY) ## spec: count the mutants of raft/core that trace va
 jepsen-run: $(DEV_READY) ## jepsen: (default) one run in containers or namespaces (TIME, SEED, WORKLOAD, NEMESIS, BACKEND, SERVER)
 	$(BIN)/python -m tests.jepsen --backend $(BACKEND) --workload $(WORKLOAD) --nemesis $(NEMESIS) --time $(TIME) \
 		--seed $(or $(SEED),$(FIRST)) --server $(SERVER) $(ARGS)
-jepsen-matrix: $(DEV_READY) ## jepsen: every nemesis with every workload, in an hour; resumes (ARGS=--long)
+jepsen-matrix: $(DEV_READY) ## jepsen: every nemesis and workload, on three members and five, in an hour; resumes (ARGS=--long)
 	COMPILE_KVSTORE=$(COMPILE_KVSTORE) $(BIN)/python -m tests.jepsen.matrix --backend $(BACKEND) $(ARGS)
 jepsen-availability: $(DEV_READY) ## jepsen: how long writes stop when the leader is lost, for kvstore and etcd (ARGS="--rounds 5")
 	$(BIN)/python -m tests.jepsen.availability --backend $(BACKEND) $(ARGS)

@@ -10,14 +10,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+from bench.builds import update_compiled
 from tests.jepsen.backends import AUTO, BACKENDS, choose
 from tests.jepsen.breaking import FAULT_SECONDS
-from tests.jepsen.engine import EngineError
+from tests.jepsen.engine import EngineError, chosen_build
 from tests.jepsen.faults import FAULTS, NEMESES
 from tests.jepsen.guard import ROOT
 from tests.jepsen.network import NetworkError
 from tests.jepsen.probe import describe, probe
-from tests.jepsen.run import SERVERS, HarnessError, Options, Run
+from tests.jepsen.run import SERVERS, HarnessError, Options, Run, too_small
 from tests.jepsen.workloads import WORKLOADS
 
 HARNESS_FAILED, CANNOT = 2, 3
@@ -57,7 +58,11 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--fault-seconds", type=bounds, default=FAULT_SECONDS, help="duration of a fault: MIN,MAX")
     parser.add_argument("--server", choices=SERVERS, default=SERVERS[0])
     parser.add_argument("--probe", action="store_true", help="only list this machine's capabilities")
-    return parser.parse_args(arguments)
+    given = parser.parse_args(arguments)
+    if given.nemesis != tuple(FAULTS):  # with `all`, the run lists such faults as skipped
+        for name, why in too_small(given.nemesis, given.members).items():
+            parser.error(f"the nemesis {name} {why}, but --members is {given.members}")
+    return given
 
 
 def main(arguments: list[str]) -> int:
@@ -69,6 +74,8 @@ def main(arguments: list[str]) -> int:
     backend = choose(given.backend, found)
     if backend is None:
         return CANNOT
+    if (backend, chosen_build()) == ("netns", "compiled"):
+        update_compiled()
     options = Options(
         given.workload,
         given.nemesis,
@@ -85,7 +92,7 @@ def main(arguments: list[str]) -> int:
         tested=given.tested,
     )
     other = "" if given.server == SERVERS[0] else f"{given.server}-"
-    path = given.out / f"{other}{given.workload}-{given.seed}"
+    path = given.out.resolve() / f"{other}{given.workload}-{given.seed}"  # members may run in another directory
     try:
         code = Run(options, path).run()
     except (HarnessError, NetworkError, EngineError, AssertionError, subprocess.TimeoutExpired) as error:

@@ -68,7 +68,8 @@ class Containers(Network):
         return ContainerMember(self, name, *arguments)
 
     def use_code(self, member: Member, code: Path | None) -> None:
-        """Make the member run `code` through PYTHONPATH, or the image's own code if None."""
+        """Make the member run `code` through PYTHONPATH, or the usual code if None."""
+        code = code or self.code
         member.environment.pop("PYTHONPATH", None)
         if code is not None:
             member.environment["PYTHONPATH"] = str(code)

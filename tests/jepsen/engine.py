@@ -32,8 +32,8 @@ class EngineError(Exception):
     """No container engine is available, or a Docker command failed."""
 
 
-def image_build() -> str:
-    """Return which build the image contains, "compiled" or "plain". The plain one is quicker to build."""
+def chosen_build() -> str:
+    """Return which build the members run, "compiled" or "plain". The plain one is quicker to build."""
     return "compiled" if os.environ.get("COMPILE_KVSTORE") == "1" else "plain"
 
 
@@ -153,7 +153,7 @@ class Engine:
         if self.own and not local:
             raise EngineError("no base image: make docker-base")
         options = ["--build-arg", "PIP_NO_INDEX=1"] if self.own or WHEELS.is_dir() else []
-        options += ["--build-arg", f"COMPILE_KVSTORE={int(image_build() == 'compiled')}"]
+        options += ["--build-arg", f"COMPILE_KVSTORE={int(chosen_build() == 'compiled')}"]
         self.docker("build", "-q", "-f", "deploy/Dockerfile", "-t", IMAGE, *options, ".", seconds=BUILD_SECONDS)
 
 

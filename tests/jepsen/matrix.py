@@ -1,11 +1,11 @@
 """python -m tests.jepsen.matrix: performs each planned run (plan.py) that has no result for this commit yet.
 
 Results accumulate in tests/jepsen/recorded/matrix.json under the last commit that changed the server, each with its
-backend and build. After Ctrl-C or SIGTERM, the same command resumes; an unfinished run does not count. A violation is
-recorded, its files are kept in build/jepsen/matrix, and the matrix continues.
+backend and build. After Ctrl-C or SIGTERM, the same command resumes; an unfinished run does not count. A run that does
+not pass is recorded, its files are kept in build/jepsen/matrix, and the matrix continues.
 
-Exit codes: 0 if all recorded runs of this commit passed, 1 if one did not, 2 if a run is missing because the harness
-failed, 3 if this machine cannot run the test, and 130 if it was interrupted.
+Exit codes: 0 if all recorded runs of this commit passed, 1 if one has a violation, 2 if none has but one is unchecked,
+3 if this machine cannot run the test, and 130 if it was interrupted.
 """
 
 from __future__ import annotations
@@ -23,17 +23,18 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from bench.builds import update_compiled
 from tests.jepsen.apart import RECORDED, HarnessFailedError, replace, row, run, write_table
 from tests.jepsen.backends import AUTO, BACKENDS, choose
-from tests.jepsen.engine import EngineError, EngineOnly, image_build
+from tests.jepsen.engine import EngineError, EngineOnly, chosen_build
 from tests.jepsen.faults import FAULTS, NEMESES
 from tests.jepsen.faults.scenarios import SCENARIOS
 from tests.jepsen.guard import ROOT
-from tests.jepsen.plan import EVERYTHING, Job, plan
+from tests.jepsen.plan import EVERYTHING, SIZES, Job, plan
 from tests.jepsen.probe import probe
 from tests.jepsen.report import TOGETHER, commit, quantiles
-from tests.jepsen.run import possible
-from tests.jepsen.verdicts import RESUMED_SECONDS
+from tests.jepsen.run import possible, too_small
+from tests.jepsen.verdicts import FAIL, RESUMED_SECONDS, UNDECIDED
 from tests.jepsen.workloads import WORKLOADS
 
 RESULTS = RECORDED / "matrix.json"
@@ -42,18 +43,21 @@ TURNS = 2  # the minimum injections of each fault per run; it does not apply to 
 AROUND_SECONDS = 55.0  # the assumed overhead per run, until some runs are recorded
 LOST_MAX = 5  # give up after this many harness failures in a row
 HARNESS_FAILED, CANNOT, STOPPED = 2, 3, 130
+LOST = f"harness: {FAIL}"  # stands for the verdicts of a run that left no report
+# These verdicts mean that a run ended before its history was checked, or that the history was too short to prove much.
+INCONCLUSIVE = (LOST, f"recovery: {FAIL}", f"operations: {FAIL}")
 
 
 @dataclass
 class Cell:
-    """The result of one completed run."""
+    """The result of one run."""
 
     workload: str
     nemesis: str
     seed: int
     seconds: float  # the planned time under faults
-    backend: str
     members: int
+    backend: str
     operations: dict[str, int]
     gaps: dict[str, list[float]]  # seconds without an acknowledged write, by kind of fault
     failed: list[str]  # the verdicts that did not pass
@@ -64,7 +68,15 @@ class Cell:
 
     @property
     def job(self) -> Job:
-        return Job(self.workload, self.nemesis, self.seed, self.seconds)
+        return Job(self.workload, self.nemesis, self.seed, self.seconds, self.members)
+
+    @property
+    def is_violation(self) -> bool:
+        return any(one.endswith(FAIL) and one not in INCONCLUSIVE for one in self.failed)
+
+    @property
+    def is_unchecked(self) -> bool:
+        return any(one.endswith(UNDECIDED) or one in INCONCLUSIVE for one in self.failed)
 
     @property
     def faults(self) -> int:
@@ -87,7 +99,6 @@ def save(kept: dict[str, list[Cell]]) -> None:
 
 
 def cell_of(report: dict[str, Any], job: Job, took: float) -> Cell:
-    options = report["options"]
     gaps: dict[str, list[float]] = {}
     for fault in report["faults"]:
         gaps.setdefault(TOGETHER if fault["beside"] else fault["name"], []).append(fault["unavailable"])
@@ -96,13 +107,12 @@ def cell_of(report: dict[str, Any], job: Job, took: float) -> Cell:
     }
     failed = [f"{one['name']}: {one['result']}" for one in report["verdicts"] if one["result"] != "pass"]
     injected = dict(Counter(fault["name"] for fault in report["faults"]))
-    return Cell(
-        *job, options["backend"], options["members"], kinds, gaps, failed, round(took, 1), report["build"], injected
-    )
+    return Cell(*job, report["options"]["backend"], kinds, gaps, failed, round(took, 1), report["build"], injected)
 
 
 def expected_minutes(jobs: list[Job], cells: list[Cell]) -> int:
     """Estimate the minutes that the jobs will take, adding to each the average overhead of the recorded runs."""
+    cells = [cell for cell in cells if not cell.is_unchecked]
     around = sum(cell.took - cell.seconds for cell in cells) / len(cells) if cells else AROUND_SECONDS
     return round(sum(job.seconds + around for job in jobs) / 60)
 
@@ -127,34 +137,37 @@ def fault_table(cells: list[Cell]) -> list[str]:
 
 def workload_table(cells: list[Cell]) -> list[str]:
     rows = [
-        row(["workload", "backend", "build", "runs", "minutes", "nemeses", "faults", "operations", "violations"]),
-        row([*["---"] * 3, *["---:"] * 6]),
+        row(["workload", "members", "runs", "faults", "operations", "violations", "unchecked"]),
+        row(["---", *["---:"] * 6]),
     ]
-    for backend, build in dict.fromkeys((cell.backend, cell.build) for cell in cells):
+    for members in sorted({cell.members for cell in cells}):
         for workload in WORKLOADS:
-            its = [cell for cell in cells if (cell.workload, cell.backend, cell.build) == (workload, backend, build)]
-            if its:
-                rows.append(row([f"`{workload}`", backend, build, *_sums(its)]))
-    rows.append(row(["all", "", "", *_sums(cells)]))
+            its = [cell for cell in cells if (cell.workload, cell.members) == (workload, members)]
+            rows.append(row([f"`{workload}`", str(members), *_sums(its)]))
+    rows.append(row(["all", "", *_sums(cells)]))
     return rows
 
 
 def _sums(cells: list[Cell]) -> list[str]:
     numbers = [
         len(cells),
-        round(sum(cell.took for cell in cells) / 60),
-        len({name for cell in cells for name in cell.injected}),
         sum(cell.faults for cell in cells),
         sum(sum(cell.operations.values()) for cell in cells),
-        sum(bool(cell.failed) for cell in cells),
+        sum(cell.is_violation for cell in cells),
+        sum(cell.is_unchecked for cell in cells),
     ]
     return [f"{number:,}" for number in numbers]
 
 
 def resumed(cells: list[Cell]) -> list[str]:
     """Return a sentence on how soon writes resumed after the faults whose outage should last only one election."""
-    left = [name for name, fault in NEMESES.items() if fault.leaves_majority]
-    gaps = [gap for cell in cells for name in left for gap in cell.gaps.get(name, [])]
+    gaps = [
+        gap
+        for cell in cells
+        for name, fault in NEMESES.items()
+        if fault.leaves_majority_of(cell.members)
+        for gap in cell.gaps.get(name, [])
+    ]
     soon = sum(gap <= RESUMED_SECONDS for gap in gaps)
     text = f"{len(gaps):,} of these faults came alone and left a majority that was connected at full speed."
     text += f" Writes resumed within {RESUMED_SECONDS} s"
@@ -162,19 +175,29 @@ def resumed(cells: list[Cell]) -> list[str]:
 
 
 def summary(at: str, cells: list[Cell]) -> list[str]:
-    lines = [f"Commit {at}, five members. The minutes include the start and the checks.", ""]
-    if (at_once := max((cell.at_once for cell in cells), default=1)) > 1:
-        lines += [f"Up to {at_once} runs shared the machine, which may have lengthened the write outages.", ""]
-    lines += [*workload_table(cells), ""]
-    failed = [
-        f"- {cell.workload}, {cell.nemesis}, seed {cell.seed}: {', '.join(cell.failed)}"
+    lines = []
+    for backend, build in dict.fromkeys((cell.backend, cell.build) for cell in cells):
+        its = [cell for cell in cells if (cell.backend, cell.build) == (backend, build)]
+        title = f"Commit {at}, the {build} build, `BACKEND={backend}`."
+        if (at_once := max(cell.at_once for cell in its)) > 1:
+            title += f" Up to {at_once} runs shared the machine, which may have lengthened the write outages."
+        lines += [title, "", *workload_table(its), "", *_shortcomings(its)]
+    return [*lines, *resumed(cells)]
+
+
+def _shortcomings(cells: list[Cell]) -> list[str]:
+    """List the runs that did not pass, and the faults that each cluster size could have had but did not."""
+    lines = [
+        f"- {cell.workload}, {cell.members} members, {cell.nemesis}, seed {cell.seed}: {', '.join(cell.failed)}"
         for cell in cells
         if cell.failed
     ]
-    lines += [*failed, ""] if failed else []
-    never = [f"`{name}`" for name in FAULTS if not any(name in cell.injected for cell in cells)]
-    lines += [f"Not injected: {', '.join(never)}.", ""] if never else []
-    return [*lines, *resumed(cells)]
+    for members in SIZES:
+        injected = {name for cell in cells if cell.members == members for name in cell.injected}
+        never = [f"`{name}`" for name in FAULTS if name not in {*injected, *too_small(FAULTS, members)}]
+        if never:
+            lines.append(f"- Not injected with {members} members: {', '.join(never) if injected else 'any fault'}.")
+    return [*lines, ""] if lines else []
 
 
 def document(kept: dict[str, list[Cell]]) -> str:
@@ -191,6 +214,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--long", action="store_true", help="one fault in each run, and then all faults at random")
     parser.add_argument("--scenarios", action="store_true", help="also run the combined scenarios")
     parser.add_argument("--workloads", default=",".join(WORKLOADS), help="only the runs of these, with commas")
+    parser.add_argument("--members", type=int, choices=SIZES, help="only the runs with this cluster size")
     parser.add_argument("--seed", type=int, default=1, help="the seed of the first run")
     parser.add_argument("--minutes", type=float, default=10_000.0, help="start no new run after this time")
     parser.add_argument("--backend", choices=[AUTO, *BACKENDS], default=AUTO)
@@ -215,7 +239,7 @@ class Matrix:
         self.build = build
         self.at = commit()
         self.lost = 0  # consecutive harness failures
-        self.lacking: list[Job] = []  # the jobs that have no result because the harness failed
+        self.lacking: list[Job] = []  # the jobs at which the harness failed; they are repeated only after a restart
 
     @property
     def cells(self) -> list[Cell]:
@@ -223,7 +247,7 @@ class Matrix:
 
     @property
     def left(self) -> list[Job]:
-        done = {*(cell.job for cell in self.cells), *self.lacking}
+        done = {*(cell.job for cell in self.cells if LOST not in cell.failed), *self.lacking}
         return [job for job in self.jobs if job not in done]
 
     @property
@@ -250,19 +274,20 @@ class Matrix:
                 stop.set()
 
     def flags(self, job: Job) -> dict[str, object]:
-        """Return the options for a job. A fault's self-test is skipped if an earlier run has injected that fault."""
-        tested = sorted({name for cell in self.cells for name in cell.injected})
+        """Return the options for a job. A fault's self-test is skipped if a run of this size has injected it."""
+        tested = sorted({name for cell in self.cells if cell.members == job.members for name in cell.injected})
         return {
             "workload": job.workload,
             "nemesis": job.nemesis,
             "seed": job.seed,
+            "members": job.members,
             "backend": self.backend,
             "turns": 0 if job.nemesis == EVERYTHING else TURNS,
             "tested": ",".join(tested),
         }
 
     def _folder(self, job: Job) -> Path:
-        return FOLDER / self.at / f"{self.backend}-{self.build}-{job.workload}-{job.seed}"
+        return FOLDER / self.at / f"{self.backend}-{self.build}-{job.members}-{job.workload}-{job.seed}"
 
     def _run_one(self, job: Job, flags: dict[str, object], stop: threading.Event) -> Cell:
         begun = time.monotonic()
@@ -282,12 +307,10 @@ class Matrix:
             print(f"{_name(job)} HARNESS {error}\n{out}", flush=True)
             self.lost += 1
             self.lacking.append(job)
+            self._save(Cell(*job, self.backend, {}, {}, [LOST], build=self.build, at_once=self.at_once))
             return
         self.lost = 0
-        kept = load()  # another clone's results may have been merged meanwhile
-        kept[self.at] = [*kept.pop(self.at, []), cell]
-        save(kept)
-        write_table("matrix", document(kept))
+        self._save(cell)
         longest = max((gap for gaps in cell.gaps.values() for gap in gaps), default=0.0)
         verdict = f"FAIL {', '.join(cell.failed)} ({out})" if cell.failed else "pass"
         print(
@@ -298,18 +321,28 @@ class Matrix:
         if not cell.failed:  # the report and history of a passed run are not needed
             shutil.rmtree(out)
 
+    def _save(self, cell: Cell) -> None:
+        """Add the result. It replaces that of an earlier attempt at which the harness failed."""
+        kept = load()  # another clone's results may have been merged meanwhile
+        same = (cell.job, cell.backend, cell.build)
+        kept[self.at] = [*(one for one in kept.pop(self.at, []) if (one.job, one.backend, one.build) != same), cell]
+        save(kept)
+        write_table("matrix", document(kept))
+
     @property
     def code(self) -> int:
-        return 1 if any(cell.failed for cell in self.cells) else HARNESS_FAILED if self.lacking else 0
+        if any(cell.is_violation for cell in self.cells):
+            return 1
+        return HARNESS_FAILED if any(cell.is_unchecked for cell in self.cells) else 0
 
 
 def _name(job: Job) -> str:
-    return f"{time.strftime('%H:%M:%S')} {job.workload:<10} seed {job.seed:<3}"
+    return f"{time.strftime('%H:%M:%S')} {job.workload:<10} {job.members} members, seed {job.seed:<3}"
 
 
 def build_image() -> bool:
     """Build the image before the first run, because compiling would exceed a run's time limit."""
-    print(f"building the image with the {image_build()} build, unless the engine has it", flush=True)
+    print(f"building the image with the {chosen_build()} build, unless the engine has it", flush=True)
     try:
         with EngineOnly() as engine:
             engine.build()
@@ -333,23 +366,23 @@ def main(arguments: list[str]) -> int:
     for name, why in skipped.items():
         print(f"SKIPPED   {name:<20} {why}")
     jobs = plan(list(WORKLOADS), nemeses, given.seed, is_long=given.long)
-    jobs = [job for job in jobs if job.workload in given.workloads.split(",")]
-    matrix = Matrix(jobs, backend, image_build() if backend == "docker" else "plain", given.jobs)
+    jobs = [job for job in jobs if job.workload in given.workloads.split(",") and given.members in {None, job.members}]
+    matrix = Matrix(jobs, backend, chosen_build(), given.jobs)
     print(f"commit {matrix.at}, {matrix.build} build: {len(matrix.cells)} runs recorded; {matrix.progress}", flush=True)
     if given.list:
         for job in matrix.left:
-            print(f"{job.workload:<10} seed {job.seed:<3} {job.seconds:.0f} s  {job.nemesis}")
+            print(f"{job.workload:<10} {job.members} members, seed {job.seed:<3} {job.seconds:.0f} s  {job.nemesis}")
         return 0
     try:
         if backend == "docker" and matrix.left and not build_image():
             return HARNESS_FAILED
+        if (backend, matrix.build) == ("netns", "compiled") and matrix.left:
+            update_compiled()
         matrix.run(time.monotonic() + given.minutes * 60)
     except KeyboardInterrupt:
         print("interrupted; unfinished runs do not count, and the same command resumes", flush=True)
         return STOPPED
     print("\n".join(["", *summary(matrix.at, matrix.cells), matrix.progress]))
-    for job in matrix.lacking:
-        print(f"lacking   {job.workload} {job.nemesis} seed {job.seed}: the harness failed; see why before you resume")
     return matrix.code
 
 

@@ -57,6 +57,7 @@ class Network(Guarded):
         self._third = 0
         self._claim: socket.socket | None = None
         self.address: dict[str, str] = {}
+        self.code: Path | None = None  # the directory whose code the members usually run; None for the harness's code
 
     def __enter__(self) -> Self:
         self.guard()
@@ -143,7 +144,8 @@ class Network(Guarded):
         return member
 
     def use_code(self, member: Member, code: Path | None) -> None:
-        """Make the member run the code in this directory from its next start on, or the harness's code if None."""
+        """Make the member run the code in this directory from its next start on, or the usual code if None."""
+        code = code or self.code
         member.wrapper = [*self.enter(member.name), *(["env", f"--chdir={code}"] if code is not None else [])]
 
     def code_of(self, member: Member) -> Path | None:

@@ -19,6 +19,7 @@ from typing import Any
 
 from tenacity import Retrying, stop_after_delay, wait_fixed
 
+from bench.builds import BUILDS
 from kvstore.pb import history_pb2_grpc, peer_pb2_grpc, tasks_pb2_grpc
 from kvstore.pb.history_pb2 import HistoryBudget, HistoryBudgetRequest
 from kvstore.pb.peer_pb2 import RaiseFeatureLevelRequest
@@ -29,7 +30,7 @@ from tests.jepsen.breaking import FAULT_SECONDS, Breaking
 from tests.jepsen.checkers.resources import Use, check_resources, most, uses
 from tests.jepsen.checkers.votes import Voter, check_votes
 from tests.jepsen.disk import Disk
-from tests.jepsen.engine import image_build
+from tests.jepsen.engine import chosen_build
 from tests.jepsen.faults import FAULTS, NEMESES, Fault, System, Told
 from tests.jepsen.faults.connections import CONNECTIONS, Relays
 from tests.jepsen.faults.versions import OLDER, bootstrapped_by_older
@@ -96,7 +97,7 @@ class Options:
         return (
             f"make jepsen BACKEND={self.backend} WORKLOAD={self.workload} NEMESIS={nemesis} SEED={self.seed} "
             f"TIME={self.seconds:.0f}"
-            + " COMPILE_KVSTORE=1" * (self.backend == "docker" and image_build() == "compiled")
+            + " COMPILE_KVSTORE=1" * (chosen_build() == "compiled")
             + f" SERVER={self.server}" * (self.server != SERVERS[0])
             + f' ARGS="{" ".join(more)}"' * bool(more)
         )
@@ -106,6 +107,12 @@ def possible(nemeses: tuple[str, ...], found: dict[str, str]) -> tuple[list[str]
     """Return the faults that this machine can inject, and the reason why it cannot for each of the others."""
     reasons = {name: missing(NEMESES[name].needs, found) for name in nemeses}
     return [name for name in nemeses if not reasons[name]], {name: why for name, why in reasons.items() if why}
+
+
+def too_small(nemeses: Iterable[str], members: int) -> dict[str, str]:
+    """Return the faults that need a larger cluster, each with the reason."""
+    least = {name: NEMESES[name].members_min for name in nemeses}
+    return {name: f"needs at least {count} members" for name, count in least.items() if members < count}
 
 
 def needs_disks(names: Iterable[str]) -> bool:
@@ -136,13 +143,21 @@ def make_system(
 
 def change(system: System, options: Options) -> None:
     """Configure what the members run: etcd, or kvstore with a Raft trace, optionally from another directory."""
+    if options.code:
+        system.network.code = Path(options.code)
+    elif (options.backend, options.server, chosen_build()) == ("netns", "kvstore", "compiled"):
+        system.network.code = BUILDS["compiled"]
     for member in system.cluster.members:
         if options.server == "etcd":
             member.program = [str(ETCD)]
         else:
             member.arguments.append(f"--raft-trace={member.trace_path}")
-        if options.code:
-            system.network.use_code(member, Path(options.code))
+        system.network.use_code(member, None)
+
+
+def prune_compacted_history(system: System) -> None:
+    nothing = HistoryBudgetRequest(budget=HistoryBudget(bytes=0))
+    history_pb2_grpc.HistoryStub(system.cluster.members[0].channel).Budget(nothing, timeout=CALL_SECONDS)
 
 
 def votes(system: System) -> list[str]:
@@ -204,7 +219,7 @@ class Run:
             return "only for members of kvstore"
         if OLDER and options.workload in NEWER_THAN_ETCD and "older build" in fault.needs:
             return "JEPSEN_OLDER may be too old for this workload"
-        return f"needs {fault.members_min} members" if options.members < fault.members_min else ""
+        return too_small([name], options.members).get(name, "")
 
     def run(self) -> int:
         """Do the run, and return 0 if all verdicts pass, or else 1."""
@@ -246,7 +261,9 @@ class Run:
                     complaints = died(system)
                     if isinstance(error, HarnessError) and not complaints:
                         raise
-                    self._add(Verdict("recovery", FAIL, complaints or [str(error)]))  # a wait timed out
+                    if complaints:
+                        self._add(Verdict("exits", FAIL, complaints))
+                    self._add(Verdict("recovery", FAIL, [str(error)]))
         self._report(found, started, observer.spans)
         return int(any(verdict.result != "pass" for verdict in self.verdicts))
 
@@ -350,8 +367,7 @@ class Run:
             peers = peer_pb2_grpc.PeersStub(system.cluster.members[0].channel)
             ask(peers.RaiseFeatureLevel, RaiseFeatureLevelRequest(), timeout=CALL_SECONDS)
         if self.options.workload in PRUNED:
-            nothing = HistoryBudgetRequest(budget=HistoryBudget(bytes=0))
-            ask(history_pb2_grpc.HistoryStub(system.cluster.members[0].channel).Budget, nothing, timeout=CALL_SECONDS)
+            ask(prune_compacted_history, system)
         return uses(system.cluster)
 
     def _check_run(self, system: System, before: dict[str, Use]) -> None:
@@ -372,7 +388,7 @@ class Run:
 
         faults = [since(told) for told in self.told]
         unavailability(self.calls, faults, started, self.stopped)
-        self._add(availability_verdict(faults))
+        self._add(availability_verdict(faults, self.options.members))
         write(
             self.path,
             {

@@ -4,8 +4,10 @@ import contextlib
 import os
 import random
 import signal
+import struct
 import subprocess
 import sys
+import time
 from collections.abc import Collection, Iterator
 from itertools import permutations
 from pathlib import Path
@@ -17,12 +19,12 @@ from tests.jepsen.backends import BACKENDS
 from tests.jepsen.conftest import require
 from tests.jepsen.faults import FAULTS, System
 from tests.jepsen.faults.autopilot import AUTOPILOT
-from tests.jepsen.faults.clocks import CLOCKS
+from tests.jepsen.faults.clocks import CLOCKS, Jumps, library
 from tests.jepsen.faults.disks import DISKS
 from tests.jepsen.faults.failpoints import FAILPOINTS, FOLLOWERS, Crash
 from tests.jepsen.faults.links import LINKS
-from tests.jepsen.faults.members import MEMBERS
-from tests.jepsen.faults.partitions import PARTITIONS, Partition, isolate, partial, partition, ring
+from tests.jepsen.faults.members import MEMBERS, truncate_logs
+from tests.jepsen.faults.partitions import PARTITIONS, SHAPES, Partition, isolate, partial, partition, ring
 from tests.jepsen.faults.processes import PROCESSES
 from tests.jepsen.faults.scenarios import SCENARIOS
 from tests.jepsen.faults.versions import VERSIONS, Rolled, bootstrapped_by_older
@@ -30,7 +32,7 @@ from tests.jepsen.guard import ROOT
 from tests.jepsen.network import Network
 from tests.jepsen.probe import BACKENDS as NEEDS
 from tests.jepsen.probe import missing, probe
-from tests.jepsen.run import flags_of, make_system, show
+from tests.jepsen.run import flags_of, make_system, prune_compacted_history, show
 from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
@@ -103,6 +105,7 @@ def test_every_scenario_takes_effect_and_heals(netns: dict[str, str], tmp_path: 
     with network_of(COUNT) as network:
         system = make_system(network, COUNT, tmp_path)
         with system:
+            prune_compacted_history(system)  # for s-45
             for name, fault in SCENARIOS.items():
                 if fault not in FAULTS.values() and not missing(fault.needs, netns):
                     system.cluster.wait_leader()
@@ -158,6 +161,56 @@ def test_partition_shapes_cut_the_expected_pairs() -> None:
     assert isolate(names, random.Random(1)) == {(x, y) for x, y in permutations(names, 2) if "a" in (x, y)}
     for name in names:  # each member reaches two neighbours, so each sees a different majority
         assert sum(sender == name for sender, _ in ring(names, random.Random(1))) == 2
+
+
+@pytest.mark.parametrize("count", [3, 4, 5])
+def test_partition_cuts_a_link_and_leaves_a_majority_in_every_cluster_that_it_accepts(count: int) -> None:
+    names = list("abcde"[:count])
+    for name, shape in SHAPES.items():
+        for seed in range(100 if count >= PARTITIONS[name].members_min else 0):
+            cut = shape(names, random.Random(seed))
+            reached = [sum(not {(one, other), (other, one)} & cut for other in names) for one in names]
+            assert cut, name
+            assert max(reached) > count / 2 or (name, count) == ("halves", 4), (name, seed)
+
+
+WAITS = """
+import threading, time
+def spin():
+    while not done: pass
+done = False
+threading.Thread(target=spin).start()  # this thread continues only if its wait for the GIL times out
+time.sleep(0.01)
+threading.Event().wait(0.01)
+done = True
+print(time.time())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("speed", "offset"), [(1.0, 1000), (1.0, -1000), (0.7, 0), (1.5, 0)])
+def test_waits_end_under_a_changed_clock(netns: dict[str, str], tmp_path: Path, speed: float, offset: int) -> None:
+    """A member sleeps while it verifies a snapshot, so a library that breaks time.sleep keeps it from catching up."""
+    require(Jumps.needs, netns)
+    (tmp_path / "offset").write_bytes(struct.pack("q", offset * 10**9))
+    changed = {"LD_PRELOAD": str(library()), "SKEW_SPEED": str(speed), "SKEW_FILE": str(tmp_path / "offset")}
+    shown = subprocess.check_output([sys.executable, "-c", WAITS], env=os.environ | changed, timeout=30)
+    assert float(shown) - time.time() == pytest.approx(offset, abs=100)
+
+
+@pytest.mark.long
+def test_member_installs_a_snapshot_while_its_clock_jumps(netns: dict[str, str], tmp_path: Path) -> None:
+    class Behind(Jumps):
+        def pick(self, how_many: str) -> list[Member]:
+            victim, *others = self.system.cluster.members
+            victim.kill()
+            truncate_logs(others)
+            return [victim]
+
+    require(Behind.needs, netns)
+    with network_of(3) as network, make_system(network, 3, tmp_path) as system:
+        assert show(Behind(system, random.Random(1))) == []
+        assert "installed a snapshot" in system.cluster.members[0].log_path.read_text()
 
 
 @pytest.mark.slow

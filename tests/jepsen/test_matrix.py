@@ -2,7 +2,6 @@
 
 import math
 import threading
-from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
@@ -16,48 +15,77 @@ from tests.jepsen.apart import HarnessFailedError, run
 from tests.jepsen.faults import FAULTS
 from tests.jepsen.matrix import Cell, Matrix, document, expected_minutes
 from tests.jepsen.network import Network
-from tests.jepsen.plan import EVERYTHING, ROUNDS, Job, plan
+from tests.jepsen.plan import EVERYTHING, SIZES, Job, plan
+from tests.jepsen.run import too_small
 from tests.jepsen.workloads import WORKLOADS
 
 
 @pytest.mark.parametrize("is_long", [False, True])
-def test_plan_runs_each_fault_with_two_workloads_and_each_workload_with_many_faults(is_long: bool) -> None:
+def test_plan_runs_every_workload_and_every_possible_fault_with_each_size(is_long: bool) -> None:
     jobs = [job for job in plan(list(WORKLOADS), list(FAULTS), 1, is_long=is_long) if job.nemesis != EVERYTHING]
-    pairs = {(job.workload, name) for job in jobs for name in job.nemesis.split(",")}
-    assert Counter(name for _, name in pairs) == dict.fromkeys(FAULTS, ROUNDS)
+    for members in SIZES:
+        its = [job for job in jobs if job.members == members]
+        names = [name for job in its for name in job.nemesis.split(",")]
+        assert sorted(names) == sorted(FAULTS.keys() - too_small(FAULTS, members).keys())
+        assert {job.workload for job in its} == WORKLOADS.keys()
+    pairs = [(job.workload, name) for job in jobs for name in job.nemesis.split(",")]
+    assert len(set(pairs)) == len(pairs)
     assert all(sum(one == workload for one, _ in pairs) >= 8 for workload in WORKLOADS)
     assert not [name for workload, name in pairs if workload == "ttl" and name.startswith("clock-")]
 
 
 def cell(job: Job, took: float = 0.0) -> Cell:
-    return Cell(*job, "docker", 5, {"ok": 10}, {}, [], took, "compiled", dict.fromkeys(job.nemesis.split(","), 2))
+    return Cell(*job, "docker", {"ok": 10}, {}, [], took, "compiled", dict.fromkeys(job.nemesis.split(","), 2))
 
 
-def test_recorded_run_counts_only_for_its_backend_and_build(monkeypatch: pytest.MonkeyPatch) -> None:
-    jobs = [Job("register", "x,y", 1, 90.0), Job("set", "y,z", 2, 90.0)]
+def test_recorded_run_counts_only_for_its_size_backend_and_build(monkeypatch: pytest.MonkeyPatch) -> None:
+    jobs = [Job("register", "x,y", 1, 90.0, 5), Job("set", "y,z", 2, 90.0, 5), Job("register", "x,y", 1, 90.0, 3)]
     monkeypatch.setattr(matrix, "commit", lambda: "now")
     monkeypatch.setattr(matrix, "load", lambda: {"before": [cell(jobs[1])], "now": [cell(jobs[0])]})
     same, other = Matrix(jobs, "docker", "compiled"), Matrix(jobs, "docker", "plain")
     assert (same.left, same.flags(jobs[1])["tested"]) == (jobs[1:], "x,y")
+    assert (same.flags(jobs[2])["members"], same.flags(jobs[2])["tested"]) == (3, "")
     assert (other.left, other.flags(jobs[1])["tested"]) == (jobs, "")
 
 
 def test_remaining_time_is_estimated_from_the_recorded_runs() -> None:
-    job = Job("register", "x", 1, 90.0)
+    job = Job("register", "x", 1, 90.0, 5)
     assert expected_minutes([job] * 10, [cell(job, 110.0), cell(job, 130.0)]) == 20
 
 
 def test_generated_tables_report_violations_and_outages() -> None:
-    good = replace(cell(Job("register", "kill-one", 1, 90.0), 120.0), gaps={"kill-one": [0.1, 1.5]})
+    good = replace(cell(Job("register", "kill-one", 1, 90.0, 5), 120.0), gaps={"kill-one": [0.1, 1.5]})
     bad = replace(good, workload="set", seed=7, build="plain", gaps={"kill-one": [4.0]}, failed=["set: FAIL"])
     text = document({"abc": [good, bad]})
-    assert "| `register` | docker | compiled | 1 | 2 | 1 | 2 | 10 | 0 |" in text
-    assert "| `set` | docker | plain | 1 | 2 | 1 | 1 | 10 | 1 |" in text
-    assert "\n\n- set, kill-one, seed 7: set: FAIL\n\n" in text
-    assert "Not injected: `isolate`, " in text
+    assert "the compiled build, `BACKEND=docker`" in text
+    assert "| `register` | 5 | 1 | 2 | 10 | 0 | 0 |" in text
+    assert "| `set` | 5 | 1 | 1 | 10 | 1 | 0 |" in text
+    assert "| `workflows` | 5 | 0 | 0 | 0 | 0 | 0 |" in text
+    assert "\n\n- set, 5 members, kill-one, seed 7: set: FAIL\n" in text
+    assert "Not injected with 3 members: any fault." in text
+    assert "Not injected with 5 members: `isolate`, " in text
     assert "| `kill-one` | register set | 4 | 3 | 1.5 | 4.0 |" in text
     assert "Writes resumed within 3.5 s after 2 of them; the longest outage was 4.0 s." in text
     assert document({"older": [bad], "abc": [good, bad]}) == text
+
+
+@pytest.mark.parametrize(
+    ("failed", "columns"),
+    [
+        (["recovery: FAIL"], "0 | 1"),
+        (["linearizable: UNDECIDED"], "0 | 1"),
+        (["operations: FAIL"], "0 | 1"),
+        (["availability: FAIL"], "1 | 0"),
+        (["exits: FAIL", "recovery: FAIL"], "1 | 1"),
+    ],
+)
+def test_table_separates_violations_from_unchecked_runs(failed: list[str], columns: str) -> None:
+    one = replace(cell(Job("register", "kill-one", 1, 90.0, 3)), failed=failed)
+    assert f"| all |  | 1 | 0 | 10 | {columns} |" in document({"abc": [one]})
+
+
+def test_recorded_results_load() -> None:
+    assert "| `workflows` |" in document(matrix.load())
 
 
 @pytest.mark.slow
@@ -73,7 +101,7 @@ def fake_runs(
     """Return a matrix of four runs, two at a time. Each run only calls `during` with its seed and its stop signal."""
 
     def fake(out: Path, seconds: float, stop: threading.Event, **flags: Any) -> dict[str, Any]:
-        out.mkdir(parents=True)
+        out.mkdir(parents=True, exist_ok=True)
         during(flags["seed"], stop)
         about = {"commit": "now", "build": "plain", "options": {"backend": "netns", "members": 5}}
         return about | {"faults": [], "operations": {}, "verdicts": []}
@@ -81,7 +109,7 @@ def fake_runs(
     fakes = {"run": fake, "commit": lambda: "now", "write_table": lambda *_: None}
     for name, value in (fakes | {"FOLDER": tmp_path, "RESULTS": tmp_path / "matrix.json"}).items():
         monkeypatch.setattr(matrix, name, value)
-    return Matrix([Job("register", "kill-one", seed, 90.0) for seed in range(4)], "netns", "plain", at_once=2)
+    return Matrix([Job("register", "kill-one", seed, 90.0, 5) for seed in range(4)], "netns", "plain", at_once=2)
 
 
 def test_runs_proceed_side_by_side_and_each_is_recorded_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -90,6 +118,24 @@ def test_runs_proceed_side_by_side_and_each_is_recorded_once(monkeypatch: pytest
     four.run(math.inf)
     assert sorted(one.seed for one in four.cells) == [0, 1, 2, 3]
     assert "Up to 2 runs shared the machine" in document(matrix.load())
+
+
+def test_run_that_the_harness_loses_is_unchecked_until_a_resumed_matrix_repeats_it(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    lost = {2}
+
+    def during(seed: int, _: threading.Event) -> None:
+        if seed in lost:
+            lost.clear()
+            raise HarnessFailedError("no namespace")
+
+    four = fake_runs(monkeypatch, tmp_path, during)
+    four.run(math.inf)
+    assert ([one.seed for one in four.cells if one.is_unchecked], four.code) == ([2], 2)
+    resumed = Matrix(four.jobs, "netns", "plain")
+    resumed.run(math.inf)
+    assert (len(resumed.cells), resumed.code) == (4, 0)
 
 
 def test_interruption_stops_the_other_runs_and_records_none_of_them(

@@ -82,7 +82,7 @@ def test_only_acknowledged_writes_end_an_outage() -> None:
 
 def test_availability_limit_depends_on_the_kind_of_fault() -> None:
     def after(name: str, seconds: float) -> Verdict:
-        return availability_verdict([fault(name, 0.0, 5.0) | {"what": "m1", "unavailable": seconds}])
+        return availability_verdict([fault(name, 0.0, 5.0) | {"what": "m1", "unavailable": seconds}], 5)
 
     assert after("isolate", RESUMED_SECONDS - 0.1).result == "pass"
     assert "1 within 3.5s" in after("isolate", RESUMED_SECONDS - 0.1).about

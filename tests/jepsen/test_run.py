@@ -6,17 +6,18 @@ from pathlib import Path
 
 import pytest
 
+from tests.jepsen.__main__ import parse
 from tests.jepsen.backends import AUTO, choose
 from tests.jepsen.faults import FAULTS
 from tests.jepsen.record import read
-from tests.jepsen.run import Options, Run, possible
+from tests.jepsen.run import Options, Run, possible, too_small
 from tests.jepsen.workloads import WORKLOADS
 from tests.support.seed import seeds
 
 SECONDS = 10.0
 SLICES = {
     "register": ("isolate", "one-way", "kill-leader", "pause-leader"),
-    "append": ("halves", "ring", "kill-majority"),
+    "append": ("halves", "bridge", "kill-majority"),
     "set": ("bridge-reject", "flaky", "pause-majority"),
     "increments": ("kill-leader", "pause-leader", "isolate-leader"),
     "ttl": ("kill-leader", "pause-leader", "isolate-leader"),
@@ -57,6 +58,15 @@ def test_short_run_passes_and_writes_its_history_and_report(
     assert [one["time_ns"] for one in lines] == sorted(one["time_ns"] for one in lines)
     assert {one["type"] for one in lines} >= {"invoke", "ok"}
     assert (tmp_path / "run" / "report.json").exists()
+
+
+def test_fault_that_needs_more_members_is_refused_by_name_and_skipped_in_all(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert too_small(parse(["--members=3"]).nemesis, 3).keys() == {"ring", "ring-reject", "autopilot-replace"}
+    with pytest.raises(SystemExit):
+        parse(["--members=3", "--nemesis=isolate,ring"])
+    assert "the nemesis ring needs at least 4 members, but --members is 3" in capsys.readouterr().err
 
 
 def test_unsupported_fault_is_skipped_with_a_reason() -> None:

@@ -188,9 +188,9 @@ def _logs(cluster: Cluster) -> list[str]:
     return []
 
 
-def availability_verdict(faults: list[dict[str, Any]]) -> Verdict:
+def availability_verdict(faults: list[dict[str, Any]], members: int) -> Verdict:
     """Check that writes resumed in time after each fault that left a majority. `faults` is the report's list."""
-    found = [one for one in faults if NEMESES[one["name"]].leaves_majority and not one["beside"]]
+    found = [one for one in faults if NEMESES[one["name"]].leaves_majority_of(members) and not one["beside"]]
     late = [
         f"{one['name']} {one['what']}: no write for {one['unavailable']} s, more than {late_after(one['name']):.1f}"
         for one in found

@@ -65,7 +65,6 @@ class Join(Fault):
 
     ours = True
     leaves_majority = True
-    members_min = 3
     more: tuple[str, ...] = ()  # extra flags for the new member
 
     def begin(self) -> str:
@@ -100,6 +99,7 @@ class Join(Fault):
 class InterruptedJoin(Join):
     """While the new member copies the store, both it and another member, often the leader, are killed."""
 
+    members_for_majority = 4  # of three members, one is left
     more = (f"--snapshot-bytes-per-second={COPY_BYTES_PER_SECOND}",)
 
     def begin(self) -> str:
@@ -129,7 +129,6 @@ class FewerVoters(Repeated):
     ours = True
     leaves_majority = True
     flags = FLAGS
-    members_min = 1 + STANDBYS
 
     def prepare(self) -> str:
         self.wanted = len(self.system.cluster.members) - STANDBYS

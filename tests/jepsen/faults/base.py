@@ -60,11 +60,16 @@ class Fault:
     ours = False  # whether the fault works only on kvstore members, and not on etcd
     leaves_majority = False  # whether a majority keeps running and stays connected at full speed
     flags: tuple[str, ...] = ()  # flags that all members need for this fault
-    members_min = 1
+    members_min = 3  # the smallest cluster in which the fault can be injected
+    members_for_majority = 3  # the smallest cluster in which `leaves_majority` holds
 
     def __init__(self, system: System, rng: random.Random) -> None:
         self.system = system
         self.rng = rng
+
+    @classmethod
+    def leaves_majority_of(cls, members: int) -> bool:
+        return cls.leaves_majority and members >= cls.members_for_majority
 
     def begin(self) -> str:
         """Inject the fault, and return a few words on what was done to which members."""

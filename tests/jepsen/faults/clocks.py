@@ -1,26 +1,43 @@
-"""Clock jumps and clock speed faults, using libfaketime. The members' responses confirm the effect.
+"""Clock jumps and clock speed faults, using the library in skew.c. The members' responses confirm the effect.
 
 A jump affects only the wall clock, as an operator or NTP would. A speed change also affects the monotonic clock.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
+import struct
+import subprocess
 import time
 from pathlib import Path
 from typing import ClassVar
 
 from tests.jepsen.faults.base import Fault, Repeated
+from tests.jepsen.guard import ROOT
 from tests.support.cluster import Member
 from tests.support.waiting import wait_for
 
-FILE = "faketime/libfaketimeMT.so.1"
-LIBRARY = next((path for pattern in (FILE, f"*/{FILE}") for path in sorted(Path("/usr/lib").glob(pattern))), None)
+SOURCE = Path(__file__).with_name("skew.c")
 JUMP_SECONDS = (0.5, 300.0)
 BETWEEN_SECONDS = (0.1, 1.0)
 NEAR_SECONDS = 0.25  # tolerance for the latency of reading a member's clock
 SPEEDS = (0.7, 0.9, 1.1, 1.5)
 MEASURED_SECONDS = 1.0
+
+
+def library() -> Path:
+    """Return the library that changes a process's clocks, and compile it if necessary. Raise OSError if that fails."""
+    path = ROOT / "build" / "jepsen" / f"skew-{hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:12]}.so"
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        part = path.with_suffix(f".{os.getpid()}")  # another run may be compiling it too
+        command = ["gcc", "-O2", "-shared", "-fPIC", "-o", str(part), str(SOURCE), "-ldl"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise OSError(f"gcc cannot compile {SOURCE.name}: {done.stderr[:200]}")
+        part.replace(path)
+    return path
 
 
 def clocks(member: Member) -> tuple[float, float]:
@@ -30,9 +47,9 @@ def clocks(member: Member) -> tuple[float, float]:
 
 
 class Clocks(Fault):
-    """The base of clock faults. `begin` restarts the victims with libfaketime, and `end` restarts them without it."""
+    """The base of clock faults. `begin` restarts the victims with the library, and `end` restarts them without it."""
 
-    needs = ("libfaketime",)
+    needs = ("changed clock",)
     ours = True
     how_many = "one"
 
@@ -40,8 +57,7 @@ class Clocks(Fault):
         self.old = [dict(member.environment) for member in self.victims]
         for member in self.victims:
             member.kill()
-            # libfaketime's workaround for old glibc versions disturbs the timed waits for Python's GIL.
-            member.environment |= {"LD_PRELOAD": str(LIBRARY), "FAKETIME_FORCE_MONOTONIC_FIX": "0", **environment}
+            member.environment |= {"LD_PRELOAD": str(library()), **environment}
             member.start()
             member.wait_ready()  # restart one member at a time, so that the restarts cause no outage
 
@@ -68,14 +84,14 @@ class Jumps(Repeated, Clocks):
         self.seen = 0
         # Use a new offset file for each injection, so that the previous injection cannot move the clock as it ends.
         self.file = self.victims[0].log_path.with_suffix(f".clock{time.monotonic_ns()}")
+        self.file.touch()
         self._write()
-        self.restart(FAKETIME_TIMESTAMP_FILE=str(self.file), FAKETIME_NO_CACHE="1", FAKETIME_DONT_FAKE_MONOTONIC="1")
+        self.restart(SKEW_FILE=str(self.file))
         return " ".join(member.name for member in self.victims)
 
     def _write(self) -> None:
-        new = self.file.with_suffix(".new")
-        new.write_text(f"{self.offset:+.3f}")
-        os.replace(new, self.file)
+        with self.file.open("r+b") as file:  # in place, because the victims have mapped the file
+            file.write(struct.pack("q", round(self.offset * 1e9)))
 
     def again(self) -> None:
         self.offset = self.rng.choice((-1, 1)) * self.rng.uniform(*JUMP_SECONDS)
@@ -102,7 +118,7 @@ class Speeds(Clocks):
     def begin(self) -> str:
         self.victims = self.pick(self.how_many)
         self.speed = self.rng.choice(self.speeds)
-        self.restart(FAKETIME=f"+0 x{self.speed}")
+        self.restart(SKEW_SPEED=str(self.speed))
         return f"{' '.join(member.name for member in self.victims)} x{self.speed}"
 
     def bites(self) -> str:

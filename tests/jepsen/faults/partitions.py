@@ -49,11 +49,13 @@ def one_way(names: list[str], rng: random.Random) -> set[Pair]:
 
 
 def partial(names: list[str], rng: random.Random) -> set[Pair]:
-    """Cut the link between the first two members, and a few other links at random."""
+    """Cut the link between the first two members, and a few others at random. Some member still reaches a majority."""
     cut = both(names[:1], names[1:2])
     for one, other in list(combinations(names, 2))[1:]:
-        if rng.random() < PARTIAL:
-            cut |= both([one], [other])
+        more = cut | both([one], [other])
+        fewest_lost = min(sum(sender == name for sender, _ in more) for name in names)
+        if rng.random() < PARTIAL and fewest_lost < len(names) / 2:
+            cut = more
     return cut
 
 
@@ -195,7 +197,8 @@ class ClientsCut(Fault):
 
 
 def partition(of: Shape, base: type[Partition] = Partition) -> type[Partition]:
-    return type(f"{base.__name__}_{of.__name__}", (base,), {"shape": staticmethod(of)})
+    least = 4 if of is ring else base.members_min  # a ring of three lacks no link
+    return type(f"{base.__name__}_{of.__name__}", (base,), {"shape": staticmethod(of), "members_min": least})
 
 
 SHAPES: dict[str, Shape] = {
