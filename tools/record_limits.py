@@ -162,7 +162,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "permissions of one role | {}": [auth.PERMISSIONS_MAX],
     "| all users and roles | {}": [size(auth.TABLE_BYTES_MAX)],
     # Fields of logged requests
-    "the first {} characters are stored": [task_rules.ERROR_LENGTH_MAX],
+    "the same; {} characters are stored | `TaskFail": [task_rules.ERROR_LENGTH_MAX],
     "the first {} bytes are stored": [dispatch.KEY_BYTES_MAX],
     "{} characters | `Request.request_id`": [writes.REQUEST_ID_LENGTH_MAX],
     "{} characters | `TaskBeat.progress`": [task_rules.PROGRESS_LENGTH_MAX],

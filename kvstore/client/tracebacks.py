@@ -5,7 +5,7 @@ import os
 from traceback import TracebackException, format_tb
 from typing import Final
 
-from kvstore.common.task_rules import ERROR_LENGTH_MAX
+from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
 
 MESSAGE_LENGTH_MAX: Final = 2000  # of an exception's message, or of any other single part of a stored error
 LEFT_OUT: Final = "  [...]\n"
@@ -58,11 +58,3 @@ def _format(error: BaseException, hidden: tuple[str, ...]) -> tuple[list[str], s
         parts = [line, *format_tb(error.__traceback__), line]
     summary, *parts = [part.encode(errors="backslashreplace").decode().replace("\0", "\\x00") for part in parts]
     return parts, summary.partition("\n")[0]
-
-
-def shorten(text: str, length: int) -> str:
-    """Cut out the middle of a text that is longer than `length`."""
-    if len(text) <= length:
-        return text
-    start = text[: length // 2] + " [...] "
-    return start + text[len(start) - length :]

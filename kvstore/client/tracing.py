@@ -11,7 +11,7 @@ import sys
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any, Final, TypeAlias, TypeVar, final
 
 from kvstore.client.calls import Calls
@@ -25,6 +25,7 @@ from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskSubmitRequest
 from kvstore.version import VERSION
 
 log = Logger(__name__)
+_warn_once = cache(lambda what: log.warning(f"{what} gets no trace context in a request with an idempotency_key"))
 
 M = TypeVar("M", Message, Change)
 Span: TypeAlias = Any
@@ -106,9 +107,13 @@ def sending(request: _Request, calls: Calls, *, has_own_key: bool = False) -> Ab
     has_own_key: the program may repeat the request under its idempotency key, in another trace. The cluster compares
         the two requests. It ignores only the trace context of tasks, and only from feature level 7 on.
     """
-    if tracer() is None or (has_own_key and not calls.is_at_level(levels.TASK_INDEX)):
+    if tracer() is None:
         return UNTRACED
-    batches = _by_destination(request, with_messages=not has_own_key)
+    batches = _by_destination(request)
+    for destination, is_queue in list(batches) if has_own_key else ():
+        if not (is_queue and calls.is_at_level(levels.TASK_INDEX)):
+            del batches[destination, is_queue]
+            _warn_once("below feature level 7, a task" if is_queue else "a message")
     return _sending(batches, (calls.limits.request_bytes or REQUEST_BYTES) - request.ByteSize())
 
 
@@ -140,14 +145,14 @@ def _sending(batches: _Batches, free_bytes: int) -> Iterator[None]:
             raise
 
 
-def _by_destination(request: _Request, *, with_messages: bool) -> _Batches:
+def _by_destination(request: _Request) -> _Batches:
     """Return the tasks and the puts of messages that have no trace context yet."""
     found: _Batches = defaultdict(list)
     for task in getattr(request, "tasks", ()):
         if not task.trace_context:
             found[task.queue or "default", True].append(task)
     # Headers change the stored value of a message, so a message does not start a trace of its own.
-    if with_messages and is_in_trace():
+    if is_in_trace():
         puts = [request] if isinstance(request, PutRequest) else [op.request_put for op in all_ops(txn_of(request))]
         for put in puts:
             topic = None if put.ignore_value else topics.split_key(put.key)

@@ -277,10 +277,11 @@ class TtlChange:
     ttl: float | None  # in seconds, or None if the TTL was removed
     user: str
     time_ns: int  # Unix time of the log entry
+    follows_gap: bool = False  # changes just before this one were not kept
 
     @classmethod
     def of(cls, message: history_pb2.TtlChange) -> TtlChange:
-        return cls(message.ttl_ms / 1000 or None, message.user, message.time)
+        return cls(message.ttl_ms / 1000 or None, message.user, message.time, message.follows_gap)
 
 
 @dataclass(frozen=True, slots=True)

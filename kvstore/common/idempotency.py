@@ -4,6 +4,7 @@ A timed key begins with the cluster time of the first attempt. The cluster can t
 repeat that comes too late. Any other key is opaque: once the cluster has forgotten it, a repeat counts as a new write.
 """
 
+from functools import cache
 from typing import Final
 
 from kvstore.errors import Code, KvError
@@ -40,3 +41,11 @@ KEYED_METHODS: Final = frozenset(f"/{service}/{name}" for service, names in _MET
 
 def timed_key(log_time_ms: int, unique: str) -> str:
     return f"@{log_time_ms:012x}.{unique}"
+
+
+@cache
+def warn_of_empty_key() -> None:
+    """Warn once in the life of a member. Programs may rely on an empty key, so it is not refused."""
+    import structlog
+
+    structlog.get_logger(__name__).warning("a call has an empty idempotency-key, so a retry may be applied twice")

@@ -40,6 +40,14 @@ GENERATED_ID: Final = re.compile(r"([0-9a-f]{14})[0-9a-f]{18}")
 GENERATED_NS_MAX: Final = 3600 * 10**9
 
 
+def shorten(text: str, length: int) -> str:
+    """Cut out the middle of a text that is longer than `length`."""
+    if len(text) <= length:
+        return text
+    start = text[: length // 2] + " [...] "
+    return start + text[len(start) - length :]
+
+
 def new_id() -> str:
     """Return a new task id. Ids start with the time, so that tasks that are queued together are adjacent on disk."""
     return f"{time.time_ns() >> 8:014x}{os.urandom(9).hex()}"

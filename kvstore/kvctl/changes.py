@@ -124,7 +124,8 @@ def ttl_text(change: Change) -> str:
     parts = ["expired"] if event.expired else []
     if event.ttl:
         parts.append(_ttl_setting(event.ttl, event.ttl_user))
-    parts += [f"{_ttl_setting(one.ttl, one.user)} at {iso_time(one.time_ns)}" for one in change.ttl_changes]
+    for one in change.ttl_changes:
+        parts.append(f"{'[...]; ' * one.follows_gap}{_ttl_setting(one.ttl, one.user)} at {iso_time(one.time_ns)}")
     return "; ".join(parts)
 
 

@@ -5,6 +5,7 @@ The JSON uses the field names and order of etcd's Go structs, and omits empty fi
 
 import json
 from collections.abc import Callable, Iterable
+from dataclasses import asdict
 from typing import Any
 
 from kvstore.client.types import (
@@ -252,5 +253,5 @@ def change_json(change: Change) -> dict[str, Any]:
         "term": change.term,
         "member_id": change.member_id,
         **present(user=change.user, request_id=change.request_id),
-        **present(ttl_changes=[present(ttl=c.ttl, user=c.user, time_ns=c.time_ns) for c in change.ttl_changes]),
+        **present(ttl_changes=[present(**asdict(one)) for one in change.ttl_changes]),
     }

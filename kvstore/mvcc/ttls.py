@@ -206,7 +206,7 @@ class TtlRecords:
         self.rows[row] = self._encode(TtlRecord(ttl_ms=ttl_ms, user=user))
         self.added_bytes += len(row) + len(self.rows[row])
 
-    def add_change(self, key: bytes, revision: int, change: TtlChange) -> None:
+    def add_change(self, key: bytes, revision: int, change: TtlChange, *, marks_gap: bool) -> None:
         """Record a change of the TTL of a live key, whose mod revision is `revision`. A renewal is not recorded."""
         row = schema.ttl_record_row(revision, key)
         record = self._get(row)
@@ -214,6 +214,7 @@ class TtlRecords:
             return
         if len(record.changes) == CHANGES_MAX:
             del record.changes[1]
+            record.changes[1].follows_gap = marks_gap
         else:
             self.added_bytes += change.ByteSize() + (0 if record.ByteSize() else len(row))
         record.changes.append(change)

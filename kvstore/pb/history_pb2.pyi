@@ -259,6 +259,7 @@ class TtlChange(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     TIME_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    FOLLOWS_GAP_FIELD_NUMBER: _builtins.int
     ttl_ms: _builtins.int
     """The new TTL. 0: the TTL was removed."""
     user: _builtins.str
@@ -267,6 +268,8 @@ class TtlChange(_message.Message):
     """Cluster time of the call."""
     revision: _builtins.int
     """The store's revision at that time."""
+    follows_gap: _builtins.bool
+    """Changes just before this one were not kept. Set from feature level 7 on."""
     def __init__(
         self,
         *,
@@ -274,10 +277,11 @@ class TtlChange(_message.Message):
         user: _builtins.str = ...,
         time: _builtins.int = ...,
         revision: _builtins.int = ...,
+        follows_gap: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "time", b"time", "ttl_ms", b"ttl_ms", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["follows_gap", b"follows_gap", "revision", b"revision", "time", b"time", "ttl_ms", b"ttl_ms", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -28,7 +28,7 @@ def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
     revision, ttl_ms = KeyValue.FromString(kv).mod_revision, 0 if request.persist else request.ttl_ms
     if group.feature_level >= schema.LEVEL_TRANSACTIONS and (ttl_ms or group.deadline_of(key, kv) != NEVER):
         change = TtlChange(ttl_ms=ttl_ms, user=group.user, time=group.entry_time, revision=group.latest_revision)
-        group.ttl_records.add_change(key, revision, change)
+        group.ttl_records.add_change(key, revision, change, marks_gap=group.feature_level >= schema.LEVEL_TASK_INDEX)
     if request.persist:
         group.ttls.remove(key, group.ttls.get(key))
     else:

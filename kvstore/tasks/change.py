@@ -16,7 +16,7 @@ from kvstore.client.errors import ClientError, NotANumber, RequestTooLarge
 from kvstore.client.logs import Logger
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, TxnResult, to_bytes
-from kvstore.common.task_rules import PROGRESS_LENGTH_MAX
+from kvstore.common.task_rules import PROGRESS_LENGTH_MAX, shorten
 from kvstore.common.transactions import TASKS_MAX, AnyPut, AnyTxn, all_ops
 from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, KeysPutRequest, SignalRequest
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
@@ -408,7 +408,7 @@ class Attempt(Change):
     def progress(self, text: object) -> None:
         """Report progress such as "3/10" or "40%", which `kvctl task` shows. Any other value is converted to text."""
         shown = text.decode(errors="replace") if isinstance(text, bytes) else str(text)
-        self._report_progress(shown[:PROGRESS_LENGTH_MAX].encode(errors="replace").decode())
+        self._report_progress(shorten(shown, PROGRESS_LENGTH_MAX).encode(errors="replace").decode())
 
     async def _read(self, call: Callable[[Client], Awaitable[T]]) -> T:
         """Retry the read until the cluster is reachable, so that an outage does not fail the attempt."""

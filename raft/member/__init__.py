@@ -13,6 +13,7 @@ sync.py       SyncMember, the blocking twin
 import asyncio
 import inspect
 import re
+import warnings
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from os import PathLike
@@ -21,7 +22,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from raft.errors import ConfigError, DeadlineExceeded, NotLeader
 from raft.member.lifecycle import Environment, Lifecycle
-from raft.member.state import State, decode, decode_error, encode
+from raft.member.state import State, changes_keys, decode, decode_error, encode
 from raft.runtime import Runtime
 from raft.storage.file_system import OsFileSystem
 from raft.transport.grpc_network import GrpcNetwork, Tls
@@ -118,7 +119,9 @@ class Member(Generic[S]):
         """Apply `command` once on every member. Return the result of State.apply, or raise its exception."""
         self._life.check()
         cluster, outbox = self._life.cluster, self._life.outbox
-        call = outbox.add(encode(command), b"" if idempotency_key is None else str(idempotency_key).encode())
+        if changes_keys(command, data := encode(command)):
+            warnings.warn("JSON turns a key of this command into a string; use str(key) or pairs", stacklevel=2)
+        call = outbox.add(data, b"" if idempotency_key is None else str(idempotency_key).encode())
         timer = None
         try:
             if timeout is not None:

@@ -19,7 +19,7 @@ from raft.core.membership import decode_configuration
 from raft.errors import Diverged, UnknownFormat
 from raft.member.attributes import Attributes, Hashes, hashed
 from raft.member.outbox import BATCH, COMMANDS, SAVE_POINT, Outbox, record, records
-from raft.member.state import State, decode, encode, encode_error
+from raft.member.state import State, changes_keys, decode, encode, encode_error
 from raft.runtime import Runtime
 from raft.snapshot import SnapshotReader
 from raft.state_machine import FileStateMachine
@@ -55,6 +55,7 @@ class Machine(FileStateMachine):
         self.digesting: asyncio.Task[None] | None = None  # runs the function that `State.digest` has returned
         self.save_error: Exception | None = None  # the latest failure at a save point
         self.apply_command = state.apply  # `raft_cluster` wraps this
+        self._has_warned_of_keys = False
         self.context = "{}"  # the roster (JSON) of the latest applied configuration that is not joint
         self.divergence = ""  # why this member's state cannot be trusted
         self.dump_bytes = 0
@@ -116,7 +117,10 @@ class Machine(FileStateMachine):
         try:
             result = self.apply_command(decode(command))
             try:
-                return encode(result), None
+                if changes_keys(result, data := encode(result)) and not self._has_warned_of_keys:
+                    self._has_warned_of_keys = True
+                    logger.warning("JSON turns a key in a result of apply into a string; use str(key) or pairs")
+                return data, None
             except (TypeError, ValueError) as error:
                 raise TypeError(f"the command was applied, but its result is not bytes or JSON: {error}") from None
         except Exception as error:  # every member raises the same error, so stopping here would stop them all

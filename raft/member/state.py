@@ -1,6 +1,7 @@
 """State, the base class of the object that a Member replicates, and the encoding of values as bytes or JSON."""
 
 import json
+import re
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import MutableMapping, MutableSequence, MutableSet
@@ -13,6 +14,7 @@ from raft.errors import RaftError
 _to_json: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
 _from_json: Final = json.JSONDecoder().raw_decode
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+_LIKE_OTHER_KEY: Final = re.compile(rb'"(?:[-\d][-+.e\d]*|true|false|null)":')
 
 
 class State(ABC):
@@ -63,6 +65,15 @@ def encode(value: Any) -> bytes:
     if value is None or type(value) is int:  # a fast path for the most common results; the encoder is ten times slower
         return b"jnull" if value is None else b"j%d" % value
     return b"b" + value if isinstance(value, bytes | bytearray | memoryview) else b"j" + _to_json(value).encode()
+
+
+def changes_keys(value: Any, encoded: bytes | None = None) -> bool:
+    """Whether JSON turns a key in `value` into a string. With `encoded`, most values need not be traversed."""
+    if not isinstance(value, dict | list | tuple) or (encoded and not _LIKE_OTHER_KEY.search(encoded)):
+        return False
+    if isinstance(value, dict):
+        return any(not isinstance(key, str) or changes_keys(item) for key, item in value.items())
+    return any(map(changes_keys, value))
 
 
 def decode(data: bytes) -> Any:

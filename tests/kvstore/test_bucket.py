@@ -80,6 +80,13 @@ def test_variables_for_the_http_client_are_honoured(s3: FaultyS3, monkeypatch: p
     assert list(s3.files) == ["prod/a"]
 
 
+def test_requester_pays_is_honoured(s3: FaultyS3, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_REQUESTER_PAYS", "True")
+    s3.fault = lambda request: request.headers["x-amz-request-payer"] != "requester" and request.refuse(400, "Other")
+    Bucket(URL).put("a", b"")
+    assert list(s3.files) == ["prod/a"]
+
+
 def test_an_untrusted_certificate_is_named_and_a_ca_bundle_is_trusted(
     s3: FaultyS3, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

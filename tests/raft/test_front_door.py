@@ -116,6 +116,19 @@ def test_replayed_exception_keeps_its_arguments(args):
     assert decode_error(encode_error(ValueError(*args))).args == tuple("{1}" if one == {1} else one for one in args)
 
 
+def test_keys_that_json_changes_cause_a_warning(raft_cluster, caplog):
+    class Counts(State):
+        def apply(self, command):
+            return {len(command): 1} if command else {"0": (1, 2)}
+
+    cluster = raft_cluster(Counts, size=1)
+    assert (cluster.execute(A, ()), "JSON turns" in caplog.text) == ({"0": [1, 2]}, False)
+    cluster.execute(A, [{"1": 2}])
+    with pytest.warns(UserWarning, match="a key of this command"):
+        cluster.execute(A, [{1: 2}])
+    assert caplog.text.count("a key in a result") == 1
+
+
 def test_deadline_says_whether_the_outcome_is_unknown(raft_cluster):
     cluster = raft_cluster(Account)
     cluster.execute(leader := cluster.leader(), 1)

@@ -144,6 +144,15 @@ groups:
           action: "Find the cause with `kvctl task list --queue kvstore/backup`, then run `kvctl task retry`."
           runbook: docs/operations/backup-restore.md#schedule-backups
 
+      - alert: KvstoreDeadLetters
+        expr: max by (namespace, job, queue) (kvstore_tasks{job=~"kvstore.*", queue!="kvstore/backup", state="dead"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The queue {{ $labels.queue }} of {{ $labels.job }} has {{ $value }} dead letters; by default they are deleted after seven days"
+          action: "Find the cause with `kvctl task list --queue {{ $labels.queue }}`, then retry or cancel them."
+          runbook: docs/operations/monitoring.md#alerts
+
       - alert: KvstoreBackupCronJobFailed  # these metrics are those of kube-state-metrics
         expr: >-
           kube_cronjob_status_last_schedule_time{cronjob=~"kvstore.*-backup"}

@@ -229,7 +229,10 @@ class ObjectDriver:
         if not re.match(r"(?i)s3a?://|https://[^/]*\.(amazonaws|r2\.cloudflarestorage)\.com", self._url):
             return {}
         # Not every store supports bulk deletion, and files are deleted one by one anyway.
-        return {"disable_bulk_delete": True} | ({"checksum_algorithm": "SHA256"} if self._sends_checksums else {})
+        options: dict[str, Any] = {"disable_bulk_delete": True}
+        if payer := os.environ.get("AWS_REQUESTER_PAYS"):  # obstore documents this variable, but does not read it
+            options["request_payer"] = payer
+        return options | ({"checksum_algorithm": "SHA256"} if self._sends_checksums else {})
 
     @contextmanager
     def _errors(self, permission: str) -> Iterator[None]:

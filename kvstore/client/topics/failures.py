@@ -5,7 +5,7 @@ from typing import Final
 
 from kvstore.client.errors import RateLimited, SessionExpired, Unavailable
 from kvstore.client.tracebacks import stored_error
-from kvstore.common.task_rules import ERROR_LENGTH_MAX
+from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
 
 ALREADY_DONE: Final = "the message is already acknowledged, so `done` has not committed these operations and tasks"
 PRUNED: Final = "the message was pruned from the history, or erased"
@@ -16,7 +16,7 @@ def error_text(error: object) -> str:
     """Format an exception or a text for storage."""
     if isinstance(error, BaseException):
         return stored_error(error)
-    return str(error).encode(errors="backslashreplace").decode()[:ERROR_LENGTH_MAX]
+    return shorten(str(error).encode(errors="backslashreplace").decode(), ERROR_LENGTH_MAX)
 
 
 def failure_of(error: BaseException | None) -> str:

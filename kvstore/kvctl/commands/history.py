@@ -6,6 +6,7 @@ import sys
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
+from itertools import product
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
@@ -272,6 +273,7 @@ async def history_restore(
         say(f"Nothing to restore: the {'other ' * bool(skipped)}keys have the values that they had at {then}")
         return
     await _write(client, raw, found.to_revision, wanted, dry_run=True)
+    await _report_runs(client)
     if not yes:
         typer.confirm(f"Restore {_keys(wanted)} to {then}?", abort=True, err=True)
     revision = await _write(client, raw, found.to_revision, wanted)
@@ -327,6 +329,16 @@ async def _report_other_ttls(client: "Client", prefix: bytes, past: dict[str, An
     for key, *ttls in others:
         old, new = (f"TTL {ttl:.13g}s" if ttl else "no TTL" for ttl in ttls)
         say(f"  {text_of(key)}: {old} then, {new} now")
+
+
+async def _report_runs(client: "Client") -> None:
+    """Warn if a workflow run can still continue. The history does not tell which changes its steps have made."""
+    for state, is_indexed in product(("running", "waiting", "delayed", "dead-lettered"), (True, False)):
+        with suppress(errors.ClientError):  # the index needs feature level 7, and a user may have no access to tasks
+            found, _ = await client.tasks.find(state=state, only_workflows=is_indexed)
+            if run := next((task for task in found if task.is_workflow), None):
+                say(f"warning: workflow runs such as {run.id!r} will not repeat steps whose writes this undoes")
+                return
 
 
 async def _write(

@@ -1,5 +1,7 @@
 """Reads what the history knows about TTLs. ../ttls.py describes the rows and writes them."""
 
+from math import inf
+
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, is_delete
 from kvstore.mvcc.history.time_corrections import date_of, read_corrections
@@ -41,6 +43,8 @@ def ttl_at(store: MvccStore, kv: KeyValue, revision: int, time: int) -> int | No
     for change in reversed(dated_changes(store, record)):
         if change.revision <= revision and (not time or change.time <= time):
             return change.ttl_ms
+        if change.follows_gap and record.changes[0].revision <= revision and record.changes[0].time <= (time or inf):
+            return None
     unrecorded = int.from_bytes(store.get(schema.TTLS_UNRECORDED) or b"", "big")
     # TTLs are not recorded at LEVEL_WRITES, and do not exist below that level.
     if store.feature_level == schema.LEVEL_WRITES or kv.mod_revision <= unrecorded:

@@ -10,7 +10,7 @@ Any :authority is accepted, because etcd's clients send "http://host:port" (3.4)
 import re
 from typing import Final, final
 
-from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_LENGTH_MAX
+from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_LENGTH_MAX, warn_of_empty_key
 from kvstore.rpc.http2.frames import Reason, Violation
 from kvstore.rpc.http2.hpack import Decoder, decode_huffman
 from kvstore.rpc.wire.metadata import ENTRY_BYTES, Header, Headers, size_of
@@ -157,5 +157,7 @@ def _pop_key(headers: list[Header]) -> bytes:
     """Remove and return the last idempotency key. An overlong key stays, so that it counts towards the size limit."""
     for at in range(len(headers) - 1, -1, -1):
         if headers[at][0] == KEY:
+            if not headers[at][1]:
+                warn_of_empty_key()
             return headers.pop(at)[1] if len(headers[at][1]) <= KEY_LENGTH_MAX else b""
     return b""

@@ -10,11 +10,18 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol, final
 
+from kvstore.common.idempotency import IDEMPOTENCY_KEY, warn_of_empty_key
 from kvstore.errors import Code, KvError
 
 # What a client gets when a handler has a bug. The traceback goes to the log.
 UNEXPECTED: Final = KvError(Code.INTERNAL, "etcdserver: internal error; see the member's log")
 DEADLINE_EXCEEDED: Final = KvError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+
+
+def text_of(name: str, value: str | bytes | None) -> str:
+    if value == "" and name == IDEMPOTENCY_KEY:
+        warn_of_empty_key()
+    return value if isinstance(value, str) else ""
 
 
 class Caller(Protocol):
@@ -35,8 +42,7 @@ class Rpc(Protocol):
 
     def text(self, name: str) -> str:
         """Return one metadata value, or "" if it is missing. Cheaper than `metadata`, but not for -bin keys."""
-        value = self.metadata.get(name, "")
-        return value if isinstance(value, str) else ""
+        return text_of(name, self.metadata.get(name))
 
     @property
     @abstractmethod

@@ -16,7 +16,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.errors import MALFORMED, NO_LEADER, REQUEST_CANCELED, Code, KvError, unimplemented
-from kvstore.rpc.server.base import UNEXPECTED
+from kvstore.rpc.server.base import UNEXPECTED, text_of
 from kvstore.rpc.server.counts import Counts
 from kvstore.rpc.server.gate import AuditEvent, Gate, wants_leader
 from kvstore.rpc.server.local import LocalMethods
@@ -176,10 +176,7 @@ class ContextCaller:
         self._context = context
 
     def text(self, name: str) -> str:
-        for key, value in self._context.invocation_metadata() or ():
-            if key == name:
-                return value if isinstance(value, str) else ""
-        return ""
+        return text_of(name, next((one for key, one in self._context.invocation_metadata() or () if key == name), None))
 
     @property
     def common_name(self) -> str:

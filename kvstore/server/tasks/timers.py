@@ -23,9 +23,11 @@ from kvstore.state.tasks import schedules
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import read_schedule
 from kvstore.state.tasks.timer_rows import MILLISECOND, timers_until
+from kvstore.state.tasks.timers import deletes_dead_letter
 
 POLL_SECONDS: Final = 0.1  # the polling interval, and so the longest delay of a task that is due
 REFUSED_SECONDS: Final = 1.0
+WARNING_SECONDS: Final = 60.0  # the least time between two warnings of deleted dead letters
 TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 CALENDAR_SECONDS: Final = 0.02  # time budget for schedules in one poll; the rest wait for the next poll
 POSTPONED_MS: Final = 3_600_000
@@ -45,6 +47,7 @@ class TaskClock:
         self._proposing = False
         self._polled_at = -math.inf  # the event loop time of the last poll
         self._timeouts_from = 0.0
+        self._warns_from = -math.inf
         self._has_more = False  # whether timers are due that did not fit into the last proposal
 
     async def run(self) -> None:
@@ -69,11 +72,14 @@ class TaskClock:
             self._replica.propose([Proposal(Op.TASK, TaskCommand(due=due).SerializeToString(), self._proposed)])
 
     def _due(self, now: int) -> TasksDue:
-        ledger, timers = self._tasks.ledger, self._timers(now)
+        ledger, timers, rows = self._tasks.ledger, self._timers(now), TaskRows(self._replica.store)
         due = TasksDue(tokens=self._timed_out(now), queues=ledger.opened(now))
         deadline = self._replica.now() + CALENDAR_SECONDS
         for timer, value in timers:
             due.timers.append(timer)
+            if self._replica.now() >= self._warns_from and deletes_dead_letter(rows, timer, value):
+                self._warns_from = self._replica.now() + WARNING_SECONDS
+                log.warning("deleting dead letters whose time to be kept has ended", first=value[1:].decode())
             if value.startswith(schedules.TIMER):
                 name = value[1:].decode()
                 due.next[name] = self._next_time(name, now // MILLISECOND)

@@ -16,11 +16,13 @@ from kvstore.common.task_rules import (
     HEADER_BYTES_MAX,
     HEADERS_MAX,
     NAME_BYTES_MAX,
+    PROGRESS_LENGTH_MAX,
     STATUS_BYTES_MAX,
     asked_id,
     handler_problem,
     is_record,
     new_id,
+    shorten,
 )
 from kvstore.common.transactions import TASKS_MAX, AnyTxn, txn_of
 from kvstore.errors import Code, KvError
@@ -298,7 +300,7 @@ def _check_append(request: TaskCompleteRequest) -> None:
     if not 0 <= entry.wait_ms <= DURATION_MS_MAX:
         raise bad_request(f"wait_ms is {entry.wait_ms}: it must be from 0 to 100 years")
     entry.DiscardUnknownFields()
-    entry.error, entry.user = entry.error[:ERROR_LENGTH_MAX], ""
+    entry.error, entry.user = shorten(entry.error, ERROR_LENGTH_MAX), ""
 
 
 def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
@@ -327,6 +329,10 @@ def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
 
 def check_task_reference(request: TaskFailRequest | TaskCancelRequest | TaskRetryRequest) -> None:
     check_id(request.id)
+    if isinstance(request, TaskFailRequest):  # apply would cut these texts without a mark
+        request.error = shorten(request.error, ERROR_LENGTH_MAX)
+        if request.suspension.reason:
+            request.suspension.reason = shorten(request.suspension.reason, PROGRESS_LENGTH_MAX)
 
 
 def check_set_queue(ledger: Ledger, request: TaskSetQueueRequest) -> None:

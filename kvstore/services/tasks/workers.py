@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import Identity
 from kvstore.common import levels
-from kvstore.common.task_rules import PROGRESS_LENGTH_MAX
+from kvstore.common.task_rules import PROGRESS_LENGTH_MAX, shorten
 from kvstore.errors import PERMISSION_DENIED, TOO_MANY_REQUESTS, KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
@@ -178,7 +178,7 @@ class WorkerStream:
                 continue
             self._beats[beat.token] = now
             if beat.progress:
-                self._progress[beat.token] = beat.progress[:PROGRESS_LENGTH_MAX]
+                self._progress[beat.token] = shorten(beat.progress, PROGRESS_LENGTH_MAX)
         self._cancel_ended([beat.token for beat in beats[:CAPACITY_MAX]])
 
     def _cancel_ended(self, tokens: list[int]) -> None:

@@ -33,7 +33,7 @@ CONSUMER_LENGTH_MAX: Final = 128
 
 @dataclass(slots=True)
 class _Count:
-    of: tuple[object, ...]  # the subscription's id, deferrals and offsets; if they change, counting restarts
+    of: tuple[object, object, bytes, bytes]  # the id, deferrals and offsets; if they change, counting restarts
     next_row: bytes
     unread: int = 0
     time: float = 0.0  # when the count was last continued
@@ -41,7 +41,8 @@ class _Count:
 
 @final
 class LagMeter:
-    def __init__(self, server: KvServer) -> None:
+    def __init__(self, server: KvServer, *, estimates: bool = False) -> None:
+        self._estimates = estimates  # whether to go beyond UNREAD_MAX, so that an alert can have any threshold
         self._server = server
         self._counts: dict[str, _Count] = {}  # by the name of the subscription
         self._measuring = asyncio.Lock()
@@ -94,8 +95,11 @@ class LagMeter:
             if now() < deadline:
                 with suppress(KvError):  # the history was pruned meanwhile, so the next measurement starts again
                     await self._count(one, deadline)
-            if one.name in self._counts:
-                one.unread = min(self._counts[one.name].unread, UNREAD_MAX)
+            if count := self._counts.get(one.name):
+                one.unread = min(count.unread, UNREAD_MAX)
+                if self._estimates and count.unread >= UNREAD_MAX:
+                    first, last = (schema.split_event(row + bytes(4))[0] for row in (count.of[-1], count.next_row))
+                    one.unread = count.unread * (self._server.store.current_revision - first + 1) // (last - first + 1)
 
     async def _count(self, source: Subscription, deadline: float) -> None:
         store, now = self._server.store, asyncio.get_running_loop().time

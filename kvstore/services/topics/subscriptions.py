@@ -14,6 +14,7 @@ from kvstore.common.task_rules import (
     NAME_BYTES_MAX,
     RETRIES,
     message_prefixes,
+    shorten,
 )
 from kvstore.common.topics import foreign_syntax, pattern_prefix
 from kvstore.errors import FUTURE_REVISION, NO_SPACE, KvError
@@ -249,7 +250,7 @@ class SubscriptionService:
         if not 0 < request.place.revision < 10**18 or request.place.sub >= 10**9:
             raise bad_request("a dead letter needs the revision and position of its change")
         request.DiscardUnknownFields()
-        request.key, request.error = request.key[: dispatch.KEY_BYTES_MAX], request.error[:ERROR_LENGTH_MAX]
+        request.key, request.error = request.key[: dispatch.KEY_BYTES_MAX], shorten(request.error, ERROR_LENGTH_MAX)
         request.attempts = min(request.attempts, 2**31)
         if not self._server.quota.can_drain:
             raise NO_SPACE.fresh()

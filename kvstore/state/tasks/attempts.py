@@ -9,7 +9,7 @@ from typing import Final
 from kvstore import errors
 from kvstore.auth.table import Identity
 from kvstore.common.durations import DURATION_MS_MAX
-from kvstore.common.task_rules import ERROR_LENGTH_MAX
+from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
@@ -42,7 +42,6 @@ from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER
 from kvstore.state.tasks.txns import run_txn, with_txn
 from kvstore.state.txn import AppliedResult
 
-REASON_LENGTH_MAX: Final = 128
 COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()
 
 STALE_ATTEMPT: Final = KvError(
@@ -236,7 +235,7 @@ def _suspend(tasks: Lifecycle, delivery: Delivery, wanted: Suspension, last: int
     # An entry that the worker has not read may be what the run waits for.
     is_suspended = delivery.task.is_suspended = last <= wanted.seen and until > now
     delivery.at = until if is_suspended else 0
-    delivery.task.progress = wanted.reason[:REASON_LENGTH_MAX] if is_suspended else ""
+    delivery.task.progress = wanted.reason[:PROGRESS_LENGTH_MAX] if is_suspended else ""
     tasks.ledger.offer(delivery, now)
     return DELAYED if is_suspended else WAITING
 

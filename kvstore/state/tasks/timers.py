@@ -6,7 +6,7 @@ Apply has no clock. The leader finds the timers that are due and proposes them (
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvstore.common.task_rules import ERROR_LENGTH_MAX
+from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import TimeCommand
 from kvstore.pb.tasks_pb2 import (
@@ -115,6 +115,12 @@ def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
     return not (task.keep_ms or is_subscription(task.queue) or (task.then and is_needed(rows, task.then)))
 
 
+def deletes_dead_letter(rows: TaskRows, timer: bytes, value: bytes) -> bool:
+    is_unsuccessful = value.startswith(DELETE) and rows.get(UNSUCCESSFUL + value[1:]) is not None
+    end = read_end(rows, value[1:].decode()) if is_unsuccessful else None
+    return end is not None and end.state == FAILED and end.timer == timer_number(timer)
+
+
 def _scheduled(tasks: Lifecycle, group: WriteGroup, timer: bytes, name: str, due: TasksDue) -> None:
     found = tasks.schedules.due(timer, name, due.next[name])
     if found is not None:
@@ -158,7 +164,8 @@ def _deadline_passed(tasks: Lifecycle, id_: str, now: int) -> None:
     delivery.task.deadline = b""
     seconds = read_options(tasks.rows, id_).deadline_ms / 1000
     error = delivery.task.error.removesuffix("\n") + "\n" if delivery.task.error else ""
-    error = f"{error}the task was not done within its deadline of {seconds:g} s"[-ERROR_LENGTH_MAX:]
+    error = f"{error}the task was not done within its deadline of {seconds:g} s"
+    error = shorten(error, ERROR_LENGTH_MAX) if tasks.has_index else error[-ERROR_LENGTH_MAX:]
     if delivery.holder:
         tasks.cancelled.append((delivery.holder, delivery.number))
         tasks.attempt_failed(tasks.ledger.settle(delivery.number), error, now, is_final=True)

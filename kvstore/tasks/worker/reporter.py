@@ -21,7 +21,7 @@ from kvstore.client.errors import (
     Unauthenticated,
 )
 from kvstore.client.recipes.session import Session
-from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX
+from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX, shorten
 from kvstore.common.transactions import TASKS_MAX, AnyTxn
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.tasks.app import App
@@ -42,7 +42,7 @@ REMEMBERED_MAX: Final = 10_000  # the number of tasks whose conflicts are rememb
 def put_back(job: Job, reason: str) -> Failure:
     """Return the outcome of an attempt that this worker cannot run, although another worker may be able to."""
     delay = _backoff(PUT_BACK_SECONDS, job.assigned.releases)
-    return Failure(reason[:ERROR_LENGTH_MAX], is_released=True, delay=delay)
+    return Failure(shorten(reason, ERROR_LENGTH_MAX), is_released=True, delay=delay)
 
 
 @final
@@ -89,7 +89,7 @@ class Reporter:
             text = f"the cluster rejected the task's completion: {refused.message}"
             is_lost = isinstance(refused, StaleAttempt | SessionExpired)
             is_final |= len(success.tasks) > TASKS_MAX
-            return Failure(text[:ERROR_LENGTH_MAX], is_final=is_final, kind="lost" if is_lost else "refused")
+            return Failure(shorten(text, ERROR_LENGTH_MAX), is_final=is_final, kind="lost" if is_lost else "refused")
         except Exception as error:  # the task has put something into `current()` that cannot be encoded
             return Failure.of(error)
         if not response.completed:
@@ -156,7 +156,7 @@ class Reporter:
                 if isinstance(refused, PreconditionFailed | SessionExpired):
                     raise
                 self._log.not_reported(job, refused.message)
-                job.set_progress(f"held back: {refused.message}"[:PROGRESS_LENGTH_MAX])
+                job.set_progress(shorten(f"held back: {refused.message}", PROGRESS_LENGTH_MAX))
             await asyncio.sleep(RETRY_SECONDS)
 
 

@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import operator
 import time
+import warnings
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from copy import copy
@@ -77,6 +78,11 @@ class InlineRun:
         return cast(R, function.decode_result(end.data))
 
 
+def _ignores(what: str, matters: object) -> None:
+    if matters:
+        warnings.warn(f"InlineRun does not simulate {what}; test this with a real member", stacklevel=1)
+
+
 class _Cluster:
     """Stands in for the app, its client and the client's `tasks`. It runs one attempt at a time."""
 
@@ -84,6 +90,7 @@ class _Cluster:
         self.app, self.keys, self.now_ms, self.crash_point = app, keys, now_ms, crash_point
         self.client = self.tasks = self
         self.values = values  # the random values and child ids of the first run, which each repetition uses again
+        self.expiries: dict[bytes, float] = {}  # by key
         self.known: dict[str, pb.Task] = {}
         self.due: dict[str, float] = {}  # by unfinished task: when it runs next
         self.reasons: dict[str, str] = {}
@@ -103,6 +110,7 @@ class _Cluster:
             if due_ms == inf or (task.id in self.ends and due_ms > self.now_ms):
                 break
             self.now_ms = max(self.now_ms, int(due_ms))
+            self.keys = {key: value for key, value in self.keys.items() if self.expiries.get(key, inf) > self.now_ms}
             if due_ms == self.due[id_]:
                 await self._attempt(self.known[id_])
             else:
@@ -115,6 +123,7 @@ class _Cluster:
         }
 
     async def _attempt(self, task: pb.Task) -> None:
+        _ignores("deadline", task.deadline_ms and self.now_ms > task.start_time_ms + task.deadline_ms)
         function = self.app.functions[task.name]
         attempt = Attempt(task.id, 1, lambda _: None, token=self.token, app=cast(Any, self))
         attempt._task, attempt.name, call = task, task.name, Call(self.app, function, attempt, task.payload, ())
@@ -127,6 +136,9 @@ class _Cluster:
             end = Kind(state=pb.DONE, data=outcome.result) if is_done else Kind(state=pb.FAILED, error=CONDITION_FALSE)
             self._end(task, end)
         elif (wait := outcome.suspension) is None:
+            is_last = outcome.is_final or (task.HasField("retries") and not task.retries)
+            _ignores("the retries of a task", not (is_last or outcome.is_cancelled or task.is_workflow))
+            _ignores("on_failure", task.HasField("on_failure") and not outcome.is_cancelled)
             self._end(task, Kind(state=pb.CANCELLED if outcome.is_cancelled else pb.FAILED, error=outcome.error))
         elif wait.seen == len(self.journals[task.id]):
             self.due[task.id], self.reasons[task.id] = wait.until_ms or inf, wait.reason
@@ -146,9 +158,14 @@ class _Cluster:
         if request is not None and not all(map(self._holds, request.compare)):
             return False
         keys, operations = dict(self.keys), [op.ListFields()[0] for op in request.success] if request else []
+        expiries = {key: self.expiries[key] for key in self.expiries.keys() & keys}
         for field, op in operations:
+            keeps = getattr(op, "keep_ttl", field.name == "request_increment") and op.key in keys
+            if field.name in ("request_put", "request_increment", "request_expire") and not keeps:
+                expiries[op.key] = self.now_ms + (getattr(op, "ttl_ms", 0) or inf)
             if field.name == "request_put":
-                keys[op.key] = op.value
+                _ignores("leases", op.lease)
+                keys[op.key] = keys.get(op.key, b"") if op.ignore_value else op.value
             elif field.name == "request_increment":
                 keys[op.key] = b"%d" % (count := int(keys.get(op.key, 0)) + op.by)
                 if (op.HasField("minimum") and count < op.minimum) or (op.HasField("maximum") and count > op.maximum):
@@ -157,14 +174,21 @@ class _Cluster:
                 keys = {key: keys[key] for key in keys if not contains(*range_bounds(op.key, op.range_end), key)}
             elif field.name == "request_txn":
                 raise NotImplementedError("InlineRun has no nested transactions")
-        self.keys = keys
+        self.keys, self.expiries = keys, expiries
         for task in [task for task in tasks if task.id not in self.known]:
-            self.known[task.id], self.due[task.id] = task, max(self.now_ms + task.delay_ms, task.start_time_ms)
+            _ignores("groups", task.waits_for)
+            _ignores("unique_key", task.unique_key and task.unique_key in [self.known[i].unique_key for i in self.due])
+            known = self.known[task.id] = copy(task)
+            self.due[task.id] = known.start_time_ms = max(self.now_ms + task.delay_ms, task.start_time_ms)
         for op in [op for field, op in operations if field.name == "request_signal"]:
+            _ignores("a signal to a run that it does not know", op.id not in self.known)
             self._notify(op.id, Kind(kind=Kind.SIGNAL, name=op.name, data=op.data))
         return True
 
     def _holds(self, compare: Compare) -> bool:
+        is_ordered = compare.result in (Compare.GREATER, Compare.LESS) and compare.mod_revision
+        is_number = compare.version or compare.create_revision or compare.lease or is_ordered
+        _ignores("ranges, versions, revisions and leases in conditions", compare.range_end or is_number)
         test = (operator.eq, operator.gt, operator.lt, operator.ne)[compare.result]
         if compare.target == Compare.VALUE:
             return compare.key in self.keys and test(self.keys[compare.key], compare.value)

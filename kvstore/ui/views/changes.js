@@ -138,8 +138,8 @@ function changeOf({ event, time, user, member, request_id: request, sub = 0, ttl
 
 function ttlNotes({ ttl, ttlChanges }) {
   const note = (text) => html`<div class="note">TTL ${text}</div>`;
-  const later = ({ ttl_ms: set, user, time = 0 }) =>
-    html`${set ? `set to ${interval(Number(set))}` : "removed"} ${user ? html`by <bdi>${user}</bdi>` : nothing}
+  const later = ({ ttl_ms: set, user, time = 0, follows_gap: gap }) =>
+    html`${gap ? "[...] " : nothing}${set ? `set to ${interval(Number(set))}` : "removed"} ${user ? html`by <bdi>${user}</bdi>` : nothing}
     ${relativeTime(milliseconds(time))}`;
   return [...(ttl ? [interval(Number(ttl))] : []), ...ttlChanges.map(later)].map(note);
 }

@@ -93,7 +93,7 @@ async def test_mirror_warns_of_stale_keys_and_of_a_later_ttl(
     assert "keeps 1 other keys" in capsys.readouterr().err
 
 
-async def test_mirror_propagates_ttl_changes(client: Client) -> None:
+async def test_mirror_propagates_ttl_changes(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
     names = ("renewed", "persisted", "lapsed", "same")
     await client.txn(then=[txn.put(f"a/{name}", name, ttl=1000) for name in names])
     mirror = Mirror(client, client, b"a/", b"b/", 8)
@@ -103,6 +103,7 @@ async def test_mirror_propagates_ttl_changes(client: Client) -> None:
     await mirror.refresh()
     assert [await client.ttl(f"b/{name}") for name in names] == pytest.approx([5000, None, 5000, 1000], abs=100)
     assert (await client.get("b/lapsed")).value == b"lapsed"
+    assert "copies expired before their renewal" in capsys.readouterr().err
     assert (await client.get("b/renewed")).kvs[0].version == 1
 
     await client.expire("a/same", None)

@@ -10,6 +10,7 @@ from typing import Any
 import grpc.aio
 import pytest
 from cryptography import x509
+from structlog.testing import capture_logs
 
 from kvstore.rpc import (
     ChannelOptions,
@@ -320,10 +321,12 @@ async def test_grpcio_server_reloads_renewed_certificates(own: Certificates) -> 
 
     before = await asyncio.to_thread(shown)
     assert before == own.server.serial
-    own.renew_server()
-    async with asyncio.timeout(SECONDS):
-        while await asyncio.to_thread(shown) != own.server.serial:
-            await asyncio.sleep(0.01)
+    with capture_logs() as logs:
+        own.renew_server()
+        async with asyncio.timeout(SECONDS):
+            while await asyncio.to_thread(shown) != own.server.serial:
+                await asyncio.sleep(0.01)
+    assert any("keep the old certificates" in one["event"] for one in logs)
     assert before != own.server.serial
     own.server.cert.write_text("nonsense")
     assert await asyncio.to_thread(shown), "what cannot be read changes nothing"

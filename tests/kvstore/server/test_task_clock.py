@@ -72,6 +72,17 @@ async def test_missed_runs_are_logged(rig: Rig, seconds: int, has_missed: bool) 
     assert any("missed" in line["event"] for line in logged) == has_missed
 
 
+async def test_deletions_of_dead_letters_are_logged_at_a_limited_rate(rig: Rig) -> None:
+    await rig.tasks.submit([Task(id="cancelled"), *[Task(id=id_, start_timeout_ms=1) for id_ in "ab"]])
+    await rig.tasks.cancel("cancelled")
+    with capture_logs() as logged:
+        for days in (2, 6, 2):
+            assert not logged
+            rig.server.clock += days * 86_400
+            await rig.poll()
+    assert [line["first"] for line in logged if "deleting dead letters" in line["event"]] == ["a"]
+
+
 async def test_setting_a_schedule_again_keeps_the_run_that_is_due(rig: Rig) -> None:
     await rig.tasks.set_schedule("job", Task(), cron="0 * * * *")
     rig.server.clock = 3601

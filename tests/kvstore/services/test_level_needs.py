@@ -45,6 +45,7 @@ async def test_a_denied_request_leaves_the_level_and_a_permitted_one_raises_it(m
             await NEEDS[feature](client, "a")
         assert await client.feature_level() == schema.LEVEL_NEWEST
     assert [(one["user"], one["needed_for"]) for one in logs if "needed_for" in one] == [("a", feature)]
+    assert sum("can no longer be rolled back, because a request" in one["event"] for one in logs) == 1
 
 
 async def test_neither_a_request_for_an_unknown_task_nor_a_query_raises_the_level(member):

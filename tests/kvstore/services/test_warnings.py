@@ -2,16 +2,24 @@
 
 import asyncio
 from datetime import timedelta
+from itertools import product
+from pathlib import Path
 from typing import Any
 
+import grpc.aio
 import pytest
 from structlog.testing import capture_logs
 
 from kvstore.client import CaughtUp, Client, SyncClient, errors, txn
 from kvstore.client.history import follow_lists
+from kvstore.common.idempotency import warn_of_empty_key
 from kvstore.kvctl.session import run_reporting
 from kvstore.pb.history_pb2 import FollowRequest
+from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, PutRequest
+from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub
+from kvstore.rpc import FRONTS
 from kvstore.server.maintenance.topic_limits import TopicLimiter
+from kvstore.services.topics import lag
 from kvstore.tasks import App
 from tests.kvstore.services import test_topic_limits
 from tests.kvstore.services.member import RunningMember
@@ -208,3 +216,36 @@ async def test_a_full_topic_frees_the_keys_of_acknowledged_messages(
     assert await keys_after(is_refused=True) in (1, 2)
     await client.publish("orders", "4", key="4")
     assert sorted(await read(client, kind, 2)) == [3, 4]
+
+
+async def test_a_seek_below_feature_level_2_warns(level_0: None, tmp_path: Path) -> None:
+    async with RunningMember(tmp_path / "old") as old, Client(old.url) as client:
+        await client.set_subscription("mail", topic="orders")
+        with pytest.warns(UserWarning, match="may arrive twice"):
+            await client.set_subscription("mail", from_revision=1)
+
+
+async def test_the_lag_metric_goes_beyond_what_is_counted(
+    member: RunningMember, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lag, "UNREAD_MAX", 4)
+    monkeypatch.setattr(lag, "STRIDE", 5)
+    await client.set_subscription("mail", topic="orders", ordered=True)
+    await publish(client, range(20))
+    [counted], [estimated] = [await lag.LagMeter(member.server, estimates=one).measure() for one in (False, True)]
+    assert (counted.unread, estimated.unread) == (4, pytest.approx(20, abs=4))
+
+
+@pytest.mark.parametrize("front", FRONTS)
+async def test_an_empty_idempotency_key_is_logged(tmp_path: Path, front: str) -> None:
+    async with (
+        RunningMember(tmp_path / "state", front) as member,
+        grpc.aio.insecure_channel(member.url.removeprefix("http://")) as channel,
+    ):
+        calls = [(KVStub(channel).Put, PutRequest(key=b"a")), (AuthStub(channel).RoleAdd, None)]
+        for (call, request), key in product(calls, (None, "")):
+            warn_of_empty_key.cache_clear()
+            with capture_logs() as logs:
+                metadata = () if key is None else [("idempotency-key", key)]
+                await call(request or AuthRoleAddRequest(name=repr(key)), metadata=metadata)
+            assert any("empty idempotency-key" in one["event"] for one in logs) == (key == "")

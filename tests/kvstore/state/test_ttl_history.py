@@ -77,6 +77,14 @@ async def test_ttl_renewals_add_a_bounded_number_of_history_records(state: State
     assert (state.store.current_revision, await digest(state.store, 2, 2)) == (2, hashed)
 
 
+@pytest.mark.parametrize("state", [schema.LEVEL_TASK_INDEX], indirect=True)
+async def test_ttl_is_unknown_where_its_changes_were_not_kept(state: State) -> None:
+    await state.apply(txn.put("a", "1"), txn.put("b", "1"))
+    for ttl in range(1, CHANGES_MAX + 2):
+        await state.apply(op(txn.expire("a", ttl)), txn.put("b", "1"))
+    assert [ttl_at(state.store, KeyValue(key=b"a", mod_revision=2), at, 0) for at in (2, 4, 5)] == [0, None, 3000]
+
+
 async def test_ttl_at_a_past_point_is_the_last_ttl_set_before_it(state: State) -> None:
     await state.apply(txn.put("a", "1"), txn.put("b", "1"))
     state.time += SECOND

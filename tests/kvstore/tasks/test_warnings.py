@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.tasks import App, Worker, current
+from kvstore.tasks import App, Attempt, Worker, current
 from kvstore.tasks.signature import Signature
 from kvstore.tasks.workflows import step
 from tests.kvstore.services.member import RunningMember
@@ -116,3 +116,29 @@ def test_fields_that_a_dataclass_lacks_are_logged(warned):
     assert not warned("fields")
     Signature("pack", pack).decode_arguments(b'[[{"parts": [{"parts": [], "size": 1}]}], {}]')
     assert warned("fields") == 1
+
+
+async def test_worker_warns_when_it_deletes_a_schedule(app, warned):
+    await app.client.tasks.set_schedule("old", mail.task(), every=3600, owner=app.name)
+    app.task(name="any")(lambda: None)
+    for _ in range(2):
+        await Worker(app, until_empty=True).run()
+        assert warned("schedules synchronized") == 1
+
+
+async def test_long_errors_and_progress_texts_are_marked_where_they_are_cut(app):
+    long, shown = "a" + "x" * 5000 + "z", []
+    Attempt("id", 1, shown.append).progress(long)
+
+    @app.task(retries=0)
+    async def fails():
+        await app.client.tasks.fail(current().id, current().token, long)
+
+    async def has_failed():
+        return (await handle.info()).error
+
+    handle = await app.submit(fails)
+    async with working(app):
+        await until(has_failed)
+    for text, length in ((shown[0], 128), (await has_failed(), 4000)):
+        assert (text[0], " [...] " in text, text[-1], len(text)) == ("a", True, "z", length)

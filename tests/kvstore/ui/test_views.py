@@ -230,11 +230,13 @@ def test_changes_view_shows_past_changes_live_changes_and_diffs(browser: Browser
     client.delete("news/a")
     go(browser, "#/changes?in=news/")
     browser.wait_text("Live")
+    browser.wait_text("Changes of a TTL alone appear only after a reload")
     assert column(browser, "Value") == ["deleted", "2", "1"]
     client.put("news/live", "<b>")
     browser.wait_text("<b>", "tbody")
     go(browser, f"#/changes?in=news/&from={first}&show=diff")
     browser.wait_text("created", "main")
+    browser.wait_text("TTLs are not compared")
     assert texts(browser, ".difference h2 > *") == ["news/a", "deleted", "news/live", "created"]
     assert (texts(browser, ".line.removed"), texts(browser, ".line.added")) == (["1"], ["<b>"])
     assert "-news/a" in "".join(run(command(browser)).split())
@@ -668,8 +670,13 @@ def test_retry_all_retries_dead_letters_beyond_the_first_page(
             messages.failed(message, "no", final=True)
     go(browser, "#/topics?name=doomed")
     browser.click("button", "Retry all")
-    browser.click("button", "Retry all dead letters")
+    # Note at each retry whether the browser would ask before it closes the tab.
+    asks = 'asked.push(!dispatchEvent(new Event("beforeunload", { cancelable: true })))'
+    browser.run(f"asked = []; sent = fetch; fetch = (...all) => (/retry/.test(all[0]) && {asks}, sent(...all)); 1")
+    browser.click("button", "Retry all dead letters, whatever the filters")
     browser.wait_text("No dead letters")
+    assert browser.run("asked") == [True] * 30
+    browser.wait(f"{asks} && !asked.pop()")
     assert len(post(member, "tasks/list", queue="kvstore/subscription/doomed", state="WAITING")["tasks"]) == 30
 
 

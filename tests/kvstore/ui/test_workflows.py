@@ -252,6 +252,7 @@ def test_tasks_are_filtered_and_deleted_by_the_filters_in_the_url(browser, clien
     browser.wait_text("1 could not be deleted", ".banner")
     wait_column(browser, "ID", ["d", "b"])
     assert client.tasks.get("a").state == "cancelled"
+    browser.wait_text("# This also deletes the dead letters of consumer groups", "footer")
     browser.complaints.clear()
 
 

@@ -316,3 +316,4 @@ def test_bump_revision_also_skips_the_fencing_tokens_of_tasks(tmp_path: Path) ->
         with closing(open_state(done.data_dir)) as store:
             assert Ledger(TaskRows(store)).next_number() > 1000
     assert "set it again with `kvctl member voters 1`" in done.said
+    assert "only etcd's log has" in restore(tmp_path, tmp_path / "snapshot", "--skip-hash-check").said

@@ -305,3 +305,52 @@ async def test_inline_cancellation_agrees_with_a_real_member(app):
         with pytest.raises(TaskCancelled):
             await handle.result(30)
     assert [one.kind for one in await handle.journal()] == [one.kind for one in run.journal]
+
+
+def test_keys_expire_while_the_run_sleeps(offline):
+    def write():
+        for key in ("short", "removed", "renewed", "kept"):
+            current().put(key, "1", ttl=10)
+
+    def change():
+        current().put("removed", "2")
+        current().expire("renewed", 100)
+        current().put("kept", "2", keep_ttl=True)
+        current().increment("short")
+
+    @offline.workflow
+    async def sleeps():
+        await wf.step(write)
+        await wf.step(change)
+        await wf.sleep(20)
+
+    (test := InlineRun(crash=True)).run(sleeps)
+    assert test.keys == {"removed": b"2", "renewed": b"1"}
+
+
+@pytest.mark.parametrize(
+    ("what", "action"),
+    [
+        ("leases", lambda _: current().put("a", lease=1)),
+        ("versions", lambda _: current().when(txn.version("a").less(2))),
+        ("a signal", lambda _: current().signal("other", "go")),
+        ("retries", lambda task: current().submit(task.using(retries=1), 0)),
+        ("on_failure", lambda task: current().submit(task.using(on_failure=task), 0)),
+        ("unique_key", lambda task: current().submit(task.using(unique_key="k", delay=5))),
+        ("deadline", lambda _: None),
+    ],
+)
+def test_what_is_not_simulated_causes_a_warning(offline, what, action):
+    task = offline.task(name="invert", retries=0)(lambda number=1: 1 / number)
+
+    def act():
+        action(task)
+
+    @offline.workflow(deadline=5 if what == "deadline" else 50)
+    async def acts():
+        await wf.step(act)
+        await wf.step(act)
+        await wf.sleep(10)
+
+    with pytest.warns(UserWarning, match=f"does not simulate.* {what}"):
+        InlineRun().run(acts)

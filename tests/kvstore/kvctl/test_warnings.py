@@ -1,0 +1,88 @@
+"""kvctl says on stderr what a command may leave out, repeat or undo. It runs inside the test process."""
+
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from kvstore.client import Client, errors, txn
+from kvstore.kvctl.commands import history
+from kvstore.kvctl.commands.task import watch
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks import App
+from tests.kvstore.kvctl import test_find_and_delete
+from tests.kvstore.kvctl.test_history import Kvctl
+from tests.kvstore.tasks.workers import working
+
+app, kvctl = test_find_and_delete.app, test_find_and_delete.kvctl
+
+
+async def test_history_restore_warns_of_runs_and_of_ttls(app: App, kvctl: Kvctl) -> None:
+    async def restore() -> str:
+        await app.client.put("a/1", "later")
+        return (await kvctl("history", "restore", "a/", "--at", str(revision), "--yes")).err
+
+    revision = (await app.client.txn(then=[txn.put("a/1"), txn.put("a/2")])).header.revision
+    await app.client.tasks.submit([Task(id="plain")])
+    said = await restore()
+    assert ("warning" in said, "Only the TTLs" in said) == (False, False)
+    await app.client.tasks.submit([Task(id="order", is_workflow=True)])
+    with mock.patch.object(history, "KEYS_MAX", 1):
+        said = await restore()
+    assert "workflow runs such as 'order' will not repeat steps" in said
+    assert "Only the TTLs of the first 1 keys" in said
+
+
+async def test_history_marks_the_ttl_changes_that_it_lacks(app: App, kvctl: Kvctl) -> None:
+    await app.client.put("a")
+    for ttls, has_gap in ((range(100, 108), False), ([108], True)):
+        await app.client.txn(then=[txn.expire("a", ttl) for ttl in ttls])
+        assert ("[...]" in (await kvctl("history", "a")).err) == has_gap
+        assert ("follows_gap" in (await kvctl("history", "a", "-w", "json")).out) == has_gap
+
+
+async def test_files_and_checks_say_what_they_lack(app: App, kvctl: Kvctl, tmp_path: Path) -> None:
+    await app.client.put("a", "secret")
+    await app.client.delete("a")
+    export = ("history", "export", str(tmp_path / "changes.csv"))
+    assert "erased" not in (await kvctl(*export)).err
+    await kvctl("history", "erase", "a", "--yes")
+    assert "empty because they were erased: 1" in (await kvctl(*export)).err
+    saved = await kvctl("snapshot", "save", str(tmp_path / "snapshot"))
+    assert "no idempotency keys. In etcd, keys with a TTL never expire" in saved.err
+    assert "only the periodic check" in (await kvctl("check", "-w", "table")).err
+
+
+async def test_a_correction_of_the_time_warns_of_start_times(kvctl: Kvctl) -> None:
+    assert not (await kvctl("time", "--correct")).err
+    with mock.patch.object(Client, "correct_time", return_value=90.0):
+        assert "now start 90.000s before it" in (await kvctl("time", "--correct")).err
+
+
+async def test_import_warns_when_it_repeats_a_put(
+    app: App, kvctl: Kvctl, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put, lost = Client.put, [errors.DeadlineExceeded("no response", outcome_unknown=True)]
+
+    async def losing(*args: Any, **options: Any) -> Any:
+        result = await put(*args, **options)
+        if lost:
+            raise lost.pop()
+        return result
+
+    monkeypatch.setattr(Client, "put", losing)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    (file := tmp_path / "keys.jsonl").write_text('{"key_utf8": "a"}\n')
+    assert "may be applied twice" in (await kvctl("import", str(file), "--prefix=in/")).err
+    assert (await app.client.get("in/a")).kvs[0].version == 2
+
+
+async def test_task_watch_says_that_it_leaves_tasks_out(app: App, kvctl: Kvctl) -> None:
+    @app.task
+    async def watches() -> str:
+        return (await kvctl("task", "watch")).err
+
+    with mock.patch.object(watch, "WATCHED_MAX", 0):
+        async with working(app):
+            assert "the others are not watched" in await (await app.submit(watches)).result(30)
