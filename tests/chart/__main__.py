@@ -3,7 +3,8 @@
 Run it with `make suite WHAT=chart`. It needs root, and leaves its logs in build/chart.
 
 Everything runs in new network, mount and PID namespaces. When their first process exits, for whatever reason, the
-kernel kills the others and removes the interfaces and mounts. docs/operations/kubernetes.md says which parts are real.
+kernel kills the others and removes the interfaces and mounts.
+docs/internals/deployment-tests.md says which parts are real.
 """
 
 import compileall
