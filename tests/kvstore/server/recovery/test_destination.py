@@ -100,6 +100,7 @@ def test_cluster_leaves_a_timeline_to_which_a_cloned_machine_has_shipped(folder:
     assert "--timeline NAME" in restore(tmp_path, folder).refusal()
 
 
+@pytest.mark.long
 def test_second_try_of_a_restore_warns_that_its_revision_is_too_low(folder: Path, tmp_path: Path) -> None:
     with running(tmp_path / "data", backup_dir=str(folder)) as client:
         put_shipped(client, folder, "a")
