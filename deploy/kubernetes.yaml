@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ be61fe17b984e6ea
+# Written by `make manifests` from chart/ a5f10de1c11766d5
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.
