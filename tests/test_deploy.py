@@ -177,5 +177,5 @@ def test_systemd_unit_may_write_to_the_backup_folders_that_the_manual_names() ->
     named = set(re.findall(rf"(?i)backup.(?:dir|url)(?:=|: )(?:file://)?{folder}", pages))
     writable = [f"/var/lib/{unit('StateDirectory')}", *re.findall(folder, unit("ReadWritePaths"))]
     writable += re.findall(f"ReadWritePaths=-?{folder}", pages)
-    assert "/mnt/backups" in named
+    assert "/mnt/backups/kvstore" in named
     assert {path for path in named if not any(map(Path(path).is_relative_to, writable))} == set()

@@ -54,7 +54,6 @@ class QuotaTable:
         self.users: dict[str, UserQuota] = {}
         self.lengths: list[int] = []  # the distinct lengths of the prefixes, ascending
         self.refusals: dict[bytes, int] = {}  # writes rejected per prefix since startup, for /metrics
-        self.full: set[bytes] = set()  # the prefixes whose keys have left no room for a write since the last check
         self.on_change: list[Callable[[], None]] = []  # called when quotas were set or removed; must not raise
         # Returns the subscriptions by queue, as apply sees them. `Tasks` sets this callback.
         self.subscriptions: Callable[[], dict[str, Subscription]] = dict
@@ -129,9 +128,7 @@ class QuotaChanges:
                 quota.used_keys = max(0, quota.used_keys + keys)
                 quota.used_bytes = max(0, quota.used_bytes + size)
 
-    def count_refusal(self, prefix: bytes, *, is_full: bool = False) -> None:
-        if is_full:
-            self._table.full.add(prefix)
+    def count_refusal(self, prefix: bytes) -> None:
         self._table.refusals[prefix] = self._table.refusals.get(prefix, 0) + 1
 
     # Setting and removing

@@ -396,7 +396,6 @@ class JournalEntry(_message.Message):
     CALL_FIELD_NUMBER: _builtins.int
     IS_INSERTED_FIELD_NUMBER: _builtins.int
     COMPENSATED_FROM_FIELD_NUMBER: _builtins.int
-    BODY_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Set by the cluster: the position in the journal, from 1."""
     time_ms: _builtins.int
@@ -427,8 +426,6 @@ class JournalEntry(_message.Message):
     """New code has called the operation before others that were recorded earlier."""
     compensated_from: _builtins.int
     """For FAILED and STEP: the entry with which compensation has begun. 0: none has."""
-    body: _builtins.int
-    """For STEP: a hash of the function's code, by which a renamed step is recognized. 0: unknown."""
     @_builtins.property
     def numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Other entries to which this one refers. For RESUME: the request's `from_entry`."""
@@ -452,11 +449,10 @@ class JournalEntry(_message.Message):
         call: _builtins.int = ...,
         is_inserted: _builtins.bool = ...,
         compensated_from: _builtins.int = ...,
-        body: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_wait_ms", b"_wait_ms", "wait_ms", b"wait_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wait_ms", b"_wait_ms", "body", b"body", "branch", b"branch", "call", b"call", "compensated_from", b"compensated_from", "data", b"data", "error", b"error", "is_inserted", b"is_inserted", "key", b"key", "kind", b"kind", "name", b"name", "number", b"number", "numbers", b"numbers", "state", b"state", "time_ms", b"time_ms", "took_ms", b"took_ms", "user", b"user", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wait_ms", b"_wait_ms", "branch", b"branch", "call", b"call", "compensated_from", b"compensated_from", "data", b"data", "error", b"error", "is_inserted", b"is_inserted", "key", b"key", "kind", b"kind", "name", b"name", "number", b"number", "numbers", b"numbers", "state", b"state", "time_ms", b"time_ms", "took_ms", b"took_ms", "user", b"user", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__wait_ms: _TypeAlias = _typing.Literal["wait_ms"]  # noqa: Y015
     _WhichOneofArgType__wait_ms: _TypeAlias = _typing.Literal["_wait_ms", b"_wait_ms"]  # noqa: Y015

@@ -175,11 +175,11 @@ def backlog_refusal(quotas: QuotaChanges, prefix: bytes) -> errors.KvError:
 
 def _check(quotas: QuotaChanges, prefix: bytes, limit: str) -> None:
     if limit:
-        raise _refusal(quotas, prefix, limit, is_full=True)
+        raise _refusal(quotas, prefix, limit)
 
 
-def _refusal(quotas: QuotaChanges, prefix: bytes, limit: str, *, is_full: bool = False) -> errors.KvError:
-    quotas.count_refusal(prefix, is_full=is_full)
+def _refusal(quotas: QuotaChanges, prefix: bytes, limit: str) -> errors.KvError:
+    quotas.count_refusal(prefix)
     return errors.quota_exceeded(f"{shown_prefix(prefix)} may hold {limit}")
 
 

@@ -11,7 +11,6 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.common.topics import topic_key
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
@@ -49,9 +48,6 @@ class TopicLimiter:
             try:
                 if replica.leads:
                     await self.enforce()
-                    await self.free_full_topics()
-                else:
-                    replica.store.quotas.full.clear()
             except KvError as error:
                 log.warning("could not enforce the limits of topics", reason=error.message)
             await asyncio.sleep(max(CHECK_SECONDS, REST * (replica.now() - start)))
@@ -80,16 +76,6 @@ class TopicLimiter:
             await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
         for prefix, start in starts.items():
             self._tally.series[prefix, prefix].drop_before(schema.event_from(start))
-
-    async def free_full_topics(self) -> None:
-        """Delete the keys of acknowledged messages where they have made a quota refuse a write. Raises KvError."""
-        full, self._replica.store.quotas.full = self._replica.store.quotas.full, set()
-        for prefix in sorted(full) if self._replica.config.auto_compaction_at_quota else ():
-            if prefix.startswith(TOPIC_KEYS) and (first := await self._history.subscriptions.first_pending(prefix)):
-                keys = TopicKeys(self._replica, prefix=prefix, revision=first - 1)
-                if count := await keys.delete_all(since=0):
-                    name = prefix.decode(errors="replace")
-                    log.warning("deleted the keys of acknowledged messages to free a quota", prefix=name, keys=count)
 
     def _start(self, series: Series, limit: TopicLimits) -> int:
         """Return the revision at which the topic should begin."""

@@ -61,11 +61,11 @@ class TopicKeys:
             self._sizes[one.age] += one.size
         return self._sizes.total()
 
-    async def delete_all(self, since: int) -> int:
-        """Delete and count all these keys. since: a lower bound on their mod revisions, or 0. Raises KvError."""
+    async def delete_all(self, since: int) -> None:
+        """Delete all these keys. since: a lower bound on their mod revisions, or 0. Raises KvError."""
         rows = schema.latest_rows(self._prefix, schema.after(self._prefix))
         has_many = len(self._replica.store.scan(*rows).keys(_ROWS)) == _ROWS
-        return await self._delete_each(self._logged_keys(since) if since and has_many else self._keys())
+        await self._delete_each(self._logged_keys(since) if since and has_many else self._keys())
 
     async def delete_oldest(self, size: int) -> int:
         """Delete about `size` bytes of the measured keys. Returns how many keys were proposed. Raises KvError."""

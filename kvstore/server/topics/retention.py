@@ -159,11 +159,6 @@ class SubscriptionRetention:
                 await budget.pause_if_spent()
         return advanced(starts, min([store.compact_revision, *[at for at in offsets if at >= store.first_revision]]))
 
-    async def first_pending(self, prefix: bytes) -> int:
-        """Return a revision before which all subscriptions have handled a prefix of topics, or 0 if none reads it."""
-        queues = [queue for queue, source in self._ledger.sources.items() if may_read(source, prefix)]
-        return min([one.pending for one in await self._examine(queues, _NOTHING, 0)], default=0)
-
     def is_behind(self, source: Subscription) -> bool:
         """Whether the revision at which the subscription would resume has been pruned."""
         store = self._replica.store

@@ -10,11 +10,9 @@ from collections.abc import Mapping
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
 from hashlib import blake2b
 from json.encoder import encode_basestring_ascii
 from pathlib import PurePath
-from types import CodeType
 from typing import Any
 from uuid import UUID
 
@@ -30,12 +28,6 @@ def digest(*values: object) -> str:
 def short_digest(*values: object) -> int:
     """Return 64 bits for values that consist of text and integers."""
     return int.from_bytes(blake2b(ascii(values).encode(), digest_size=8).digest())
-
-
-@lru_cache(maxsize=1024)
-def code_digest(code: CodeType) -> int:
-    """Return 64 bits that depend neither on a function's name nor on its place. They change with Python's version."""
-    return short_digest(code.co_code, code.co_names, [one for one in code.co_consts if not isinstance(one, CodeType)])
 
 
 def _text(value: Any) -> str:  # noqa: PLR0911

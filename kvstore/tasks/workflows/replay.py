@@ -38,7 +38,6 @@ class Operation:
     key: str = ""
     wait_ms: int = 0  # of an `asyncio.sleep`
     source: bytes = b""  # a digest of the line of an `asyncio.sleep`
-    body: int = 0  # a digest of a step's code, or 0 if that is unknown
     record: int = 0  # the number of its first entry, if an earlier attempt has written that
     is_checked: bool = False  # the run's cancellation has let it begin
     is_matched: bool = False  # its key is final
@@ -63,7 +62,7 @@ class Replay:
         self.guess: Callable[[Operation], str | None] = lambda _: None  # see `dry.Guesses`
         self.harmless: set[str] = set()  # the identities of the added steps that a dry run has found to replace none
         self.effects: dict[str, JournalEntry] = {}  # the unclaimed records of steps and children
-        self._names: dict[str | int, int] = defaultdict(int)  # the names and the bodies of `effects`
+        self._names: dict[str, int] = defaultdict(int)  # those of `effects`
         self._patches: dict[str, JournalEntry] = {}  # the unclaimed records of patches that were True
         self._additions: list[Operation] = []  # steps and children without a record, before unclaimed records
         self._open: list[Operation] = []  # the additions that have an entry, and no `before` yet
@@ -79,7 +78,6 @@ class Replay:
                 if entry.kind in EFFECTS:
                     self.effects[entry.key] = entry
                     self._names[entry.name] += _is_binding(entry)
-                    self._names[entry.body] += bool(entry.body) and _is_binding(entry)
                 elif entry.kind == Kind.PATCH and entry.data == b"true":
                     self._patches[entry.key] = entry
         self._journal.expected.clear()
@@ -117,7 +115,7 @@ class Replay:
         is_early = self.is_early or (operation.is_handling and _last(self.unclaimed) > operation.after)
         if (
             not operation.record
-            and (is_early or self._names[operation.name] or self._names[operation.body])
+            and (is_early or self._names[operation.name])
             and operation.identity not in self.harmless
         ):
             self._additions.append(operation)
@@ -138,7 +136,6 @@ class Replay:
     def _forget(self, key: str) -> bool:
         if (entry := self.effects.pop(key, None)) is not None:
             self._names[entry.name] -= _is_binding(entry)
-            self._names[entry.body] -= bool(entry.body) and _is_binding(entry)
         self._patches.pop(key, None)
         return self.unclaimed.pop(key, None) is not None
 
@@ -198,8 +195,7 @@ class Replay:
                 # During a deploy, the older code does not come to the steps that the newer code has inserted.
                 is_ahead = entry.number > operation.after
                 is_displaced = is_complete and is_ahead and not entry.is_inserted and entry.number < operation.before
-                is_renamed = entry.body == operation.body != 0 and (is_complete or not is_ahead)
-                is_same = (entry.name == operation.name or is_renamed) and entry.kind in EFFECTS
+                is_same = entry.name == operation.name and entry.kind in EFFECTS
                 is_repeated = is_same and (is_ahead or _is_binding(entry))
                 if is_displaced or is_repeated:
                     return astray(operation, entry)

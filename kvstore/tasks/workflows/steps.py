@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from types import CodeType
 from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack, final, overload
 from weakref import WeakKeyDictionary
 
@@ -28,7 +27,7 @@ from kvstore.tasks.workflows.deliveries import Want
 from kvstore.tasks.workflows.dry import Unknown, is_invented
 from kvstore.tasks.workflows.error_records import dump_error
 from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error
-from kvstore.tasks.workflows.identity import code_digest, digest
+from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Kind
 from kvstore.tasks.workflows.replay import Operation
 from kvstore.tasks.workflows.run import Run, current_run
@@ -85,10 +84,6 @@ class StepDefaults:
         except TypeError as error:
             raise InvalidOption(f"cannot identify the step {name}, because {error}; use step.using(key=...)") from None
         operation, call = run.operation("step", name, name, identity), partial(function, *args, **kwargs)
-        # Code that serves under several names, as that of a closure or a decorator does, identifies no step.
-        code = getattr(inspect.unwrap(function), "__code__", None)
-        if isinstance(code, CodeType) and not (code.co_freevars or self._template.name):
-            operation.body = code_digest(code)
         return await _Step(run, operation, call, signature, self._template, self._options).outcome()
 
     def _identity(self, run: Run, name: str, function: Any, arguments: object) -> str:
@@ -228,7 +223,7 @@ class _Step:
         for conflicts in range(1, CONFLICTS_MAX + 1):
             attempt, started = journal.store.new_attempt(self.operation.name, number), loop.time()
             attempt.idempotency_key = self._idempotency_key()
-            entry = self.run.entry(self.operation, Kind.STEP, data=await self._call(attempt), body=self.operation.body)
+            entry = self.run.entry(self.operation, Kind.STEP, data=await self._call(attempt))
             entry.took_ms = round(1000 * (loop.time() - started))
             txn = attempt.request()
             if await journal.write(entry, txn, attempt.tasks):

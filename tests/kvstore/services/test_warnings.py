@@ -23,7 +23,6 @@ from kvstore.services.topics import lag
 from kvstore.tasks import App
 from tests.kvstore.services import test_topic_limits
 from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.test_topic_limits import ORDERS
 from tests.kvstore.services.test_unread_messages import both_kinds, prune, publish, read
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning", "error::pytest.PytestUnraisableExceptionWarning")
@@ -192,30 +191,6 @@ async def test_kvctl_prints_that_a_policy_removes_the_ages_of_prefixes(
     for expected in ("warning: the new retention policy removes these ages of prefixes: audit/=48h\n", ""):
         assert await asyncio.to_thread(run_reporting, replace, "", {"endpoints": member.url}, {}) == 0
         assert capsys.readouterr().err == expected
-
-
-@both_kinds
-async def test_a_full_topic_frees_the_keys_of_acknowledged_messages(
-    member: RunningMember, client: Client, limiter: TopicLimiter, kind: str
-) -> None:
-    member.server.config.auto_compaction_at_quota = True
-    await client.set_prefix_quota(ORDERS, max_keys=4)
-
-    async def keys_after(*, is_refused: bool) -> int:
-        if is_refused:
-            with pytest.raises(errors.QuotaExceeded):
-                await client.publish("orders", "4", key="4")
-        await limiter.free_full_topics()
-        return (await client.get(ORDERS, prefix=True)).count
-
-    for number in range(4):
-        await client.publish("orders", str(number), key=str(number))
-    assert await keys_after(is_refused=True) == 4, "no subscription has read them"
-    await read(client, kind, 3)
-    assert await keys_after(is_refused=False) == 4
-    assert await keys_after(is_refused=True) in (1, 2)
-    await client.publish("orders", "4", key="4")
-    assert sorted(await read(client, kind, 2)) == [3, 4]
 
 
 async def test_a_seek_below_feature_level_2_warns(level_0: None, tmp_path: Path) -> None:

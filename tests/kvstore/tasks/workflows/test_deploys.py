@@ -76,16 +76,6 @@ async def renamed():
     await wf.step(note, f"paid with {payment['id']}")
 
 
-def charge_renamed(number, currency="EUR") -> dict:
-    count("charge")
-    return {"id": number}
-
-
-async def renamed_and_moved():
-    await wf.step(note, "paid with 7")
-    await wf.step(charge_renamed, 7)
-
-
 async def broken():
     try:
         raise KeyError("a bug")
@@ -150,7 +140,6 @@ async def test_new_code_may_add_remove_and_reorder_steps(member, code, verdict, 
     [
         (other_arguments, "the step charge, but entry 1 of the journal is the step charge with other arguments"),
         (renamed, "the step charge_elsewhere, but entry 1 of the journal is the step charge"),
-        (renamed_and_moved, "the step charge_renamed, but entry 1 of the journal is the step charge"),
         (broken, "the step count to handle KeyError.*, but entry 1 of the journal is the step charge"),
     ],
 )
