@@ -15,7 +15,7 @@ OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older
 USUAL = "HEAD~40"
 # The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
 # cluster is raised as soon as tasks are used.
-OLDEST = "861257a14de4d0e14a03d55c08808ef86df832e0"
+OLDEST = "ed6f194309ac87983553572c8f17986e0193fda5"
 
 
 def older_commit() -> str:
