@@ -1,7 +1,6 @@
 """The client's calls that inspect and maintain the cluster: members, feature levels, snapshots and alarms."""
 
 import hashlib
-import warnings
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from typing import Final, Literal
@@ -9,6 +8,7 @@ from typing import Final, Literal
 from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.errors import DataLoss, Unavailable, Unimplemented
+from kvstore.client.logs import warn
 from kvstore.client.types import (
     Alarm,
     AlarmList,
@@ -189,9 +189,7 @@ class ClusterCalls:
         async with aclosing(stream.messages(timeout)) as messages:
             async for message in messages:
                 if not last and message.HasField("header") and not message.header.cluster_id:
-                    warnings.warn(
-                        "the member could not reach a majority, so its snapshot may lack writes", stacklevel=2
-                    )
+                    warn("the member could not reach a majority, so its snapshot may lack writes")
                 part = SnapshotPart.of(message)
                 digest.update(last)
                 last = part.blob

@@ -9,6 +9,7 @@ A consumer is a worker on the group's task queue (inbox.py).
 """
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -34,7 +35,7 @@ from kvstore.client.history import HistoryCalls
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import Logger, warn
 from kvstore.client.tasks import TaskCalls, TaskInfo
-from kvstore.client.topics.failures import ALREADY_DONE, error_text, failure_of
+from kvstore.client.topics.failures import ALREADY_DONE, count_failure, error_text, failure_of
 from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.topics.inbox import Inbox
 from kvstore.client.topics.options import SubscriptionOptions, subscription_request
@@ -55,6 +56,7 @@ PREFETCH: Final = 10
 RETRY_SECONDS: Final = 0.2
 REFUSED_SECONDS: Final = 1.0
 ACKS_MAX: Final = 500  # the most acknowledgements in one request
+REMEMBERED_MAX: Final = 10_000  # how many calls of `done` are kept to recognise a repeat
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +125,7 @@ class Consumer:
         self._inbox = Inbox(client, task_calls, QUEUE + request.subscription.name, prefetch, ttl, on_gap)
         self._acked: list[tuple[str, int]] = []  # the task id and fencing token of each unsent acknowledgement
         self._flushing: asyncio.Task[None] | None = None
-        self._work: object = None  # the fencing token, writes and tasks of the last `done` that was committed
+        self._committed: deque[int] = deque(maxlen=REMEMBERED_MAX)  # hashes of a fencing token, writes and tasks
         self._spans = ConsumerSpans("messaging.consumer.group.name", request.subscription.name)
 
     async def __aenter__(self) -> Self:
@@ -183,7 +185,8 @@ class Consumer:
         """
         writes, tasks = split_tasks(operations, tasks)
         request = txn.txn(compares, writes) if writes or compares else None
-        work, is_held = (message.token, [*writes, *tasks]), self.has(message)
+        work = [one.SerializeToString() for one in (*writes, *tasks)]
+        digest, is_held, failures = hash((message.token, *work)), self.has(message), 0
         complete = partial(self._tasks.complete, message.task, message.token, txn=request, tasks=tasks)
         while True:
             try:
@@ -192,14 +195,15 @@ class Consumer:
             except StaleAttempt:
                 self._inbox.forget(message.token)
                 return False
-            except Unavailable:  # the outcome is unknown, and retrying is idempotent
+            except Unavailable as error:  # the outcome is unknown, and retrying is idempotent
                 self._inbox.check_client()
+                failures = count_failure(failures, self._request.subscription.name, error)
                 await asyncio.sleep(RETRY_SECONDS)
         if outcome.completed:
             self._inbox.forget(message.token)
             if is_held:
-                self._work = work
-            elif work[1] and work != self._work:
+                self._committed.append(digest)
+            elif work and digest not in self._committed:
                 warn(ALREADY_DONE)
         return outcome.completed
 

@@ -3,20 +3,48 @@
 import logging
 import sys
 import warnings
-from typing import Any, final
+from contextvars import Context, ContextVar, copy_context
+from functools import lru_cache
+from typing import Any, Final, TypeAlias, final
 
 import structlog
 
 from kvstore.common.redaction import redact_urls
 
+Place: TypeAlias = tuple[str, int, dict[str, Any]]  # a file, a line, and the globals of its module
+
+_OWN: Final = ("kvstore.client", "kvstore.tasks", "kvstore.contrib", "contextlib")
+_waiting: Final = ContextVar[Place | None]("kvstore caller", default=None)  # the line that waits for the client's loop
+
+
+def caller() -> Place:
+    """Return the program's line that has called the client, in this thread or through a blocking wrapper."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(_OWN):
+        frame = frame.f_back
+    is_loop = frame.f_back is None or frame.f_globals.get("__name__") in ("threading", "asyncio.events")
+    return (is_loop and _waiting.get()) or (frame.f_code.co_filename, frame.f_lineno, frame.f_globals)
+
+
+def caller_context() -> Context:
+    """Return a context in which `caller` finds the present caller from another thread."""
+    context = copy_context()
+    context.run(_waiting.set, caller())
+    return context
+
 
 def warn(text: str) -> None:
-    """Issue `text`, if there is any, as a warning at the nearest caller outside the client."""
+    """Issue `text`, if there is any, as a warning at the program's line."""
     if text:
-        frame, level = sys._getframe(1), 2
-        while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("kvstore.client"):
-            frame, level = frame.f_back, level + 1
-        warnings.warn(text, stacklevel=level)
+        file, line, names = caller()
+        registry = names.setdefault("__warningregistry__", {})
+        warnings.warn_explicit(text, UserWarning, file, line, names.get("__name__", "<string>"), registry)
+
+
+@lru_cache(maxsize=1024)
+def log_once(log: "Logger", event: str, **fields: object) -> None:
+    """Log a warning about the program's code, which every further task or call would repeat."""
+    log.warning(event, **fields)
 
 
 class Event(dict[str, Any]):

@@ -11,11 +11,11 @@ import sys
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Any, Final, TypeAlias, TypeVar, final
 
 from kvstore.client.calls import Calls
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, log_once
 from kvstore.client.types import Change, Message
 from kvstore.common import levels, topics
 from kvstore.common.task_rules import HANDLER_BYTES_MAX, HEADER_BYTES_MAX, HEADERS_MAX
@@ -25,7 +25,6 @@ from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskSubmitRequest
 from kvstore.version import VERSION
 
 log = Logger(__name__)
-_warn_once = cache(lambda what: log.warning(f"{what} gets no trace context in a request with an idempotency_key"))
 
 M = TypeVar("M", Message, Change)
 Span: TypeAlias = Any
@@ -113,7 +112,8 @@ def sending(request: _Request, calls: Calls, *, has_own_key: bool = False) -> Ab
     for destination, is_queue in list(batches) if has_own_key else ():
         if not (is_queue and calls.is_at_level(levels.TASK_INDEX)):
             del batches[destination, is_queue]
-            _warn_once("below feature level 7, a task" if is_queue else "a message")
+            what = "below feature level 7, a task" if is_queue else "a message"
+            log_once(log, f"{what} gets no trace context in a request with an idempotency_key")
     return _sending(batches, (calls.limits.request_bytes or REQUEST_BYTES) - request.ByteSize())
 
 
@@ -167,7 +167,7 @@ def _fitting(headers: dict[str, str], room: int) -> dict[str, str]:
         if (size := len(name) + len(value) + FRAMING_BYTES) <= room and (name + value).isascii():
             fitting[name], room = value, room - size
     if left_out := sorted(headers.keys() - fitting.keys()):
-        log.warning("left out trace headers that exceed a limit or are not ASCII", headers=left_out)
+        log_once(log, "left out trace headers that exceed a limit or are not ASCII", headers=tuple(left_out))
     return fitting
 
 

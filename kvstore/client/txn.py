@@ -12,7 +12,6 @@
 Transactions can be nested. All changes of a transaction have the same revision.
 """
 
-import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -221,8 +220,7 @@ def signal(run_id: str, name: str, value: object = None, *, kind: Any = None) ->
         raise InvalidOption(f"a run's id must be a str, not {type(run_id).__name__}")
     check_name("a signal", name)
     try:
-        data = codec.encode_untyped(value) if kind is None else codec.encode_tagged(value, kind)
-        return keys_pb2.SignalRequest(id=run_id, name=name, data=json.dumps(data, separators=(",", ":")).encode())
+        return keys_pb2.SignalRequest(id=run_id, name=name, data=codec.dump_untyped(value, kind))
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidOption(f"the value of the signal {name} must be JSON-serializable: {error}") from None
 

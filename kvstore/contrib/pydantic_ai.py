@@ -17,7 +17,7 @@ from pydantic_ai.messages import ModelRequest, ModelResponse, SystemPromptPart, 
 from pydantic_ai.tools import AgentDepsT
 
 from kvstore.client.durations import duration_ms
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, log_once
 from kvstore.common.task_rules import BACKOFF_MAX_MS
 from kvstore.tasks import workflows
 from kvstore.tasks.workflows.identity import digest
@@ -101,7 +101,7 @@ class _Steps(durable.JournalCallableOperationBackend[Any]):
         async def unit() -> Any:
             before, result = _data(ctx.deps, None), await body()
             if _data(ctx.deps, None) != before:
-                log.warning("a step has changed deps, which a replay will not do; return the data", step=name)
+                log_once(log, "a step has changed deps, which a replay will not do; return the data", step=name)
             return result
 
         return await config.using(name=name, key=cache_key)(unit)

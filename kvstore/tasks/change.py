@@ -13,7 +13,7 @@ from kvstore.client.calls.idempotency import NO_LIMITS, Limits
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import ClientError, NotANumber, RequestTooLarge
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, caller, log_once
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, TxnResult, to_bytes
 from kvstore.common.task_rules import PROGRESS_LENGTH_MAX, shorten
@@ -345,9 +345,10 @@ class Transaction(Change):
     def __del__(self) -> None:
         if self._is_lost:
             cause = "a duplicate task" if self.duplicates else "a failed condition"
-            log.warning(f"a transaction did not commit because of {cause}; check `succeeded`", tasks=self.ids)
+            log_once(log, f"a transaction did not commit because of {cause}; check `succeeded`", at=self._line)
 
     async def _commit(self, client: Client) -> None:
+        self._line = "{}:{}".format(*caller())
         if not self.tasks:
             self.result = await client.txn(self._conditions(), self.operations)
             self.succeeded, self._is_lost = self.result.succeeded, not self.result.succeeded

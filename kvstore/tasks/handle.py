@@ -10,7 +10,7 @@ from kvstore.client import txn
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError, NotFound
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, warn
 from kvstore.client.tasks import Deleted, JournalEntry, TaskInfo
 from kvstore.common import codec
 from kvstore.tasks.connections import Connected, is_outage
@@ -110,7 +110,9 @@ class Handle(Generic[R]):
 
     async def status(self, kind: Any = Any) -> Any:
         """Return what a workflow run has last passed to `set_status`, as the type `kind`, or None."""
-        return codec.decode_untagged(json.loads((await self.info()).status or b"null"), kind)
+        data = (await self.info()).status or b"null"
+        warn(codec.key_warning("a run's status", data, kind))
+        return codec.decode_untagged(json.loads(data), kind)
 
     async def signal(
         self, name: str, value: object = None, *, kind: Any = None, idempotency_key: str | None = None

@@ -2,7 +2,6 @@
 
 import inspect
 import json
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from inspect import Parameter
@@ -10,7 +9,7 @@ from types import NoneType
 from typing import Any, Final, final
 
 from kvstore.client.durations import InvalidOption
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, log_once, warn
 from kvstore.common import codec
 from kvstore.tasks.errors import NonRetryable
 
@@ -57,7 +56,7 @@ class Signature:
             if self._called.parameters:
                 raise InvalidOption(problem) from None
             # Only warn, because a program that just submits tasks may declare them as stubs without parameters.
-            warnings.warn(problem, stacklevel=3)
+            warn(problem)
         if self._is_plain:
             return dump_arguments(self._name, args, kwargs)
         try:
@@ -79,7 +78,7 @@ class Signature:
         for before, after in zip(sent, decoded, strict=True):
             if isinstance(before, str | int | float) and not isinstance(before, type(after)):
                 change = f"of type {type(before).__name__} will arrive as {type(after).__name__}"
-                warnings.warn(f"an argument of the task {self._name} {change}; {USE_KEYWORDS}", stacklevel=4)
+                warn(f"an argument of the task {self._name} {change}; {USE_KEYWORDS}")
 
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
         args, kwargs = _load_arguments(self._name, payload)
@@ -159,7 +158,7 @@ def _dump(what: str, data: object) -> bytes:
     try:
         text = _ENCODER.encode(data)
         if codec.check_keys(text, data):
-            warnings.warn(f"the keys of a dict in {what} arrive as text; annotate it, as dict[int, str]", stacklevel=2)
+            warn(f"the keys of a dict in {what} arrive as text; annotate it, as dict[int, str]")
         return text.encode()
     except (TypeError, ValueError) as error:
         raise InvalidOption(
@@ -173,7 +172,7 @@ def _converted(convert: Callable[[Any, Any], Any], what: str, value: Any, hint: 
     except Exception as error:  # constructors and validators may raise anything
         raise InvalidOption(f"{what} does not fit its annotation: {error}") from error
     if convert is codec.decode and (skipped := codec.skipped_fields(value, made)):
-        log.warning(f"{what} has fields that this program does not know", skipped=sorted(skipped))
+        log_once(log, f"{what} has fields that this program does not know", skipped=tuple(sorted(skipped)))
     return made
 
 

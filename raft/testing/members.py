@@ -6,18 +6,19 @@ Time passes only while a method waits, and takes no real time. The same seed giv
 import asyncio
 import functools
 import itertools
-import sys
 from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
-from types import FrameType
 from typing import Any, Final, Generic, final
 
 from raft.errors import Diverged
 from raft.member import Environment, Member, S, T
 from raft.member.cluster import contradiction
+from raft.member.machine import Machine
+from raft.member.state import changes_keys
 from raft.messages import Message
 from raft.runtime import Runtime, SeededRng
 from raft.snapshot import PIECE_BYTES, SnapshotFailed, SnapshotHeader, SnapshotReader, SnapshotReceiver, pieces
+from raft.testing.clocks import STEP_SECONDS, call_ahead
 from raft.testing.disk import Fate, SimFileSystem
 from raft.testing.loop import MILLISECOND, Process, SimLoop
 from raft.transport.base import Network, Receive, Respond, Transport, by_peer
@@ -25,14 +26,13 @@ from raft.types import NodeId
 
 SEGMENT_BYTES: Final = 512  # small enough that a member two save points behind needs a snapshot
 RUN_SECONDS_MAX: Final = 600  # `run` fails after this much simulated time, instead of hanging
-CLOCKS: Final = {"time", "time_ns", "datetime.now", "datetime.utcnow", "datetime.today", "date.today"}
-LOGGERS: Final = {"logging", "structlog", "loguru", "opentelemetry", "prometheus_client", "sentry_sdk"}
 
 
 class SimulatedCluster(Generic[S]):
     """Starts `size` members, at "node1:7000" and so on. `options` are passed to each Member.
 
-    Unless `check` is false, `close` fails if `apply` has read the clock, or if the states differ or cannot be saved.
+    Unless `check` is false, `apply` reads another time at each member, and `close` fails if the states differ or do not
+    survive `dump` and `restore`.
     """
 
     def __init__(
@@ -105,8 +105,9 @@ class SimulatedCluster(Generic[S]):
         await self.at(address, member.start())
         self.members[address] = member
         if self._checks:
-            machine = member._life.machine
-            machine.apply_command = functools.partial(self._apply, machine.apply_command)
+            machine, seconds = member._life.machine, [*self.processes].index(address) * STEP_SECONDS
+            modules = [kind.__module__ for kind in type(machine._state).__mro__]
+            machine.apply_command = functools.partial(call_ahead, seconds, modules, machine.apply_command)
 
     async def at(self, address: str, work: Coroutine[Any, Any, T], caller: str = "") -> T:
         """Run a coroutine in a member's process, which a test may pause. Raises ConnectionError if it is killed."""
@@ -169,23 +170,6 @@ class SimulatedCluster(Generic[S]):
 
     # Checks of the State
 
-    def _apply(self, apply: Callable[[Any], Any], command: Any) -> Any:
-        """Watch for the clock, because all members run within moments here, and could read the same second or day."""
-
-        def watch(frame: FrameType, event: str, function: Any) -> None:
-            is_clock = event == "c_call" and function.__qualname__ in CLOCKS
-            if is_clock and frame.f_globals.get("__name__", "").partition(".")[0] not in LOGGERS:
-                where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-                self._mistake = Diverged(f"`apply` reads the clock at {where}; put the time into the command")
-
-        if sys.getprofile() is not None:
-            return apply(command)
-        sys.setprofile(watch)
-        try:
-            return apply(command)
-        finally:
-            sys.setprofile(None)
-
     def _check_states(self) -> None:
         self.sleep(0.5)  # lets the followers apply the last command
         machines = {address: member._life.machine for address, member in self.members.items()}
@@ -198,7 +182,15 @@ class SimulatedCluster(Generic[S]):
                 for at in (one, other)
             }
             if len(logs) == 1 and (cause := contradiction(digests[one], digests[other])):
-                raise Diverged(f"the state of {one} differs from that of {other}: {cause}")
+                raise Diverged(f"the state of {one} differs from that of {other}, whose clocks differ too: {cause}")
+        for address, machine in machines.items():
+            if type(state := self._new_state()) is type(machine._state):  # a test may have upgraded the class
+                copy = Machine(state, machine._outbox, Path("/data/copy"), self._disks[address], machine._runtime)
+                copy.restore(machine.dump())
+                if contradiction(digests[address], copy.capture()[1]()):
+                    raise Diverged("`restore` does not bring back the state that `dump` has saved")
+                if changes_keys(machine._state.dump()) and not changes_keys(state.dump()):
+                    raise Diverged("JSON has turned a key into a string, and `restore` does not turn it back")
 
     # The network
 

@@ -2,6 +2,13 @@
 
 import pytest
 
+from kvstore.client.logs import log_once
+
+
+@pytest.fixture(autouse=True)
+def forget_logged_warnings():
+    log_once.cache_clear()
+
 
 @pytest.fixture
 def level_0(monkeypatch):

@@ -5,6 +5,7 @@ import itertools
 import logging
 import time
 from contextlib import closing
+from time import monotonic
 
 import pytest
 
@@ -114,26 +115,42 @@ def creating_sometimes(turns):
     return type("Creating", (Seats,), {"apply": lambda self, seat: next(turns) or setattr(self, "flag", True)})
 
 
+def restoring(restore, seats=list):
+    def apply(self, seat):
+        self.seats = seats({1: seat})
+
+    return type("Restoring", (Seats,), {"apply": apply, "dump": lambda self: vars(self), "restore": restore})  # noqa: PLW0108
+
+
 @pytest.mark.parametrize(
     ("kind", "size", "message"),
     [
-        (storing(lambda: int(time.time()) // 3600), 1, "reads the clock at .*test_state_changes.py"),
-        (storing(lambda: str(datetime.datetime.now(datetime.UTC).date())), 3, "reads the clock"),
+        (storing(lambda: int(time.time()) // 3600), 3, "clocks differ"),
+        (storing(lambda: str(datetime.datetime.now(datetime.UTC).date())), 3, "clocks differ"),
+        (storing(lambda: time.strftime("%Y")), 3, "clocks differ"),
+        (storing(lambda: time.gmtime().tm_yday), 3, "clocks differ"),
+        (storing(lambda: time.ctime()[:3]), 3, "clocks differ"),
+        (storing(lambda: monotonic() // 3600), 3, "clocks differ"),
+        (restoring(lambda self, dump: dump["places"]), 1, "places"),
+        (restoring(lambda self, dump: None), 1, "`restore` does not bring back"),
+        (restoring(lambda self, dump: vars(self).update(dump), dict), 1, "turned a key into a string"),
         (storing(itertools.count().__next__), 3, r"not deterministic.*\['seats'\]"),
         (creating_sometimes(itertools.count()), 3, r"not deterministic.*\['flag'\]"),
         (storing(lambda: (1, 2)), 1, "cannot restore a tuple in Storing.seats"),
     ],
-    ids=["hour", "day", "value", "attribute", "tuple"],
 )
 def test_simulated_cluster_fails_for_a_faulty_state(kind, size, message):
     cluster = SimulatedCluster(kind, size)
     cluster.execute(cluster.leader(), "seat")
-    with pytest.raises((Diverged, TypeError), match=message):
+    with pytest.raises((Diverged, TypeError, KeyError), match=message):
         cluster.close()
 
 
 def test_simulated_cluster_accepts_a_state_that_logs_and_a_member_that_lags():
-    with closing(SimulatedCluster(storing(lambda: logging.getLogger("seats").error("booked")))) as cluster:
+    def log():
+        logging.getLogger("seats").error("booked at %s, %s", datetime.datetime.now(datetime.UTC), time.time())
+
+    with closing(SimulatedCluster(storing(log))) as cluster:
         cluster.execute(C, "seat")
         cluster.partition([C])
         cluster.execute(A, "seat")

@@ -22,6 +22,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, c
 
 from kvstore.client.blocking.background_loop import new_loop
 from kvstore.client.blocking.parking import Parking
+from kvstore.client.logs import caller_context
 
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
@@ -97,7 +98,7 @@ class LoopThread:
                 return self.run(call)
         loop, handover = self.loop, _Handover(call)
         try:
-            loop.call_soon_threadsafe(handover.start, loop)
+            loop.call_soon_threadsafe(handover.start, loop, context=caller_context())
             handover.ended.acquire()
         except BaseException:
             # If the coroutine has finished, this thread may already hold the `ended` lock, and acquiring it again would
@@ -116,7 +117,7 @@ class LoopThread:
 
     async def run_async(self, call: Coroutine[Any, Any, R]) -> R:
         """Run a coroutine on the loop, and await its result on the caller's own event loop."""
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, self.loop))
+        return await asyncio.wrap_future(caller_context().run(asyncio.run_coroutine_threadsafe, call, self.loop))
 
     def clean_up(self, call: Coroutine[Any, Any, object]) -> None:
         """Run a cleanup coroutine and wait for it.
@@ -291,7 +292,7 @@ def iterate(thread: LoopThread, items: AsyncIterator[R]) -> Iterator[R]:
             found.append(queue.get_nowait())
         return found
 
-    reading = asyncio.run_coroutine_threadsafe(_read(items, queue), thread.loop)
+    reading = caller_context().run(asyncio.run_coroutine_threadsafe, _read(items, queue), thread.loop)
     try:
         while True:
             for item in thread.run(taken()):

@@ -1,6 +1,5 @@
 """The calls for queues, schedules and subscriptions."""
 
-import warnings
 from typing import Final
 
 from kvstore.client.commits import require_features
@@ -159,7 +158,7 @@ class AdministrationCalls(TaskCallsBase):
             (is_chosen(task.id), f"ignores the id {task.id}, because each run of a schedule gets its own"),
         ):
             if applies:
-                warnings.warn(f"this call {text}", stacklevel=2)
+                warn(f"this call {text}")
 
     async def delete_schedule(
         self, name: str, *, owner: str = "", queue: str = "", timeout: float | None = None

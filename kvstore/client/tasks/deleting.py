@@ -153,7 +153,7 @@ class _Deletion:
         self._dry_run = dry_run
         self._among = among
         self._timeout = timeout
-        self._deleted: dict[str, None] = {}  # an ordered set
+        self._deleted: dict[str, str] = {}  # with their parents
         self._reasons: dict[str, str] = {}
         self._seen: set[str] = set()  # a filter may match a task and its parts, and reused ids may form a cycle
         self._missing: set[str] = set()  # the tasks that someone else has deleted meanwhile
@@ -161,7 +161,7 @@ class _Deletion:
         self._kept: dict[str, tuple[TaskInfo, list[str]]] = {}  # the tasks that stay for their parts, with those ids
 
     def result(self) -> Deleted:
-        return Deleted(tuple(self._deleted), self._reasons)
+        return Deleted(tuple(self._deleted), self._reasons, frozenset(self._deleted.values()) - {""})
 
     async def delete_id(self, id_: str, exact: bool) -> None:
         try:
@@ -209,7 +209,7 @@ class _Deletion:
         if not self._dry_run:
             await self._calls.dismiss(task.id, if_state=task.state, exact=exact, timeout=self._timeout)
             await self._calls._delete_django_errors(task, self._timeout)
-        self._deleted[task.id] = None
+        self._deleted[task.id] = task.parent
         self._reasons.pop(task.id, None)
 
     def _staying(self, task: TaskInfo, parts: list[str]) -> str:

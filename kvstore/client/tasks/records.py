@@ -99,6 +99,7 @@ class Deleted:
 
     ids: tuple[str, ...]  # the deleted tasks, including the descendants of workflow runs and the tasks of groups
     reasons: dict[str, str]  # for the id of each task that was refused, why it stays
+    parents: frozenset[str] = frozenset()  # the runs that have started the deleted tasks
 
     @property
     def deleted(self) -> int:

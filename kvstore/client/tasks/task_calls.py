@@ -1,6 +1,5 @@
 """`TaskCalls`, with the calls that submit a task and change its state."""
 
-import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, final
@@ -11,6 +10,7 @@ from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.commits import require_features, txn_field, txn_result
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import PreconditionFailed, Unimplemented
+from kvstore.client.logs import warn
 from kvstore.client.task_ids import is_generated, new_id, stores_ids, warn_if_reused
 from kvstore.client.tasks.administration import AdministrationCalls
 from kvstore.client.tasks.completions import CompletionBatcher
@@ -253,7 +253,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             await self._calls.require_level(levels.RUN_STATUS, "from_step", timeout)
             request.from_entry = _first_entry(await self.journal(id_, timeout=timeout), from_step)
         if (await self._write(lambda e: e.tasks.Retry, request, timeout)).has_compensated and not confirmed:
-            warnings.warn(f"the run {id_} was resumed although it has compensated; that is not undone", stacklevel=2)
+            warn(f"the run {id_} was resumed although it has compensated; that is not undone")
 
     def work(self, worker: int, queues: Sequence[str], capacity: int, *, reports_starts: bool = False) -> WorkStream:
         """Return a stream of attempts for a worker. `worker` is the id of a lease that the caller keeps alive.

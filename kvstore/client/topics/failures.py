@@ -1,15 +1,25 @@
-"""Describes a handler's failure for a dead letter."""
+"""Describes a handler's failure for a dead letter, and logs the failures of a consumer's own calls."""
 
 import asyncio
 from typing import Final
 
-from kvstore.client.errors import RateLimited, SessionExpired, Unavailable
+from kvstore.client.errors import ClientError, RateLimited, SessionExpired, Unavailable
+from kvstore.client.logs import Logger
 from kvstore.client.tracebacks import stored_error
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
 
-ALREADY_DONE: Final = "the message is already acknowledged, so `done` has not committed these operations and tasks"
+log = Logger(__name__)
+
+ALREADY_DONE: Final = "the message is already acknowledged, so this `done` adds no operations or tasks"
 PRUNED: Final = "the message was pruned from the history, or erased"
 BLAMELESS: Final = (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit, Unavailable, SessionExpired, RateLimited)
+
+
+def count_failure(earlier: int, subscription: str, error: ClientError) -> int:
+    """Return the number of a call's failed tries, and log the second, the fourth, the eighth and so on."""
+    if (tries := earlier + 1) > 1 and tries.bit_count() == 1:
+        log.warning("a call keeps failing; retrying", subscription=subscription, tries=tries, reason=error.message)
+    return tries
 
 
 def error_text(error: object) -> str:

@@ -120,6 +120,19 @@ def decode_untagged(data: Any, hint: Any) -> Any:
     return exact[0] if exact else decode(data, hint)
 
 
+def dump_untyped(value: Any, hint: Any = None) -> bytes:
+    """Return JSON for a receiver that chooses the type. A final space, which parsers skip, marks converted keys."""
+    data = encode_untyped(value) if hint is None else encode_tagged(value, hint)
+    text = json.dumps(data, separators=(",", ":"))
+    return text.encode() + b" " * check_keys(text, [data, value])
+
+
+def key_warning(what: str, data: bytes, hint: Any) -> str:
+    """Return a warning if the keys that `dump_untyped` has converted stay text in the type `hint`, or ""."""
+    stay_text = data.endswith(b" ") and is_plain(hint)
+    return f"the keys of a dict in {what} arrive as text; ask for a type such as dict[int, str]" if stay_text else ""
+
+
 def check_keys(text: str, data: Any = None) -> bool:
     """Return whether `data` has a key that its JSON `text` has as text. Raises ValueError if two keys became one."""
     if not _CONVERTED_KEY.search(text):  # parse only if a key may have been converted to text, which is rare

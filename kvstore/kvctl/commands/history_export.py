@@ -53,7 +53,7 @@ async def history_export(
     make = WRITERS.get(file.suffix)
     if make is None:
         raise usage(f"history export: the file extension must be one of {', '.join(WRITERS)}, not {file.suffix!r}")
-    count = erased = 0
+    count = erased = timed = 0
     changes = session.client.history(
         **range_of("history export", key, prefix=prefix),
         **point("from_", from_),
@@ -65,6 +65,9 @@ async def history_export(
         async for change in changes:
             add(change)
             count, erased = count + 1, erased + change.event.kv.erased
+            timed += bool(change.event.ttl or change.event.expired or change.ttl_changes)
+    if timed and make is not json_lines:
+        say(f"Changes whose TTL or expiry only a .jsonl file would show: {timed}")
     if erased:
         say(f"Values that are empty because they were erased: {erased}")
     write(f"exported {count} changes to {file}")

@@ -24,7 +24,7 @@ async def team_set(
     max_bytes: Annotated[
         str | None, typer.Option(help="Size of its keys, of its tasks, of its topics and of its subscriptions, each.")
     ] = None,
-    max_keys: Annotated[int | None, typer.Option(min=0, max=BYTES_MAX, help="Number of its keys.")] = None,
+    max_keys: Annotated[int | None, typer.Option(min=0, max=BYTES_MAX, help="Keys under each of its prefixes.")] = None,
     max_rate: Annotated[
         int | None, typer.Option(min=0, max=COUNT_MAX, help="Requests a second of each of USERS, on each member.")
     ] = None,
@@ -61,7 +61,7 @@ async def team_set(
         before = await client.quotas()
         limits = {one.prefix: (one.max_bytes, one.max_keys) for one in before.prefixes}
         for prefix in prefixes:
-            keys = max_keys if prefix == prefixes[0] else None
+            keys = None if prefix.startswith(QUEUE_KEYS) else max_keys  # tasks are not keys
             if limit is not None or keys is not None:
                 quota = await client.set_prefix_quota(prefix, max_bytes=limit, max_keys=keys)
                 if limits.get(prefix) != (quota.max_bytes, quota.max_keys):

@@ -15,7 +15,7 @@ from kvstore.common.topics import topic_key
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.history.records import last_time, newest_at, time_of
+from kvstore.mvcc.history.records import first_known, last_time, newest_at, time_of
 from kvstore.mvcc.history.retention import SLACK
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.quota_pb2 import TopicLimits
@@ -40,6 +40,7 @@ class TopicLimiter:
         self._tally = Tally()
         # Samples of (time, newest revision at that time), by topic.
         self._times: dict[str, list[tuple[int, int]]] = {}
+        self._sampled: set[str] = set()  # the topics that have been sampled since this member became the leader
 
     async def run(self) -> None:
         replica = self._replica
@@ -48,6 +49,8 @@ class TopicLimiter:
             try:
                 if replica.leads:
                     await self.enforce()
+                else:
+                    self._sampled.clear()
             except KvError as error:
                 log.warning("could not enforce the limits of topics", reason=error.message)
             await asyncio.sleep(max(CHECK_SECONDS, REST * (replica.now() - start)))
@@ -85,6 +88,9 @@ class TopicLimiter:
             revision = newest_at(store, oldest)
             if 0 < time_of(store, revision) <= oldest:  # changes restored from a snapshot file have time 0
                 start = max(start, revision + 1)
+            elif limit.topic not in self._sampled and series.has_before(schema.event_from(first_known(store))):
+                log.warning("keys that are older than the history may be deleted late", topic=limit.topic)
+            self._sampled.add(limit.topic)
             start = max(start, self._remembered_start(limit, oldest))
         return start
 

@@ -270,8 +270,8 @@ class FeatureGate:
     async def _decide_first_level(self, term: int) -> None:
         """Decide the feature level of a new cluster.
 
-        Members that do not respond may run an older release, and would exit at the newest level. So that level is
-        chosen only if a quorum confirms support for it.
+        Members that do not respond may run an older release, and would exit at a level that they lack. So the
+        highest level that the others support is chosen only if a quorum confirms it.
         """
         replica, peers = self._replica, self._peers
         deadline = replica.now() + BOOTSTRAP_SECONDS
@@ -283,12 +283,15 @@ class FeatureGate:
             voters = {voter.id for voter in peers.voters()}
             has_quorum = len(voters.difference(missing)) > len(voters) // 2
             expects_more = any(map(peers.answers, missing)) and replica.now() < deadline
-            if self._bootstrap_term == term and (older or (has_quorum and not expects_more)):
-                if older:
-                    log.warning("bootstrapping at feature level 0 because members run an older release", members=older)
+            levels = [max(view.feature_level, view.held_level) for view in views.values() if view is not None]
+            level = min([schema.LEVEL_NEWEST, *levels])
+            if self._bootstrap_term == term and (not level or (has_quorum and not expects_more)):
                 is_held = replica.config.hold_feature_level or any(one and one.held_level for one in views.values())
                 is_restored = replica.store.feature_level > 0
-                self._bootstrap_level = b"" if older or (is_held and is_restored) else _NEWEST
+                level = 0 if is_held and is_restored else level
+                if older:
+                    log.warning("bootstrapping at the level of an older release", feature_level=level, members=older)
+                self._bootstrap_level = FeatureLevel(level=level).SerializeToString()  # empty for level 0
                 replica.node.wake()
                 return
             await asyncio.sleep(BOOTSTRAP_RETRY_SECONDS)

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial, wraps
 from typing import Any, NoReturn, ParamSpec, TypeVar, final
 
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, log_once
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, Task, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.change import Attempt, current, running
@@ -89,7 +89,7 @@ class WorkflowFunction(TaskFunction[P, R]):
             # Of the timers of asyncio, only a sleep has data.
             sleeps = [one for one in run.replay.unclaimed.values() if one.kind == Kind.SLEEP]
             if any(one.number > run.replay.position and (one.data or one.name != "asyncio") for one in sleeps):
-                log.warning("the run waits anew, ahead of a recorded sleep; the code has changed", task=attempt.id)
+                log_once(log, "a run waits anew, ahead of a recorded sleep; the code has changed", workflow=self.name)
             raise RunStopped(Failure("", is_released=True, is_leaving=attempt._is_stopping(), suspension=suspension))
         return await _finish(run, attempt)
 

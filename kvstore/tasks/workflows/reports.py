@@ -1,6 +1,5 @@
 """What a run tells people while it is in progress: its status, and log lines that a replay does not repeat."""
 
-import json
 import logging
 from typing import Any, final
 
@@ -19,7 +18,7 @@ async def set_status(value: object) -> None:
     """Publish a status, which `Handle.status`, kvctl and the web UI show. It takes the types of a task's arguments."""
     run = current_run()
     try:
-        data = json.dumps(codec.encode_untyped(value), separators=(",", ":")).encode()
+        data = codec.dump_untyped(value)
     except (TypeError, ValueError) as error:
         raise InvalidOption(f"a status must be data: {error}") from None
     if len(data) > STATUS_BYTES_MAX:

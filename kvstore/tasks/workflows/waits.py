@@ -6,6 +6,7 @@ from datetime import datetime, timedelta
 from typing import Any, TypeVar, overload
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_ms
+from kvstore.client.logs import warn
 from kvstore.client.task_ids import check_name
 from kvstore.common import codec
 from kvstore.tasks.workflows.journal import Kind
@@ -58,6 +59,7 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
         entry = await run.wait(operation, begun, f"signal {name}", name)
     if entry.kind == Kind.TIMEOUT:
         raise run.causes.add(TimeoutError(f"the signal {name} has not arrived in time"), [begun.number, entry.number])
+    warn(codec.key_warning(f"the signal {name}", entry.data, kind))
     try:
         return codec.decode_untagged(json.loads(entry.data or b"null"), kind)
     except Exception as error:  # a constructor or a validator may raise anything

@@ -54,7 +54,8 @@ def users(alone: Cluster) -> Iterator[Clients]:
 def test_team_set_prints_only_what_it_changes(alone: Cluster, users: Clients) -> None:
     revision = users["root"].auth.status().revision
     assert kvctl(alone, ROOT, "team", "set", "a", "a", "--max-bytes=10MB").ok() == b"the team a is up to date\n"
-    assert kvctl(alone, ROOT, "team", "set", "a", "--max-keys=999").ok() == b'set the quota of the prefix "a/"\n'
+    changes = kvctl(alone, ROOT, "team", "set", "a", "--max-keys=999").ok()
+    assert (changes.count(b"set the quota of the prefix"), b"kvstore/tasks/" in changes) == (4, False)
     kvctl(alone, ROOT, "team", "set", "c", "nobody").failed(1, "no user nobody")
     assert "1 to 64 letters" in kvctl(alone, ROOT, "team", "set", "a.b").error
     assert users["root"].auth.status().revision == revision

@@ -43,15 +43,22 @@ async def test_history_marks_the_ttl_changes_that_it_lacks(app: App, kvctl: Kvct
 
 
 async def test_files_and_checks_say_what_they_lack(app: App, kvctl: Kvctl, tmp_path: Path) -> None:
-    await app.client.put("a", "secret")
+    await app.client.put("a", "secret", ttl=60)
     await app.client.delete("a")
     export = ("history", "export", str(tmp_path / "changes.csv"))
-    assert "erased" not in (await kvctl(*export)).err
+    assert (await kvctl(*export)).err == "Changes whose TTL or expiry only a .jsonl file would show: 1\n"
+    assert not (await kvctl("history", "export", str(tmp_path / "changes.jsonl"))).err
     await kvctl("history", "erase", "a", "--yes")
     assert "empty because they were erased: 1" in (await kvctl(*export)).err
     saved = await kvctl("snapshot", "save", str(tmp_path / "snapshot"))
     assert "no idempotency keys. In etcd, keys with a TTL never expire" in saved.err
     assert "only the periodic check" in (await kvctl("check", "-w", "table")).err
+
+
+async def test_erasing_a_child_names_the_parent_that_keeps_its_result(app: App, kvctl: Kvctl) -> None:
+    await test_find_and_delete.run_family(app)
+    said = (await kvctl("task", "delete", "middle", "--erase", "--yes")).err
+    assert ("the run top stays" in said, "the run middle" in said) == (True, False)
 
 
 async def test_a_correction_of_the_time_warns_of_start_times(kvctl: Kvctl) -> None:

@@ -72,14 +72,15 @@ async def submit(member: LiveMember) -> None:
     await TasksStub(member._channel).Submit(TaskSubmitRequest(tasks=[Task()]))
 
 
-def report_without(member: LiveMember, *fields: str) -> None:
-    """Make the member omit `fields` when it describes itself, as an older release does."""
+def report_without(member: LiveMember, *fields: str, **values: int) -> None:
+    """Make the member omit `fields` and report `values` when it describes itself, as an older release does."""
 
     def prepare(server: KvServer) -> None:
         async def answer(_: bytes) -> bytes:
             view = server.peers.view()
             for field in fields:
                 view.ClearField(field)
+            view.MergeFrom(type(view)(**values))
             return view.SerializeToString()
 
         server.leader_calls.methods[MEMBERS] = answer
@@ -154,18 +155,19 @@ async def test_feature_level_is_set_even_if_the_first_leader_stops_before_propos
     await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")
 
 
-async def test_cluster_bootstrapped_with_an_older_member_stays_at_feature_level_0(live: Live) -> None:
+@pytest.mark.parametrize("level", [0, 6])
+async def test_cluster_bootstrapped_with_an_older_member_stays_at_its_feature_level(live: Live, level: int) -> None:
     first, second, _ = live.members.values()
-    report_without(first, "feature_level")
-    report_without(second, "feature_level")  # so that the leader sees an older peer, whichever member leads
+    for member in (first, second):  # so that the leader sees an older peer, whichever member leads
+        report_without(member, "feature_level", feature_level=level)
     await start(first, second)
-    assert levels(live) == {0}
+    assert levels(live) == {level}
     for member in (first, second):  # upgrading the members does not raise the level
         await member.stop()
         member.prepare = lambda _: None
     await start(*live.members.values())
     await first.kv.Put(pb.PutRequest(key=b"key"))
-    assert levels(live) == {0}
+    assert levels(live) == {level}
 
 
 async def test_only_a_task_that_needs_it_raises_the_feature_level_of_an_upgraded_cluster(live: Live) -> None:

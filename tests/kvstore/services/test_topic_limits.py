@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.client import Client, MessagesPruned, TopicLimits, txn
 from kvstore.client.errors import InvalidRequest, PreconditionFailed, RevisionError
@@ -152,6 +153,21 @@ async def test_max_age_applies_even_if_history_retention_is_shorter(
         await limiter.enforce()
         assert (await client.get(ORDERS, prefix=True)).count == (age < 60)
         member.server.clock += 25
+
+
+@pytest.mark.parametrize("is_pruned", [False, True])
+async def test_a_new_leader_warns_if_it_does_not_know_the_age_of_keys(
+    member: RunningMember, client: Client, limiter: TopicLimiter, is_pruned: bool
+) -> None:
+    await client.set_topic_limits("orders", max_age=60)
+    await publish(client, range(1))
+    if is_pruned:
+        await client.set_history_retention(0)
+        await prune(member, client)
+    with capture_logs() as logs:
+        await limiter.enforce()
+        await limiter.enforce()
+    assert [one["topic"] for one in logs if "deleted late" in one["event"]] == ["orders"] * is_pruned
 
 
 async def test_enforcing_limits_reads_neither_all_keys_nor_the_whole_history(

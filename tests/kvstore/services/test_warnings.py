@@ -1,10 +1,12 @@
 """A call that may lose, skip or repeat something says so, and its correct use causes no warning."""
 
 import asyncio
+import warnings
 from datetime import timedelta
 from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import grpc.aio
 import pytest
@@ -146,6 +148,36 @@ async def test_a_second_done_with_other_writes_warns(client: Client, kind: str) 
             await messages.done(message, [txn.put("b")])
 
 
+async def test_repeating_done_for_an_earlier_message_does_not_warn(client: Client) -> None:
+    await client.txn(then=[txn.message("orders", "", key=key) for key in "ab"])
+    async with client.consume("mail", topic="orders") as messages:
+        for message in [await anext(aiter(messages)) for _ in "ab"] * 2:
+            assert await messages.done(message, [txn.put(message.task)])
+
+
+@both_kinds
+async def test_commits_that_keep_timing_out_are_logged(client: Client, kind: str) -> None:
+    await publish(client, range(1))
+    async with getattr(client, kind)("mail", topic="orders") as messages:
+        message = await anext(aiter(messages))
+        target = (type(client.tasks), "complete") if kind == "consume" else (Client, "txn")
+        effects = [*[errors.DeadlineExceeded("no response")] * 3, mock.Mock(succeeded=True, completed=True)]
+        with mock.patch.object(*target, side_effect=effects), capture_logs() as logs:
+            assert await messages.done(message)
+    assert [one["reason"] for one in logs if "keeps failing" in one["event"]] == ["no response"]
+
+
+async def test_warnings_of_the_blocking_client_name_the_line_of_each_call(member: RunningMember) -> None:
+    def blocking() -> None:
+        with SyncClient(member.url) as store:
+            store.put("a", keep_ttl=True)
+            store.put("b", keep_ttl=True)
+
+    with warnings.catch_warnings(record=True, action="default", category=UserWarning) as caught:
+        await asyncio.to_thread(blocking)
+    assert [one.filename for one in caught if one.category is UserWarning] == [__file__] * 2
+
+
 async def test_a_transaction_whose_failure_nobody_reads_warns(member: RunningMember, client: Client) -> None:
     app = App(member.url)
 
@@ -159,7 +191,8 @@ async def test_a_transaction_whose_failure_nobody_reads_warns(member: RunningMem
         assert not (await conflicting()).succeeded
         assert not logs
         await conflicting()
-    assert ["failed condition" in one["event"] for one in logs] == [True]
+        await conflicting()
+    assert [("failed condition" in one["event"], __file__ in one["at"]) for one in logs] == [(True, True)]
     await app.client.close()
 
 

@@ -18,7 +18,7 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from kvstore.client import SyncClient, tracing, txn
+from kvstore.client import SyncClient, txn
 from kvstore.common.task_rules import HANDLER_BYTES_MAX
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import AttemptOutcome, InvalidOption, SyncApp, TaskCancelled, TaskFailed, Worker
@@ -138,14 +138,14 @@ async def test_every_way_to_submit_continues_the_trace(member: RunningMember, sp
 
 async def test_tracing_makes_no_request_fail_or_repeat(member: RunningMember, spans: InMemorySpanExporter) -> None:
     client = app.client
-    tracing._warn_once.cache_clear()
-    for is_first in (True, False):
-        with request(), mock.patch("kvstore.client.tracing.log") as log:
+    log = mock.Mock()
+    for _ in range(2):
+        with request(), mock.patch("kvstore.client.tracing.log", log):
             await client.txn(
                 then=[where.using(on_failure=where).task(), txn.message("keyed", "x")], idempotency_key="order-7"
             )
             published = await client.publish("once", "x", id="order-7")
-        assert ["a message gets no trace" in call.args[0] for call in log.warning.call_args_list] == [True] * is_first
+        assert ["a message gets no trace" in call.args[0] for call in log.warning.call_args_list] == [True]
     assert published.repeated
     (keyed,), _ = await client.tasks.find()
     assert (await client.tasks._definition(keyed.id)).trace_context
@@ -158,7 +158,7 @@ async def test_tracing_makes_no_request_fail_or_repeat(member: RunningMember, sp
     with request(), mock.patch("kvstore.client.tracing.log") as log:
         ids = [(await client.tasks.submit([task])).ids[0] for task in (Task(name="a", on_failure=handler), large)]
     context.detach(token)
-    assert log.warning.call_args.kwargs == {"headers": ["baggage"]}
+    assert log.warning.call_args.kwargs == {"headers": ("baggage",)}
     stored = [await client.tasks._definition(id_) for id_ in ids]
     assert [[one.name for one in task.trace_context] for task in stored] == [
         ["traceparent", "baggage"],

@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from kvstore.tasks import App, Attempt, Worker, current
 from kvstore.tasks.signature import Signature
-from kvstore.tasks.workflows import step
+from kvstore.tasks.workflows import step, wait_for
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
@@ -114,8 +114,22 @@ def test_fields_that_a_dataclass_lacks_are_logged(warned):
 
     Signature("pack", pack).decode_arguments(b'[[{"parts": [{"parts": []}]}], {}]')
     assert not warned("fields")
-    Signature("pack", pack).decode_arguments(b'[[{"parts": [{"parts": [], "size": 1}]}], {}]')
+    for _ in range(2):
+        Signature("pack", pack).decode_arguments(b'[[{"parts": [{"parts": [], "size": 1}]}], {}]')
     assert warned("fields") == 1
+
+
+async def test_keys_of_a_signal_that_arrive_as_text_cause_a_warning(app):
+    @app.workflow
+    async def receive():
+        return [[*await wait_for("typed", dict[int, int])], [*await wait_for("text")], [*await wait_for("untyped")]]
+
+    handle = await app.submit(receive)
+    for name, key in (("typed", 1), ("text", "1"), ("untyped", 1)):
+        await handle.signal(name, {key: 2})
+    with pytest.warns(UserWarning, match="in the signal untyped arrive as text"):
+        async with working(app):
+            assert await handle.result(30) == [[1], ["1"], ["1"]]
 
 
 async def test_worker_warns_when_it_deletes_a_schedule(app, warned):

@@ -9,7 +9,6 @@ import asyncio
 import os
 import socket
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar, final
 
@@ -30,7 +29,7 @@ from kvstore.client.logs import warn
 from kvstore.client.recipes.lock_queue import Contender, first, wait_deleted
 from kvstore.client.task_ids import warn_if_reused
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.topics.failures import ALREADY_DONE
+from kvstore.client.topics.failures import ALREADY_DONE, count_failure
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.common.offsets import Offset, decode_offset, encode_offset, offset_key
 from kvstore.errors import QUOTA_EXCEEDED
@@ -56,6 +55,7 @@ class Turn:
         self.changed = asyncio.Event()  # set on lock loss, and on any other event that the subscriber waits for
         self._client = session.client
         self._tasks = tasks
+        self._name = name
         self._key = offset_key(name)
         self._contender = Contender(session, self._key)
         self._stored: bytes | None = None  # the value of the offset's key
@@ -117,10 +117,13 @@ class Turn:
 
     async def _persist(self, call: Callable[[], Awaitable[T]]) -> T:
         """Retry a call through outages and rate limits. Unlike `Session.retry`, keep retrying if the lease is lost."""
+        failures = 0
         while True:
             self.session._check_client()
-            with suppress(Unavailable, RateLimited):
+            try:
                 return await call()
+            except (Unavailable, RateLimited) as error:
+                failures = count_failure(failures, self._name, error)
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _check(self) -> int:
@@ -224,7 +227,7 @@ class Turn:
         async with self._committing:
             if offset < self.offset and (operations or tasks):
                 raise ValueError(f"subscription offset has already advanced past the change at revision {offset[0]}")
-            work = (offset, [*operations, *tasks])
+            work, failures = (offset, [*operations, *tasks]), 0
             if offset > self.offset:
                 self._work = work
             elif work[1] and work != self._work:
@@ -239,6 +242,7 @@ class Turn:
                 except ClientError as error:
                     if not (error.outcome_unknown or isinstance(error, Unavailable)):
                         raise
+                    failures = count_failure(failures, self._name, error)
                     await asyncio.sleep(RETRY_SECONDS)
                     await self._reload()
         return True

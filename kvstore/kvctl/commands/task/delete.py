@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Collection
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -110,7 +111,7 @@ async def _delete(
     if not ids:
         return await session.client.tasks.delete_all(everything=True, among=among, dry_run=dry_run, **filters)
     deleted: dict[str, None] = {}
-    reasons: dict[str, str] = {}
+    reasons, parents = dict[str, str](), frozenset[str]()
     for id_ in ids:
         if id_ not in deleted:  # it may be a descendant of an earlier one
             try:
@@ -121,7 +122,8 @@ async def _delete(
                 one = Deleted((), {id_: error.message})
             deleted |= dict.fromkeys(one.ids)
             reasons |= one.reasons
-    return Deleted(tuple(deleted), {id_: reason for id_, reason in reasons.items() if id_ not in deleted})
+            parents |= one.parents
+    return Deleted(tuple(deleted), {id_: reason for id_, reason in reasons.items() if id_ not in deleted}, parents)
 
 
 def _confirm(plan: "Deleted", erase: bool) -> None:
@@ -148,6 +150,10 @@ async def _finish(session: Session, result: "Deleted", erasure_seconds: float | 
         raise Failure(_NOT_ERASED)
     else:
         say(f"Deleted {counted(result.deleted, 'task')}.")
+        for parent in sorted(result.parents - {*result.ids}):
+            with suppress(NotFound):
+                await session.client.tasks.get(parent)
+                say(f"warning: the run {escaped(parent)} stays, and its journal keeps the results of its children")
         # An erasure rewrites all files, whatever its keys. Only Django's tasks have past values in the history.
         has_django = bool((await session.client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)).values)
         key = DJANGO_KEYS if has_django else QUEUE_KEYS
