@@ -1,7 +1,7 @@
 """Compares and restores a State attribute by attribute, so that a new version of its class may add or drop some.
 
-Members of two versions compare only the attributes that both use. A dropped attribute is never deleted from the state,
-because it cannot be told from one that `apply` creates, and because the earlier version may return.
+Members of two versions compare only the attributes that both use. An attribute is *dropped* if only an earlier version
+has declared it. It is never deleted from the state, because `apply` may still use it, and that version may return.
 """
 
 from hashlib import sha256
@@ -12,7 +12,7 @@ from raft.member.state import State, encode
 
 Hashes: TypeAlias = dict[str, str]  # by attribute; the entry VERSION lists the attributes that the class declares
 VERSION: Final = ""
-UNUSED: Final = ""  # stands for the hash of an attribute that the class does not declare, and no command has changed
+UNUSED: Final = ""  # stands for the hash of a dropped attribute that no command has changed
 ADDED: Final = "+"  # precedes the hash of an attribute that an upgrade has added, and a command has changed
 
 
@@ -29,14 +29,19 @@ class Attributes:
         defaults = [(name, value) for kind in type(state).__mro__[:-1] for name, value in vars(kind).items()]
         names = {name for name, value in defaults if not (callable(value) or hasattr(value, "__get__"))}
         self._declared = self._initial | {name for name in names if not (name.isupper() or name.startswith("__"))}
-        self._restored: Hashes = {}  # the undeclared attributes of the restored dump
-        self._added: dict[str, str | None] = {}  # the attributes that the dump's writer lacked, with their first hashes
+        self._dropped: Hashes = {}  # with their hashes in the restored dump
+        self._added: dict[str, str | None] = {}  # the attributes that an upgrade has added, with their first hashes
 
-    def layout(self) -> dict[str, list[str]]:
+    def layout(self) -> dict[str, Any]:
         """Return what `restore` must know beside the dump."""
-        return {"declared": sorted(self._declared), "deleted": sorted(self._initial - vars(self._state).keys())}
+        names = {
+            "declared": self._declared,
+            "deleted": self._initial - {*vars(self._state)},
+            "dropped": {*self._dropped},
+        }
+        return {kind: sorted(found) for kind, found in names.items()} | {"added": dict(sorted(self._added.items()))}
 
-    def restore(self, dump: Any, layout: dict[str, list[str]] | None) -> None:
+    def restore(self, dump: Any, layout: dict[str, Any] | None) -> None:
         """Restore the state. A dump of an earlier release of the library has no `layout`. Raises ConfigError."""
         state, values = self._state, vars(self._state)
         if layout is not None and type(state).restore is State.restore:
@@ -49,10 +54,12 @@ class Attributes:
                 )
             for name in (values.keys() - self._initial - dump.keys()) | (values.keys() & layout["deleted"]):
                 del values[name]
+            self._added |= {name: first for name, first in layout.get("added", {}).items() if name in self._declared}
             self._added |= {name: hashed(encode(values[name])) if name in values else None for name in added}
         state.restore(dump)
-        names = values.keys() & dump.keys() - self._declared if isinstance(dump, dict) else ()
-        self._restored = {name: hashed(encode(dump[name])) for name in names}
+        earlier = {*self._dropped, *layout["declared"], *layout.get("dropped", ())} if layout else {*self._dropped}
+        names = values.keys() & dump.keys() & earlier - self._declared if isinstance(dump, dict) else ()
+        self._dropped = {name: hashed(encode(dump[name])) for name in names}
 
     def dump(self) -> tuple[bytes, dict[str, bytes] | None]:
         """Return the encoded dump, and the encoding of each attribute if the dump consists of attributes."""
@@ -67,7 +74,7 @@ class Attributes:
         for name, part in parts.items():
             one = hashed(b"j" + part[len(encode(name)) :])
             is_new = self._added.get(name, one) != one
-            found[name] = UNUSED if self._restored.get(name) == one else ADDED * is_new + one
+            found[name] = UNUSED if self._dropped.get(name) == one else ADDED * is_new + one
         return found
 
 

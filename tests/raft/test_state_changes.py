@@ -92,6 +92,39 @@ def test_upgrade_whose_new_attribute_old_commands_change_fails_at_its_first_memb
     assert cluster.read(A, lambda state: len(state.seats)) == 5
 
 
+def test_restart_does_not_hide_that_old_commands_change_a_new_attribute(deploy):
+    deploy(Seats)
+    deploy(Counted, [A])
+    with pytest.raises(Diverged, match=r"new attributes \['count'\]"):
+        deploy(Counted, [A]).read(A, vars)
+
+
+def test_restart_does_not_hide_a_difference_in_an_attribute_that_apply_creates(deploy):
+    winners = ["ann"]
+
+    class Lottery(Seats):
+        def apply(self, seat):
+            if seat == "draw":
+                self.winner = winners.pop() if winners else "bob"
+
+    cluster = deploy(Lottery)
+    cluster.execute(B, "draw")
+    cluster.sleep(3)
+    [odd] = [one for one in (A, B, C) if cluster.read(one, lambda state: state.winner, stale=True) == "ann"]
+    cluster.start(odd)
+    cluster.execute(A if odd != A else C, "seat")
+    cluster.sleep(3)
+    with pytest.raises(Diverged, match="winner"):
+        cluster.read(odd, vars)
+
+
+def test_dropped_attribute_stays_dropped_after_further_restarts(deploy, caplog):
+    for kind in (Counted, Seats, Seats):
+        cluster = deploy(kind)
+    assert len({cluster.read(address, lambda state: state.count) for address in (A, B, C)}) > 1
+    assert "differs" not in caplog.text
+
+
 def test_renamed_attribute_is_refused_unless_restore_moves_it(deploy):
     deploy(Seats)
     with pytest.raises(ConfigError, match=r"drops the saved attributes \['seats'\] and adds \['places'\]"):
