@@ -172,7 +172,11 @@ class Node(Copyable):
             return
         await asyncio.gather(*tasks)
         if self._unsaved is not None and self._ended is not None and self._ended.result() is None:
-            self._storage.save(self._unsaved, [], False)
+            # After a rollback, a recovery would take our own vote at the end of the log for the mark of a leader that
+            # has stepped down, and drop the entries after the commit index, which may have been acknowledged.
+            is_own_vote = self._unsaved.vote == self._config.core.node_id
+            if not is_own_vote or self._unsaved.commit >= self._raw.status().last_index:
+                self._storage.save(self._unsaved, [], False)
         self._storage.close()
         self._runtime.close()
 

@@ -634,12 +634,15 @@ async def test_a_follower_whose_disk_has_lost_acknowledged_entries_stops(cluster
     assert follower.node.status().last_index == 0
 
 
-async def test_follower_saves_its_commit_index_on_stop() -> None:
+@pytest.mark.parametrize(("vote", "commit", "saved"), [(2, 1, 1), (1, 1, 0), (1, 2, 2)])
+async def test_stop_saves_the_commit_index_unless_an_older_release_would_drop_later_entries(
+    vote: NodeId, commit: int, saved: int
+) -> None:
     cluster = Cluster(3, clock=True)
     storage = cluster.storages[1] = MemoryStorage(Configuration(tuple(cluster.ids)))
-    storage.save(HardState(1, 1, 0), [Entry(1, 1, b"a"), Entry(2, 1, b"b")], True)
+    storage.save(HardState(1, vote, 0), [Entry(1, 1, b"a"), Entry(2, 1, b"b")], True)
     follower = await cluster.start(1)
-    follower.node._receive([Heartbeat(1, 2, 1, 1, 0, 0, False)])
-    await until(lambda: follower.machine.commands == [b"a"])
+    follower.node._receive([Heartbeat(1, 2, 1, commit, 0, 0, False)])
+    await until(lambda: len(follower.machine.commands) == commit)
     await cluster.stop(1)
-    assert storage.load().hard_state.commit == 1
+    assert storage.load().hard_state.commit == saved
