@@ -1,6 +1,7 @@
 """The calls that delete finished tasks. A member deletes only single tasks; the client finds the others."""
 
 import asyncio
+import re
 import warnings
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import suppress
@@ -23,6 +24,7 @@ from kvstore.pb import tasks_pb2 as pb
 CONCURRENCY: Final = 64  # the most tasks that one deletion works on at a time
 REASONS_MAX: Final = 5  # how many refused tasks an error names
 PRUNED: Final = "kvstore: the task has completed"  # how the error begins for a task that exists but cannot be read
+_TOKEN: Final = re.compile(rb"[0-9a-f]{16}")  # how the key of a Django task's attempt ends
 
 
 class DeletionFilters(TaskFilters, total=False):
@@ -125,9 +127,12 @@ class DeletingCalls(FindingCalls):
         """Delete the keys in which the Django backend keeps the attempts of a task that has not succeeded."""
         if task.state == "done" or not task.attempt or task.is_workflow or "." not in task.name:
             return
-        request, deleted = ops.delete(f"{DJANGO_KEYS}{quote(task.id, safe='')}/", prefix=True), 0
+        prefix, deleted = f"{DJANGO_KEYS}{quote(task.id, safe='')}/", False
         with suppress(PermissionDenied):  # a task that a schedule has submitted cannot be told from other programs'
-            deleted = (await self._calls.mutate(lambda e: e.kv.DeleteRange, request, timeout)).deleted
+            found = await self._calls.read(lambda e: e.kv.Range, ops.get(prefix, prefix=True, keys_only=True), timeout)
+            for key in [kv.key for kv in found.kvs if _TOKEN.fullmatch(kv.key, len(prefix))]:
+                await self._calls.mutate(lambda e: e.kv.DeleteRange, ops.delete(key), timeout)
+                deleted = True
         if not deleted and b'"django.tasks":' in task.payload:
             where = f"under a `prefix` of its own, or the user may not delete {DJANGO_KEYS}"
             warnings.warn(f"the errors of a deleted Django task stay: they are {where}", stacklevel=1)

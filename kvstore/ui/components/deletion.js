@@ -2,7 +2,7 @@
 
 import { html, nothing } from "../lit-html.js";
 import { ApiError, call } from "../lib/api.js";
-import { fromBase64, fromUtf8 } from "../lib/bytes.js";
+import { fromBase64, fromUtf8, prefixEnd, toBase64 } from "../lib/bytes.js";
 import { record } from "../lib/commands.js";
 import { count, plural } from "../lib/format.js";
 import { attempt, messageOf, unfinished, update } from "../lib/screen.js";
@@ -36,11 +36,25 @@ async function groupOf({ id, payload, waits_for: size = 0 }) {
   return tasks;
 }
 
+const isDjango = ({ is_django: known, payload }) => known ?? fromBase64(payload).includes('"django.tasks":');
+
+/** Delete the keys in which the Django backend keeps a task's attempts, as client/tasks/deleting.py does. */
+async function deleteDjangoErrors(task) {
+  const escape = (one) => `%${one.charCodeAt(0).toString(16).toUpperCase()}`;
+  const prefix = `django/tasks/${encodeURIComponent(task.id).replace(/[!'()*]/g, escape)}/`;
+  const range = { key: toBase64(prefix), range_end: toBase64(prefixEnd(prefix)), keys_only: true };
+  const { kvs = [] } = await call("kv/range", range).catch(unless([PERMISSION_DENIED], {}));
+  const attempts = kvs.filter(({ key }) => /^[0-9a-f]{16}$/.test(fromBase64(key).slice(prefix.length)));
+  for (const { key } of attempts) await call("kv/deleterange", { key });
+  if (!attempts.length && isDjango(task))
+    throw refusal(`${task.id} is deleted, but its errors stay: they have another prefix, or you lack access.`);
+}
+
 /**
  * Delete a finished task unless its state has changed. A run's descendants go first, and the run stays while one of them
  * does, so that a repeated deletion finds them. ancestors: the IDs of the runs above it, because reused IDs may form a cycle.
  */
-export async function deleteTask({ task, state }, level, ancestors = []) {
+export async function deleteTask({ task, state, attempt: attempts }, level, ancestors = []) {
   const [{ id, is_workflow: isRun, then }, path] = [task, [...ancestors, task.id]];
   if (state === "DONE" && level < LISTS) throw refusal(NEEDS_LEVEL);
   const current = isRun || task.waits_for ? await statusOf(id) : null;
@@ -62,6 +76,7 @@ export async function deleteTask({ task, state }, level, ancestors = []) {
   await call("tasks/cancel", request).catch(unless([NOT_FOUND]));
   if (state !== "DONE") await deleteGroup(); // the member keeps them while their final task can be retried
   if (then && (await statusOf(id))) throw refusal(`${id} is kept as cancelled, because its group has not completed.`);
+  if (state !== "DONE" && Number(attempts) && !isRun && task.name?.includes(".")) await deleteDjangoErrors(task);
 }
 
 /** The button that deletes by a filter. It first lists the tasks, so that the user confirms exactly those. */
@@ -113,9 +128,9 @@ export class Deletion {
     Object.assign(this, { found, phase: "listing", outcome: "" });
     await listing.fill(Infinity, Infinity, signal, () => {
       // Payloads and results are dropped, because 100,000 of them might not fit into memory.
-      for (const { task, state } of listing.tasks.splice(0).filter(isFinished)) {
-        const { id, is_workflow, then, waits_for } = task;
-        found.push({ task: { id, is_workflow, then, waits_for }, state });
+      for (const { task, state, attempt } of listing.tasks.splice(0).filter(isFinished)) {
+        const { id, name, is_workflow, then, waits_for } = task;
+        found.push({ task: { id, name, is_workflow, then, waits_for, is_django: isDjango(task) }, state, attempt });
       }
       update();
     });

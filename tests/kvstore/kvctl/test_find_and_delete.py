@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import typer
@@ -16,10 +17,11 @@ from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed
 from kvstore.client.tasks import TaskInfo, deleting
 from kvstore.kvctl.commands.task.output import call
 from kvstore.kvctl.main import build
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task, TaskListRequest, TaskListResponse, TaskStatus
 from kvstore.services.tasks.lists import Lists
 from kvstore.services.tasks.service import PRUNED
-from kvstore.tasks import App
+from kvstore.tasks import App, NonRetryable, TaskFailed
 from kvstore.tasks import workflows as wf
 from tests.kvstore.kvctl.test_history import Kvctl, Outcome
 from tests.kvstore.server.live import Live
@@ -335,3 +337,22 @@ def test_client_recognises_the_error_for_a_pruned_task() -> None:
 )
 def test_any_payload_is_shown_as_a_call_or_as_text(payload: bytes, text: str) -> None:
     assert call(TaskInfo.of(TaskStatus(task=Task(name="f", payload=payload)))) == text
+
+
+async def test_deleting_a_task_deletes_only_keys_of_django_attempts_and_only_if_there_are_any(app):
+    @app.task(name="shop.send")
+    async def send():
+        raise NonRetryable("no")
+
+    token = "0123456789abcdef"
+    kept = [f"django/tasks/mail/{rest}" for rest in (f"{token}/{token}", "1", "settings")]
+    for key in [*kept, f"django/tasks/mail/{token}"]:
+        await app.client.put(key, "")
+    async with working(app):
+        for id_ in ("mail", "other"):
+            with pytest.raises(TaskFailed):
+                await (await app.submit(send.using(id=id_))).result(timeout=10)
+    with patch.object(app.client.tasks._calls, "mutate", wraps=app.client.tasks._calls.mutate) as mutate:
+        await app.client.tasks.delete_all(name="shop.send")
+    assert [kv.key.decode() for kv in (await app.client.get("django/", prefix=True)).kvs] == kept
+    assert sum(isinstance(call.args[1], DeleteRangeRequest) for call in mutate.call_args_list) == 1

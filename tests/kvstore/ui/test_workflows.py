@@ -276,6 +276,22 @@ def test_the_final_task_of_a_group_is_deleted_with_the_group(browser, client, ap
     browser.complaints.clear()  # Chromium logs that the deleted tasks are not found
 
 
+def test_a_django_task_is_deleted_with_the_keys_of_its_attempts(browser, client, app):
+    @app.task(name="shop.send")
+    def send():
+        raise NonRetryable("no")
+
+    client.tasks.submit([make_task("shop.send", [], {}, {"id": "mail(1)"})])
+    work_until(app, "mail(1)", "failed")
+    for name in ("0123456789abcdef", "settings"):
+        client.put(f"django/tasks/mail%281%29/{name}", "")
+    go(browser, "#/tasks?name=shop.send")
+    browser.click("button", "Delete finished")
+    browser.click("button", "Delete 1 finished task")
+    browser.wait_text("Deleted 1.", "main")
+    assert [kv.key for kv in client.get("django/", prefix=True).kvs] == [b"django/tasks/mail%281%29/settings"]
+
+
 def test_list_is_in_id_order_while_the_member_has_no_index(browser, client):
     for id_, name in (("old-1", "old"), ("old-2", "other"), ("old-3", "old")):
         client.tasks.submit([make_task(name, [], {}, {"id": id_})])
