@@ -106,7 +106,7 @@ def restore(
     --initial-advertise-peer-urls http://10.0.0.1:2380 --bump-revision 1000000000 --mark-compacted[/bold]
     """
     from kvstore.server.audit.record import record_offline
-    from kvstore.server.data.restore import REPEATS, RestoreError
+    from kvstore.server.data.restore import REPEATS, TOKENS_REPEAT, RestoreError
 
     if bool(bump_revision) != mark_compacted:
         _fail("--bump-revision and --mark-compacted must be given together", _USAGE_ERROR)
@@ -138,6 +138,8 @@ def restore(
     _report(config, made, notes)
     if kind == "snapshot" and skip_hash_check:
         typer.echo("kvstore: warning: a copy of member/snap/db lacks the writes that only etcd's log has", err=True)
+    if made.repeats_tokens:
+        typer.echo(f"kvstore: warning: {TOKENS_REPEAT}", err=True)
     if not bump_revision:
         advice = "restart all clients, or restore with --bump-revision 1000000000 --mark-compacted"
         typer.echo(f"kvstore: warning: {REPEATS.format(revision=made.loaded.revision)}; {advice}", err=True)

@@ -51,6 +51,10 @@ REPEATS: Final = (
     "revisions after {revision} will be used again. If clients have seen later ones, their watches and subscriptions "
     "will skip events, and fencing tokens will repeat"
 )
+TOKENS_REPEAT: Final = (
+    "below feature level 7, the fencing tokens of tasks are not bumped, so those of lost attempts will repeat; "
+    "restart all workers"
+)
 # A data directory that contains only these names still counts as empty.
 _LEFTOVERS: Final = frozenset({"lost+found", RESTORED_DIRECTORY + PART, LOCK_FILE})
 
@@ -64,6 +68,7 @@ class Restored:
     cluster_id: int
     member_id: int
     loaded: load.Loaded
+    repeats_tokens: bool = False  # whether a bump had to leave out the fencing tokens of tasks
 
 
 def restore(
@@ -86,12 +91,12 @@ def restore(
                 file.verify(path, on_progress)
             _check_room(config.data_dir, part, file.database_bytes(path))
             members = first_members(config)
-            loaded = _build_store(StateFolders(part).state(load.INDEX), members, path, bump, on_progress)
+            loaded, is_bumped = _build_store(StateFolders(part).state(load.INDEX), members, path, bump, on_progress)
         except BboltError as error:
             raise RestoreError(str(file.unusable(path, error))) from error
         cluster = cluster_id([member.id for member in members])
         own = complete_directory(config, part, cluster, load.INDEX, load.TERM)
-    return Restored(cluster, own, loaded)
+    return Restored(cluster, own, loaded, not is_bumped)
 
 
 @contextmanager
@@ -177,10 +182,12 @@ def complete_directory(config: ServerConfig, part: Path, cluster: int, index: in
     return own
 
 
-def _build_store(folder: Path, members: list[Member], path: Path, bump: int, on_progress: OnProgress) -> load.Loaded:
+def _build_store(
+    folder: Path, members: list[Member], path: Path, bump: int, on_progress: OnProgress
+) -> tuple[load.Loaded, bool]:
     with file.open_database(path) as reader, closing(MvccStore.open(folder)) as store:
         ClusterTable(store).bootstrap(members)
         loaded = load.load(reader, store, bump, on_progress)
-        bump_tokens(store, bump)
+        is_bumped = bump_tokens(store, bump)
         asyncio.run(store.flush())
-    return loaded
+    return loaded, is_bumped

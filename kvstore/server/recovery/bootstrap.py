@@ -34,7 +34,7 @@ from kvstore.common.times import shown_ns
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import operator, recording
 from kvstore.server.data.directory import RESTORED_DIRECTORY, BootstrapError, first_members
-from kvstore.server.data.restore import Restored, RestoreError
+from kvstore.server.data.restore import TOKENS_REPEAT, Restored, RestoreError
 from kvstore.server.members.auto_join import POLL_SECONDS, ServerFactory, look, serve_identity
 from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.members.peers import lost_data
@@ -190,7 +190,10 @@ def _build(config: ServerConfig, root: Bucket, running: int) -> tuple[Restored, 
             former.extend(ClusterTable(store).members())
         return notes
 
-    return restore_from(config, source, BUMP_REVISION, catalog.ends())[0], chosen, former
+    made, _ = restore_from(config, source, BUMP_REVISION, catalog.ends())
+    if made.repeats_tokens:
+        log.warning(TOKENS_REPEAT)
+    return made, chosen, former
 
 
 async def _check_survivors(

@@ -84,12 +84,12 @@ async def _build(
         if bump:
             _bump_revision(group, bump, index, term)
         group.commit(index, term)
-        bump_tokens(store, bump)
+        is_bumped = bump_tokens(store, bump)
         loaded = _summary(store)
         notes += _alarm_notes(store)
     folder.rename(StateFolders(part).state(index))
     own = complete_directory(config, part, cluster, index, term)
-    return Restored(cluster, own, loaded), notes
+    return Restored(cluster, own, loaded, not is_bumped), notes
 
 
 def next_lineage(store: MvccStore, left_behind: Lineage | None = None) -> str:

@@ -39,10 +39,17 @@ def _values(rows: TaskRows, kind: bytes) -> Iterator[bytes]:
         yield piece if len(piece) < PIECE_BYTES else rows.get_part(row, 0)
 
 
-def bump_tokens(store: MvccStore, bump: int) -> None:
-    """Raise the counter of fencing tokens in a restored store, so that the tokens of lost attempts do not repeat."""
-    if bump and store.feature_level >= schema.LEVEL_TASK_INDEX:  # earlier releases must restore the same state
-        totals, batch = LedgerTotals.FromString(TaskRows(store).get(TOTALS) or b""), store.engine.batch()
-        totals.number += bump
-        batch.put(schema.TASK + TOTALS, totals.SerializeToString())
-        store.write(batch)
+def bump_tokens(store: MvccStore, bump: int) -> bool:
+    """Raise the counter of fencing tokens in a restored store, so that the tokens of lost attempts do not repeat.
+
+    Returns False if the store has tasks, but its feature level forbids that: each member restores the backup by itself,
+    and one of an earlier release must arrive at the same state.
+    """
+    stored = TaskRows(store).get(TOTALS)
+    if not bump or store.feature_level < schema.LEVEL_TASK_INDEX:
+        return not (bump and stored)
+    totals, batch = LedgerTotals.FromString(stored or b""), store.engine.batch()
+    totals.number += bump
+    batch.put(schema.TASK + TOTALS, totals.SerializeToString())
+    store.write(batch)
+    return True

@@ -14,11 +14,13 @@ from kvstore.debug.state import open_state
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import delete_event
 from kvstore.mvcc.store import MvccStore
+from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.server.data.directory import read_identity
 from kvstore.server.data.folders import StateFolders
 from kvstore.server.data.restore import RestoreError
+from kvstore.server.members import features
 from kvstore.server.recovery.new_cluster import Meter, restore_from
 from kvstore.server.recovery.rescue import directory_source
 from kvstore.settings.config import ServerConfig
@@ -315,5 +317,19 @@ def test_bump_revision_also_skips_the_fencing_tokens_of_tasks(tmp_path: Path) ->
         done = restore(tmp_path, tmp_path / name, "--bump-revision=1000", "--mark-compacted")
         with closing(open_state(done.data_dir)) as store:
             assert Ledger(TaskRows(store)).next_number() > 1000
+        assert "fencing tokens" not in done.said
     assert "set it again with `kvctl member voters 1`" in done.said
     assert "only etcd's log has" in restore(tmp_path, tmp_path / "snapshot", "--skip-hash-check").said
+
+
+def test_bump_revision_warns_if_the_feature_level_keeps_the_tokens(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(features, "_NEWEST", FeatureLevel(level=schema.LEVEL_RUN_STATUS).SerializeToString())
+    with running(tmp_path / "old", hold_feature_level="true") as client:
+        for name in ("empty", "snapshot"):
+            (tmp_path / name).write_bytes(b"".join(part.blob for part in client.snapshot()))
+            client.tasks.submit([Task(id=name, queue="q", name="n")])
+    for name in ("empty", "snapshot", "old"):
+        done = restore(tmp_path, tmp_path / name, "--bump-revision=1000", "--mark-compacted")
+        assert (done.code, "fencing tokens of tasks" in done.said) == (0, name != "empty")
