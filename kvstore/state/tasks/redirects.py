@@ -1,6 +1,6 @@
 """Lets the id of a follow-up task that was skipped for its unique key lead to the task that had the key.
 
-    B ID                  -> QUEUE 0x00 ID     kept for as long as that task exists
+    B ID -> QUEUE 0x00 ID 0x00 SUBMITTED     kept for as long as that task exists; a later one may take its id
 
 An attempt gets the id before its commit, and may store it in that commit. Only generated ids are redirected, so nobody
 can take a name that another program will look up.
@@ -12,7 +12,7 @@ from typing import Final
 from kvstore.common.task_rules import GENERATED_ID
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.tasks.reads import queue_of
+from kvstore.state.tasks.reads import TASKS, read_options
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import REDIRECT, SECOND
 
@@ -22,26 +22,36 @@ REDIRECTS: Final = b"B"
 
 def follow(rows: TaskRows, id_: str) -> str:
     """Return the id to which `id_` is redirected, or else `id_`."""
-    return (rows.get(REDIRECTS + id_.encode()) or b"").decode().partition("\0")[2] or id_
+    return _owner(rows, rows.get(REDIRECTS + id_.encode()) or b"") or id_
+
+
+def _owner(rows: TaskRows, value: bytes) -> str:
+    """Return the id of the task that a redirect names, or "" if that task is gone."""
+    queue, id_, submitted = [*value.decode().split("\0"), "", ""][:3]
+    if not id_ or rows.get(TASKS + id_.encode()) is None:
+        return ""
+    task = read_options(rows, id_)
+    # A task of an earlier level has no time of submission until it is indexed.
+    return id_ if task.queue == queue and int(submitted or 0) in (0, task.submitted) else ""
 
 
 def add(tasks: Lifecycle, skipped: Sequence[Task], now: int) -> None:
     for task in skipped:
         row, owner = REDIRECTS + task.id.encode(), tasks.unique_key_owner(task)
         if owner and GENERATED_ID.fullmatch(task.id) and not tasks.is_known(task.id) and tasks.rows.get(row) is None:
-            tasks.rows.put(row, value := task.queue.encode() + b"\0" + owner)
+            submitted = read_options(tasks.rows, owner.decode()).submitted
+            tasks.rows.put(row, value := b"%b\0%b\0%d" % (task.queue.encode(), owner, submitted))
             _count(tasks, task.queue, len(row + value))
             tasks.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, task.id)
 
 
 def expire(tasks: Lifecycle, id_: str, now: int) -> None:
     value = tasks.rows.get(row := REDIRECTS + id_.encode()) or b""
-    queue, _, owner = value.decode().partition("\0")
-    if queue_of(tasks.rows, owner) == queue:
+    if _owner(tasks.rows, value):
         tasks.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, id_)
     else:
         tasks.rows.put(row, None)
-        _count(tasks, queue, -len(row + value))
+        _count(tasks, value.decode().partition("\0")[0], -len(row + value))
 
 
 def _count(tasks: Lifecycle, queue: str, size: int) -> None:

@@ -209,5 +209,7 @@ async def test_the_stored_id_of_a_skipped_task_is_redirected_for_as_long_as_its_
     runs.user = "owner"
     await runs.cancel("first")
     await runs.cancel("first", dismiss=True)
+    await runs.submit(Task(id="first", queue="writable"))  # another task takes the id
+    assert redirects.follow(TaskRows(runs.store), skipped) == skipped
     await runs.wait(2 * redirects.CHECK_SECONDS)
     assert redirects.REDIRECTS not in runs.row_kinds()
