@@ -3,7 +3,6 @@
 This module needs the extra `keyvalue`.
 """
 
-import warnings
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import datetime
 from functools import wraps
@@ -22,6 +21,7 @@ from key_value.aio.stores.base import (
 from kvstore.client import Client
 from kvstore.client.durations import InvalidOption, duration_ms
 from kvstore.client.errors import ClientError, RequestTooLarge, Unavailable
+from kvstore.client.logs import warn
 from kvstore.contrib.errors import also_as
 from kvstore.contrib.key_paths import Scan, folder, map_concurrently, root, segment, text_of
 from kvstore.tasks.app import ClientOptions
@@ -44,7 +44,7 @@ _ERRORS: Final[dict[type[Exception], type[Exception]]] = {
 
 def _cut(names: list[str]) -> list[str]:
     if len(names) > LIST_LIMIT:
-        warnings.warn(f"only the first {LIST_LIMIT} names are returned; pass a higher `limit`", stacklevel=1)
+        warn(f"only the first {LIST_LIMIT} names are returned; pass a higher `limit`")
     return names[:LIST_LIMIT]
 
 

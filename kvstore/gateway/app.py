@@ -73,7 +73,7 @@ class Pages:
         self._server = server
         self.health = Health(server)
         self.metrics = Metrics(server, self.health, counts)
-        self._lag = LagMeter(server, estimates=True)
+        self._lag = LagMeter(server)
         self._counting = asyncio.Lock()
 
     async def version(self, request: Request) -> Response:

@@ -21,7 +21,7 @@ from kvstore.cli.options import VERSION_OPTION, option
 from kvstore.cli.process import load_structlog
 from kvstore.client.errors import ClientError, NotConnected, Unavailable
 from kvstore.kvctl.failures import ExitCode, Failure, explain, usage
-from kvstore.kvctl.formats import cell, write, write_json, write_table
+from kvstore.kvctl.formats import cell, escaped, say, write, write_json, write_table
 from kvstore.kvctl.settings import OPTIONS, Settings, WriteOut, resolve
 from kvstore.settings.values import SettingsError
 
@@ -232,7 +232,7 @@ def run_reporting(
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("default", UserWarning)
-            warnings.showwarning = lambda message, *_, **__: print(f"warning: {message}", file=sys.stderr)
+            warnings.showwarning = lambda message, *_, **__: say(f"warning: {escaped(str(message))}")
             asyncio.run(main())
     except Failure as failure:
         return report(failure)

@@ -99,7 +99,7 @@ class Archive:
 
     def verify_rows(self, on_progress: OnProgress = lambda _: None) -> None:
         """Unpack into a temporary directory and read every row, which makes RocksDB check its own checksums."""
-        from kvstore.mvcc.engine import StoreError, open_read_only
+        from kvstore.mvcc.engine import StoreCorrupt, StoreError, open_read_only
 
         with tempfile.TemporaryDirectory(prefix="kvstore-verify-") as folder:
             self.unpack(Path(folder), on_progress)
@@ -108,9 +108,11 @@ class Archive:
                     scan = engine.scan(b"", b"\xff")
                     while scan.rows(4096):
                         pass
-            except StoreError as error:
+            except StoreCorrupt as error:
                 name, cause = self.decoder.name, error.__cause__ or error
                 raise Corrupt(f"the store in {name} was corrupt when it was backed up: {cause}") from error
+            except StoreError as error:  # this machine's disk has failed, which says nothing about the backup
+                raise BackupError(f"could not check {self.decoder.name} in TMPDIR: {error}") from error
 
     def unpack(self, folder: Path, on_progress: OnProgress = lambda _: None) -> None:
         """Unpack the store durably into `folder`. After an error, the caller must remove the incomplete folder."""

@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import warnings
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -12,6 +11,7 @@ from urllib.parse import quote
 from kvstore.client import txn as ops
 from kvstore.client.durations import InvalidOption, time_ms
 from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
+from kvstore.client.logs import warn
 from kvstore.client.task_states import FINISHED, state_word
 from kvstore.client.tasks.finding import FindingCalls, TaskFilters, wire_state
 from kvstore.client.tasks.group_ids import chosen_ids, member_ids
@@ -135,7 +135,7 @@ class DeletingCalls(FindingCalls):
                 deleted = True
         if not deleted and b'"django.tasks":' in task.payload:
             where = f"under a `prefix` of its own, or the user may not delete {DJANGO_KEYS}"
-            warnings.warn(f"the errors of a deleted Django task stay: they are {where}", stacklevel=1)
+            warn(f"the errors of a deleted Django task stay: they are {where}")
 
     async def _begin(self, dry_run: bool, among: Collection[str] | None, timeout: float | None) -> "_Deletion":
         if not dry_run:

@@ -4,7 +4,6 @@ The empty segment separates a namespace's own items from those of the namespaces
 """
 
 import json
-import warnings
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any, TypeAlias, TypeVar
@@ -23,6 +22,7 @@ from langgraph.store.base import (
 )
 
 from kvstore.client import Client, GetResult, KeyValue, txn
+from kvstore.client.logs import warn
 from kvstore.contrib.key_paths import Scan, folder, map_concurrently, root, segment, text_of
 from kvstore.contrib.langgraph.connection import Cluster, Connection
 from kvstore.contrib.langgraph.filters import fixed_prefix, namespace_matches, value_filter
@@ -147,7 +147,7 @@ class _Items:
 def _checked(ops: Iterable[Op]) -> list[Op]:
     batch = list(ops)
     if any(isinstance(op, SearchOp) and op.query for op in batch):
-        warnings.warn("KvstoreStore has no semantic search, so `query` neither selects nor ranks items", stacklevel=4)
+        warn("KvstoreStore has no semantic search, so `query` neither selects nor ranks items")
     return batch
 
 

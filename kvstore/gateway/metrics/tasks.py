@@ -50,7 +50,7 @@ def subscription_metrics(measured: Sequence[Subscription]) -> Iterable[Metric]:
     found = {(one.name, "ordered" if one.is_ordered else "group"): one for one in measured}
     yield gauges(
         "kvstore_subscription_lag",
-        "Number of messages that the subscription has not acknowledged. Above 10,000 it is an estimate.",
+        "Number of messages that the subscription has not acknowledged. Counting stops at about 10,000.",
         labels,
         {
             at: one.unread + one.queue.waiting + one.queue.delayed + one.queue.running

@@ -154,7 +154,7 @@ def verify_destination(
     try:
         verifier.publish(catalog, deletes=deletes)
     except BucketError as error:
-        findings.warnings.append(f"the members were not told the result; repeat this with the right to write: {error}")
+        findings.warnings.append(f"the members were not told the result; repeat this with write permission: {error}")
     findings.warnings += filter(None, [_choice_needed(catalog)])
     if session.is_json:
         restorable = [{"timeline": name, "from_ns": span.base.time, "to_ns": span.end.time} for name, span in spans]

@@ -1,6 +1,5 @@
 """`kvctl snapshot save` and `status`. `kvctl snapshot restore` is in kvstore/cli/restore.py."""
 
-import warnings
 from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -45,12 +44,7 @@ async def snapshot_save(
     with reported(str(file)):
         check_output(file)
     size = 0
-    with (
-        warnings.catch_warnings(record=True, action="always", category=UserWarning) as warned,
-        reported(str(file)),
-        disk.replacing(file) as out,
-        Progress("save", None, in_bytes=True) as progress,
-    ):
+    with reported(str(file)), disk.replacing(file) as out, Progress("save", None, in_bytes=True) as progress:
         async with aclosing(session.client.snapshot()) as parts:
             async for piece in parts:
                 if not size:
@@ -61,8 +55,6 @@ async def snapshot_save(
                 progress.advance(len(piece.blob))
     session.show({"file": str(file), "size": size}, f"Snapshot saved at {file}")
     say(LEFT_OUT)
-    for warning in warned:
-        say(f"Warning: {warning.message}.")
 
 
 async def snapshot_status(

@@ -41,8 +41,7 @@ class _Count:
 
 @final
 class LagMeter:
-    def __init__(self, server: KvServer, *, estimates: bool = False) -> None:
-        self._estimates = estimates  # whether to go beyond UNREAD_MAX, so that an alert can have any threshold
+    def __init__(self, server: KvServer) -> None:
         self._server = server
         self._counts: dict[str, _Count] = {}  # by the name of the subscription
         self._measuring = asyncio.Lock()
@@ -97,9 +96,6 @@ class LagMeter:
                     await self._count(one, deadline)
             if count := self._counts.get(one.name):
                 one.unread = min(count.unread, UNREAD_MAX)
-                if self._estimates and count.unread >= UNREAD_MAX:
-                    first, last = (schema.split_event(row + bytes(4))[0] for row in (count.of[-1], count.next_row))
-                    one.unread = count.unread * (self._server.store.current_revision - first + 1) // (last - first + 1)
 
     async def _count(self, source: Subscription, deadline: float) -> None:
         store, now = self._server.store, asyncio.get_running_loop().time
@@ -112,7 +108,9 @@ class LagMeter:
             count = self._counts[source.name] = _Count(of, first)
         count.time, end = now(), schema.event_from(store.current_revision + 1)
         while count.next_row < end and count.unread < UNREAD_MAX and now() < deadline:
-            stop = min(end, schema.event_from(schema.split_event(count.next_row + bytes(4))[0] + STRIDE))
+            # A stride begins at an event, because a restore may have skipped any number of revisions.
+            [following] = store.scan(count.next_row, end).keys(1) or [end + bytes(4)]
+            stop = min(end, schema.event_from(schema.split_event(following)[0] + STRIDE))
             async with aclosing(events_of(store, *bounds, count.next_row, stop)) as lists:
                 async for events in lists:
                     count.unread += _unread_among(events, Records(store), source, head, deferred)

@@ -4,7 +4,6 @@ import asyncio
 import inspect
 import operator
 import time
-import warnings
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from copy import copy
@@ -14,6 +13,7 @@ from zlib import crc32
 
 from kvstore.client import errors, txn
 from kvstore.client.durations import Duration, duration_ms
+from kvstore.client.logs import warn
 from kvstore.client.tasks import JournalEntry
 from kvstore.client.types import Bytes, GetResult, to_bytes
 from kvstore.common.key_ranges import contains, range_bounds
@@ -80,7 +80,7 @@ class InlineRun:
 
 def _ignores(what: str, matters: object) -> None:
     if matters:
-        warnings.warn(f"InlineRun does not simulate {what}; test this with a real member", stacklevel=1)
+        warn(f"InlineRun does not simulate {what}; test this with a real member")
 
 
 class _Cluster:

@@ -15,7 +15,7 @@ OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older
 USUAL = "HEAD~40"
 # The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
 # cluster is raised as soon as tasks are used.
-OLDEST = "ed6f194309ac87983553572c8f17986e0193fda5"
+OLDEST = "29773a00cd4f92ae0f82326f673c91a148b874b3"
 
 
 def older_commit() -> str:

@@ -167,7 +167,7 @@ async def test_backup_without_a_quorum_succeeds_with_a_warning(
         saved = await kvctl("snapshot", "save", str(tmp_path / "b.db"), "--endpoints", live.members["m1"].url)
     assert (code, err) == (0, "Warning: member m1 could not reach a majority, so it may lack the newest writes.\n")
     assert saved[0] == 0
-    assert "Warning: the member could not reach a majority" in saved[2]
+    assert "warning: the member could not reach a majority" in saved[2]
 
 
 async def test_a_scheduled_backup_runs_while_the_store_is_full(tmp_path: Path) -> None:

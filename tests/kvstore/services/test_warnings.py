@@ -21,7 +21,6 @@ from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, PutRequest
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub
 from kvstore.rpc import FRONTS
 from kvstore.server.maintenance.topic_limits import TopicLimiter
-from kvstore.services.topics import lag
 from kvstore.tasks import App
 from tests.kvstore.services import test_topic_limits
 from tests.kvstore.services.member import RunningMember
@@ -231,17 +230,6 @@ async def test_a_seek_below_feature_level_2_warns(level_0: None, tmp_path: Path)
         await client.set_subscription("mail", topic="orders")
         with pytest.warns(UserWarning, match="may arrive twice"):
             await client.set_subscription("mail", from_revision=1)
-
-
-async def test_the_lag_metric_goes_beyond_what_is_counted(
-    member: RunningMember, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(lag, "UNREAD_MAX", 4)
-    monkeypatch.setattr(lag, "STRIDE", 5)
-    await client.set_subscription("mail", topic="orders", ordered=True)
-    await publish(client, range(20))
-    [counted], [estimated] = [await lag.LagMeter(member.server, estimates=one).measure() for one in (False, True)]
-    assert (counted.unread, estimated.unread) == (4, pytest.approx(20, abs=4))
 
 
 @pytest.mark.parametrize("front", FRONTS)

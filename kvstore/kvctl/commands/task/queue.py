@@ -1,6 +1,5 @@
 """`kvctl task queue` and `kvctl task schedule`."""
 
-import warnings
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -9,7 +8,7 @@ from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.commands.task.arguments import Workflow, parse_arguments
 from kvstore.kvctl.commands.task.output import show_record
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import escaped, say, size, write_table
+from kvstore.kvctl.formats import escaped, size, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 from kvstore.settings.values import seconds
@@ -151,18 +150,15 @@ async def task_schedule(
 
         made = make_task(task, *parse_arguments("task schedule", arguments or []), {"queue": queue})
         made.is_workflow = workflow
-        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
-            await client.tasks.set_schedule(
-                name,
-                made,
-                cron=cron,
-                every=seconds(every, "--every") if every else 0,
-                time_zone=time_zone,
-                paused=paused if paused or resume else None,
-                may_overlap=overlap,
-            )
-        for warning in caught:
-            say(f"Warning: {escaped(str(warning.message))}.")
+        await client.tasks.set_schedule(
+            name,
+            made,
+            cron=cron,
+            every=seconds(every, "--every") if every else 0,
+            time_zone=time_zone,
+            paused=paused if paused or resume else None,
+            may_overlap=overlap,
+        )
     elif paused or resume:
         await client.tasks.pause_schedule(name, paused, queue=queue)
     found = await client.tasks.schedules(name=name)

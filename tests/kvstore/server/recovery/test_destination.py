@@ -12,6 +12,7 @@ from kvstore.backup.complete.lineage import Lineage, Position
 from kvstore.backup.complete.timeline import ALIVE, Heartbeat, PartHeader, new_name
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
+from kvstore.mvcc import engine
 from kvstore.server.recovery import coverage, shipper
 from tests.kvstore.server.recovery.support import flip_byte, kvctl, metric, put_shipped, restore, running, timelines
 from tests.support.waiting import wait_for
@@ -169,3 +170,28 @@ def test_verify_deletes_no_file_that_is_needed_or_only_lacks_its_key(folder: Pat
     assert (kvctl(*verify, f"--key-file={tmp_path / 'cd'}")[0], set(folder.rglob("*"))) == (1, files)
     flip_byte(base := max(folder.glob("log/*/base/*.db")), -20)
     assert (kvctl(*verify)[0], base.exists()) == (1, True)
+
+
+def test_verify_takes_no_error_of_its_own_disk_for_corruption(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(path: Path) -> None:
+        raise engine.StoreError(f"cannot read the store in {path} (IO error)")
+
+    with running(tmp_path / "data", backup_dir=str(folder)) as client:
+        put_shipped(client, folder, "a")
+    [base] = folder.glob("log/*/base/*.db")
+    monkeypatch.setattr(engine, "open_read_only", fail)
+    code, said = kvctl("backup", "verify", "--deep", "--delete-corrupt", str(folder))
+    assert (code, "IO error" in said, base.exists()) == (1, True, True)
+    assert not list(folder.glob("log/corrupt-*"))
+
+
+def test_lag_is_counted_across_the_revisions_that_a_restore_has_skipped(folder: Path, tmp_path: Path) -> None:
+    with running(tmp_path / "data", backup_dir=str(folder)) as client:
+        client.set_subscription("mail", "orders/", prefix=True, ordered=True)
+        put_shipped(client, folder, "orders/1")
+    restored = restore(tmp_path, folder, f"--bump-revision={10**15}", "--mark-compacted")
+    with running(restored.data_dir) as client:
+        client.put("orders/2", "v")
+        assert [one.lag for one in client.tasks.subscriptions()] == [2]

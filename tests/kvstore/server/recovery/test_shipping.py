@@ -77,7 +77,8 @@ def test_restore_stops_at_the_given_time_revision_or_index(shipped: SimpleNamesp
     assert "the oldest state in" in restored("--at=1").refusal()
     assert "before revision 99" in restored("--at=99").refusal()
     first = restored(at(c.time_ns + 2000)).said
-    _, source, *options = first.rpartition(": ")[2].split()
+    [advice] = [line for line in first.splitlines() if ": --from " in line]
+    _, source, *options = advice.rpartition(": ")[2].split()
     assert restore(tmp_path, source, *options).said.splitlines()[1] == first.splitlines()[1], "the same cluster"
 
 
