@@ -331,7 +331,7 @@ def test_task_runs_inline_without_a_cluster() -> None:
     assert attempt.run(sell, "cat") == 3
     assert (attempt.get("sold/cat"), attempt.get("stock/cat")) == (b"5", None)
     assert [task.name for task in attempt.tasks] == ["double"]
-    assert attempt.reported == ["0.5", "\ufffd", "?", "x" * 128]
+    assert attempt.reported == ["0.5", "\ufffd", "?", "x" * 64 + " [...] " + "x" * 57]
     with pytest.raises(Retry):
         asyncio.run(InlineAttempt().arun(sell, "cat"))
     with pytest.raises(LookupError, match="InlineAttempt"):

@@ -194,4 +194,4 @@ def test_lag_is_counted_across_the_revisions_that_a_restore_has_skipped(folder: 
     restored = restore(tmp_path, folder, f"--bump-revision={10**15}", "--mark-compacted")
     with running(restored.data_dir) as client:
         client.put("orders/2", "v")
-        assert [one.lag for one in client.tasks.subscriptions()] == [2]
+        assert [one.waiting for one in client.tasks.subscriptions()] == [2]

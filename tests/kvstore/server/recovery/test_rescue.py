@@ -325,7 +325,7 @@ def test_bump_revision_also_skips_the_fencing_tokens_of_tasks(tmp_path: Path) ->
 def test_bump_revision_warns_if_the_feature_level_keeps_the_tokens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(features, "_NEWEST", FeatureLevel(level=schema.LEVEL_RUN_STATUS).SerializeToString())
+    monkeypatch.setattr(features, "FeatureLevel", lambda level: FeatureLevel(level=min(level, schema.LEVEL_RUN_STATUS)))
     with running(tmp_path / "old", hold_feature_level="true") as client:
         for name in ("empty", "snapshot"):
             (tmp_path / name).write_bytes(b"".join(part.blob for part in client.snapshot()))
