@@ -94,10 +94,11 @@ class ClusterCalls:
     async def raise_feature_level(self, *, timeout: float | None = None) -> int:
         """Raise the feature level to the newest and return it. No member can be rolled back afterwards. Requires root.
 
-        Raises `PreconditionFailed` if a member is older or holds the level, and `Unavailable` if one is unreachable.
+        Raises `PreconditionFailed` if a member is older or holds the level, and `Unavailable` if one stays
+        unreachable until the timeout.
         """
         request = peer_pb2.RaiseFeatureLevelRequest()
-        return (await self._calls.mutate(lambda e: e.peers.RaiseFeatureLevel, request, timeout)).level
+        return (await self._calls.repeat_without_key(lambda e: e.peers.RaiseFeatureLevel, request, timeout)).level
 
     async def member_invite(self, ttl: int = 3600, *, timeout: float | None = None) -> str:
         """Return a token that lets one new member join with `kvstore serve --join ADDRESS --join-token TOKEN`.

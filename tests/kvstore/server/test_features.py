@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.client import Client
-from kvstore.client.errors import UpgradeRequired
+from kvstore.client.errors import Unavailable, UpgradeRequired
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
@@ -185,6 +185,18 @@ async def test_only_a_task_that_needs_it_raises_the_feature_level_of_an_upgraded
         assert await client.feature_level() == 0
         await client.tasks.submit([Task(is_workflow=True)])
     await until(lambda: levels(live) == {schema.LEVEL_NEWEST}, "the level")
+
+
+async def test_raising_the_level_waits_for_a_member_that_is_starting(live: Live) -> None:
+    await create_as_older_release(live)
+    await start(*live.members.values())
+    leader, down = await live.leader(), await live.follower()
+    await down.stop()
+    async with Client(leader.url, timeout=30) as client:
+        with pytest.raises(Unavailable, match=f"member {down.config.name} is unreachable"):
+            await client.raise_feature_level(timeout=0.5)
+        level, _ = await asyncio.gather(client.raise_feature_level(), start(down))
+    assert level == schema.LEVEL_NEWEST
 
 
 async def test_one_member_with_the_setting_holds_the_feature_level(live: Live) -> None:
