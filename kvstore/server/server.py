@@ -79,6 +79,7 @@ from kvstore.server.tasks import schedule_check
 from kvstore.server.tasks.indexing import index_old_tasks
 from kvstore.server.tasks.timers import TaskClock
 from kvstore.server.timeout_advice import TimeoutAdvice
+from kvstore.server.topics import full_quotas
 from kvstore.server.user_quotas import UserQuotas
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import AppliedResult, Applier, Result
@@ -397,6 +398,7 @@ class KvServer:
         self._spawn(self._backlogs.run_scans())
         self._spawn(self._backlogs.run_tasks())
         self._spawn(TopicLimiter(self, self.history).run())
+        self._spawn(full_quotas.keep_freeing(self, self.history.subscriptions))
         self._spawn(self.eraser.run_rows(self.hub))
         self._spawn(self.eraser.run_files(self.compactor, self.shipper))
         self._spawn(Reclaimer(self, self.quota).run())

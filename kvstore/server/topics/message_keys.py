@@ -1,4 +1,5 @@
-"""Deletes the topic keys with the oldest messages, for the quota (reclaim.py) or a topic's limits (topic_limits.py).
+"""Deletes the topic keys with the oldest messages, for the store's quota (reclaim.py), a prefix's quota
+(full_quotas.py) or a topic's limits (topic_limits.py).
 
 The newest message of a key is its value, which no compaction releases. So a topic whose keys do not repeat would grow
 without end. Deleting a key leaves its messages in the history, where subscriptions read them. These deletions have a
@@ -13,7 +14,7 @@ from typing import Final, NamedTuple, final
 
 from kvstore.auth.table import MEMBER
 from kvstore.common.reserved import RECLAIM, TOPIC_KEYS
-from kvstore.common.topics import split_key
+from kvstore.common.topics import split_key, topic_prefix
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.latest import hides
@@ -60,6 +61,13 @@ class TopicKeys:
         async for one in self._keys():
             self._sizes[one.age] += one.size
         return self._sizes.total()
+
+    async def by_topic(self, *, count: bool) -> Counter[bytes]:
+        """Return the size or the number of the keys, by the prefix of their topic."""
+        found: Counter[bytes] = Counter()
+        async for one in self._keys():
+            found[topic_prefix(one.key)] += 1 if count else one.size
+        return found
 
     async def delete_all(self, since: int) -> None:
         """Delete all these keys. since: a lower bound on their mod revisions, or 0. Raises KvError."""

@@ -159,6 +159,12 @@ class SubscriptionRetention:
                 await budget.pause_if_spent()
         return advanced(starts, min([store.compact_revision, *[at for at in offsets if at >= store.first_revision]]))
 
+    async def first_pending(self, topic: bytes) -> int:
+        """Return a revision before which all subscriptions have finished a topic, or 0 if none subscribes to it."""
+        queues = {queue: source for queue, source in self._ledger.sources.items() if may_read(source, topic)}
+        found = await self._examine(queues, _NOTHING, 0) if any(one.pattern for one in queues.values()) else []
+        return min([one.pending for one in found], default=0)
+
     def is_behind(self, source: Subscription) -> bool:
         """Whether the revision at which the subscription would resume has been pruned."""
         store = self._replica.store

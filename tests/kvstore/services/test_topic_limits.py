@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.client import Client, MessagesPruned, TopicLimits, txn
+from kvstore.client import Client, MessagesPruned, TopicLimits, errors, txn
 from kvstore.client.errors import InvalidRequest, PreconditionFailed, RevisionError
 from kvstore.kvctl.commands.history_replay import new_replica, row_of
 from kvstore.kvctl.failures import Failure
@@ -23,6 +23,7 @@ from kvstore.mvcc.live import MARK_BYTES
 from kvstore.server.maintenance.topic_limits import TopicLimiter
 from kvstore.server.topics import message_keys as topic_keys
 from kvstore.server.topics import tally
+from kvstore.server.topics.full_quotas import free_full_quotas
 from kvstore.server.topics.tally import PRECISION, Series
 from kvstore.state import quota_commands
 from tests.kvstore.services.member import RunningMember
@@ -354,3 +355,38 @@ async def test_topic_limit_does_not_inflate_the_measured_size_of_the_history(
     await limiter.enforce()
     await prune(member, client)
     assert member.server.store.first_revision <= first
+
+
+@both_kinds
+async def test_a_full_quota_frees_only_the_oldest_finished_keys_of_its_largest_topic(
+    member: RunningMember, client: Client, kind: str
+) -> None:
+    await client.set_prefix_quota("kvstore/topics/", max_keys=10)
+
+    async def keys_after_a_round() -> list[str]:
+        await free_full_quotas(member.server, member.server.history.subscriptions)
+        return [
+            one.key.decode().removeprefix("kvstore/topics/")
+            for one in (await client.get("kvstore/topics/", prefix=True)).kvs
+        ]
+
+    await client.publish("state", "0", key="oldest")
+    await read(client, kind, 1, topic="state")
+    await client.tasks.delete_subscription("mail")
+    for number in range(9):
+        await client.publish("orders", str(number), key=str(number))
+    everything = await keys_after_a_round()
+    assert len(everything) == 10
+    with pytest.raises(errors.QuotaExceeded):
+        await client.publish("orders", "9", key="9")
+    assert await keys_after_a_round() == everything, "the topic has no subscription"
+    await read(client, kind, 0)
+    assert await keys_after_a_round() == everything, "no message is acknowledged"
+    await read(client, kind, 3)
+    assert await keys_after_a_round() == everything[1:]
+    assert await keys_after_a_round() == everything[1:], "the quota has room again"
+    await client.publish("orders", "9", key="9")
+    assert sorted(await read(client, kind, 7)) == list(range(3, 10))
+    await client.set_prefix_quota("kvstore/topics/orders/", max_keys=9)
+    await client.remove_prefix_quota("kvstore/topics/")
+    assert len(await keys_after_a_round()) == 10, "this quota has refused nothing"
