@@ -40,6 +40,8 @@ def test_version_matches_the_package_version() -> None:
     assert kvstore("--version").stdout == f"kvstore {VERSION}{build}\n"
     assert kvstore("--version", module="kvstore.kvctl.main").stdout == f"kvctl {VERSION}{build}\n"
     assert __version__ == VERSION == tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    assert f"\nappVersion: {VERSION}\n" in (ROOT / "deploy/chart/Chart.yaml").read_text()
+    assert f"/kvstore:{VERSION}\n" in (ROOT / "docs/operations/kubernetes.md").read_text()
 
 
 @pytest.mark.slow
