@@ -269,7 +269,7 @@ def test_a_setting_replaces_the_charts_own_value(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("listed", "bump"), [("25", 6_999_975), ("unknown", 7_000_000)])
+@pytest.mark.parametrize(("listed", "bump"), [("25", 699_975), ("unknown", 700_000)])
 def test_a_restore_starts_at_a_revision_that_grows_with_the_time(tmp_path: Path, listed: str, bump: int) -> None:
     members = rendered(tmp_path, "members.yaml", {}, "--set=replicas=1,restore=b.db")["StatefulSet"]
     [restore] = members["spec"]["template"]["spec"]["initContainers"]

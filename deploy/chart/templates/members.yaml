@@ -103,9 +103,10 @@ spec:
               {{- end }}
               data=${KVSTORE_DATA_DIR:-data}
               [ ! -e "$data" ] || { echo "Nothing is restored, because this member has data."; exit; }
-              # Start at the current time in microseconds, which is above the revisions of every earlier restore too.
+              # Derive the revision from the time, so that it is above those of every earlier restore too. With another
+              # factor, such as a million, `--at` would take the revisions for Unix times.
               revision=$(kvctl backup list /backup | grep -F /backup/{{ .Values.restore }} | cut -f3 | head -1 | tr -dc 0-9)
-              bump=$(($(date +%s) * 1000000 - ${revision:-0}))
+              bump=$(($(date +%s) * 100000 - ${revision:-0}))
               kvstore restore --from /backup/{{ .Values.restore }} --data-dir "$data" --name $KVSTORE_NAME \
                 --initial-cluster $KVSTORE_NAME=$KVSTORE_INITIAL_ADVERTISE_PEER_URLS \
                 --initial-advertise-peer-urls $KVSTORE_INITIAL_ADVERTISE_PEER_URLS \

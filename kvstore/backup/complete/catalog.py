@@ -15,6 +15,7 @@ from kvstore.backup.complete.archive import Header, describe, job_files
 from kvstore.backup.complete.bucket import Bucket, split_location
 from kvstore.backup.complete.codec import BackupError
 from kvstore.backup.complete.drivers import Forbidden, Transient
+from kvstore.backup.complete.identity import PREFIX
 from kvstore.backup.complete.lineage import Lineage, Position
 from kvstore.backup.complete.timeline import (
     FOLDER,
@@ -50,6 +51,7 @@ class Summary:
     term: int  # the term of the last entry; 0 if it is unknown
     keys: int | None  # the approximate number of keys at the timeline's end
     alive: Heartbeat
+    folder: str  # the first identity of the destination (identity.py), or "" if it has none
 
     @property
     def name(self) -> str:
@@ -70,8 +72,8 @@ class Summary:
 
     def supersedes(self, other: "Summary") -> bool:
         """Whether this timeline's cluster has taken the place of the other one, as opposed to running beside it."""
-        lineage = self.lineage
-        return lineage.settles(other.name, other.end) and lineage.saw_end_of(other.name, other.alive.time, self.name)
+        has_ended = self.lineage.saw_end_of(other.name, other.folder, other.alive.time, self.name)
+        return has_ended and self.lineage.settles(other.name, other.end)
 
     def columns(self) -> list[str]:
         cluster = cluster_of(self.name)
@@ -163,7 +165,7 @@ class Catalog:
     def ends(self) -> Lineage:
         """Return where each timeline and each cluster's backup files end, which a restore leaves on purpose."""
         ends = [(one.name, one.end) for one in self.timelines] + [(one.source, one.end) for one in self.files]
-        return Lineage("", dict(sorted(ends)), {one.name: one.alive.time for one in self.timelines})
+        return Lineage("", dict(sorted(ends)), {one.name + one.folder: one.alive.time for one in self.timelines})
 
 
 def read_catalog(location: str) -> Catalog:
@@ -196,21 +198,29 @@ def _catalog(root: Bucket) -> Catalog:
     for name, _ in job_files(root)[-_FILES_MAX:]:
         with _unless_transient():
             files += [File(root.url(name), header)] if (header := describe(root, name).header) else []
-    return Catalog(root.location, [summary for one in timelines if (summary := _summary(one))], files)
+    folder = min([path.name for path in root.folder.glob(f"{PREFIX}*[0-9]")], default="") if root.folder else ""
+    return Catalog(root.location, [summary for one in timelines if (summary := _summary(one, folder))], files)
 
 
-def _summary(timeline: Timeline) -> Summary | None:
+def _summary(timeline: Timeline, folder: str) -> Summary | None:
     bases, parts = timeline.bases(), timeline.parts()
     lineage, term, keys = Lineage(), 0, None
     for base in reversed(bases[-_HEADERS_MAX:]):
         with _unless_transient(), timeline.open_base(base) as archive:
             lineage, term, keys = Lineage.decode(archive.header.lineage), archive.header.term, archive.header.keys
             break
-    if parts and (not bases or parts[-1].last > bases[-1].last):
-        keys = None
+    if not bases and not parts:
+        return None
+    alive = timeline.heartbeat()
+    if parts:
+        is_newest = not bases or parts[-1].last > bases[-1].last
+        keys = None if is_newest else keys
         with _unless_transient(), timeline.open_part(parts[-1]) as (header, _):
-            term, keys = int(header.last.partition("/")[0]), header.keys
-    return Summary(timeline, bases, parts, lineage, term, keys, timeline.heartbeat()) if bases or parts else None
+            if not header.has_heartbeats and parts[-1].last > alive.entry and alive.time > 0:
+                alive = Heartbeat()  # an earlier release has taken over, so the heartbeat says nothing about the end
+            if is_newest:
+                term, keys = int(header.last.partition("/")[0]), header.keys
+    return Summary(timeline, bases, parts, lineage, term, keys, alive, folder)
 
 
 @contextmanager

@@ -25,7 +25,8 @@ class Lineage:
     parent: str = ""  # the timeline whose state the cluster began with
     # Maps each timeline to a position. Its writes up to that position were either restored or deliberately discarded.
     settled: Mapping[str, Position] = field(default_factory=dict)
-    # The time of each timeline's heartbeat when it was left. A restore from a file or a data directory cannot know it.
+    # The time of each timeline's heartbeat when it was left, by its name followed by the identity of the folder that
+    # was restored from. Other members' folders have other heartbeats, and a file or a data directory has none.
     alive: Mapping[str, int] = field(default_factory=dict)
 
     def settles(self, name: str, end: Position) -> bool:
@@ -37,9 +38,9 @@ class Lineage:
         known = self.settled.get(name)
         return known is not None and end.entry <= known.entry and end.term <= known.term
 
-    def saw_end_of(self, name: str, heartbeat: int, own: str) -> bool:
+    def saw_end_of(self, name: str, folder: str, heartbeat: int, own: str) -> bool:
         """Whether the cluster of the timeline `name` has not run since this lineage's timeline `own` left it."""
-        known = self.alive.get(name, started_at(own))
+        known = self.alive.get(name + folder, self.alive.get(name, started_at(own)))
         return heartbeat == known or 0 <= heartbeat <= max(known, 0)
 
     def branch(self, parent: str, at: Position, left_behind: "Lineage") -> "Lineage":

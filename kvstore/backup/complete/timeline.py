@@ -73,6 +73,7 @@ class PartHeader(NamedTuple):
     previous: str  # the fingerprint of the entry before the first one, or "" if the member did not know it
     last: str  # the fingerprint of the last entry
     keys: int | None = None  # approximate number of keys in the cluster; not written by earlier releases
+    has_heartbeats: bool = True  # whether the member writes heartbeats too, which earlier releases do not
 
 
 class Heartbeat(NamedTuple):
@@ -192,8 +193,8 @@ class Timeline:
             if found.get("name") != part.name:
                 raise decoder.corrupt(f"it was written as {found.get('name')}")
             texts = [str(found.get(field)) for field in ("timeline", "previous", "last")]
-            count = found.get("keys")
-            yield PartHeader(texts[0], texts[1], texts[2], count if type(count) is int else None), decoder
+            count = found["keys"] if type(found.get("keys")) is int else None
+            yield PartHeader(texts[0], texts[1], texts[2], count, bool(found.get("has_heartbeats"))), decoder
 
     def heartbeat(self) -> Heartbeat:
         try:

@@ -38,7 +38,9 @@ class Verifier:
         self._is_deep = is_deep
         self._on_progress = on_progress
         self._corrupt: dict[str, str] = {}  # the problem of each corrupt file, by its path in the destination
-        self._needed: set[str] = set()  # those of them that no later base backup has replaced
+        self._needed: set[str] = set()  # those of them that no later base backup or timeline has replaced
+        self._intact: set[str] = set()  # the files that were read without a problem
+        self._has_read_rows = is_deep  # false once a file could not be decoded for lack of a key
 
     def backup_file(self, bucket: Bucket, listed: Listed) -> None:
         def read() -> bool:
@@ -52,7 +54,7 @@ class Verifier:
         else:
             self._checked(read, listed.name, listed.size)
 
-    def timeline(self, summary: Summary) -> list[Span]:
+    def timeline(self, catalog: Catalog, summary: Summary) -> list[Span]:
         """Verify the files of a timeline, and return the periods that the intact files can restore."""
         earlier = set(self._corrupt)
         bases = [
@@ -65,19 +67,23 @@ class Verifier:
         for before, after in pairwise(found):
             self._warn(f"{where} cannot restore {shown_ns(before.end.time)} to {shown_ns(after.base.time)}")
         if not found:
-            self.findings.problems.append(f"{where} has no intact base backup, so nothing can be restored from it")
+            problem = f"{where} has no intact base backup, so nothing can be restored from it"
         elif found[-1].end.last < summary.newest.last:
             until, entry = shown_ns(found[-1].end.time), found[-1].end.last + 1
-            self.findings.problems.append(f"{where} cannot restore entry {entry}, nor the writes after {until}")
+            problem = f"{where} cannot restore entry {entry}, nor the writes after {until}"
         else:
             return found
-        self._needed |= self._corrupt.keys() - earlier
+        if any(one.supersedes(summary) for one in catalog.timelines):
+            self._warn(problem)  # no member could repair it, and the newest state does not depend on it
+        else:
+            self.findings.problems.append(problem)
+            self._needed |= self._corrupt.keys() - earlier
         return found
 
     def publish(self, catalog: Catalog, *, deletes: bool) -> None:
         """Mark the corrupt files in the destination, where members find them, and remove the marks that are outdated.
 
-        deletes: whether to delete the corrupt files instead, except while a timeline's newest state depends on them.
+        deletes: whether to delete the corrupt files instead, except while a cluster's newest state depends on them.
         """
         root = Bucket(catalog.location)
         timelines = [one for one in catalog.timelines if one.timeline.name and catalog.named in ("", one.name)]
@@ -90,13 +96,14 @@ class Verifier:
             self._warn(f"deleted, because {problem.partition('; ')[0]}")
         if not timelines:
             return
-        present = {corruption_mark(path): path in self._corrupt for path in files}
+        present = {corruption_mark(path): path for path in files}
         start = corruption_mark(f"{FOLDER}/{catalog.named}" if catalog.named else "")
         marks = {name: size for name, size in root.list(FOLDER) if name.startswith(start)}
-        for name in [name for name, is_corrupt in present.items() if is_corrupt and name not in marks]:
+        for name in [name for name, path in present.items() if path in self._corrupt and name not in marks]:
             root.put(name, b"deep" * self._is_deep)
+        intact = self._intact - self._corrupt.keys()
         for name, is_deep in marks.items():  # only --deep can tell that what it has found is gone
-            if name not in present or not (present[name] or (is_deep and not self._is_deep)):
+            if name not in present or (present[name] in intact and (self._has_read_rows or not is_deep)):
                 root.delete(name)
 
     def _intact_parts(self, summary: Summary) -> Iterator[Part]:
@@ -128,6 +135,7 @@ class Verifier:
                 self._corrupt[path] = str(error)
             return None
         self.findings.files += 1
+        self._intact.add(path)
         return result
 
     def _read_base(self, summary: Summary, base: Base) -> bool:
@@ -154,6 +162,7 @@ class Verifier:
         if self._keys or not decoder.is_encrypted:
             return True
         self._warn("without --key-file, only the checksums of encrypted files were verified")
+        self._has_read_rows = False
         for _ in decoder.blocks():
             pass
         return False

@@ -149,7 +149,7 @@ def verify_destination(
         verifier = Verifier(keys, is_deep=is_deep, on_progress=bar.advance)
         for file in files:
             verifier.backup_file(bucket, file)
-        spans = [(one.name, span) for one in timelines for span in verifier.timeline(one)]
+        spans = [(one.name, span) for one in timelines for span in verifier.timeline(catalog, one)]
     findings = verifier.findings
     try:
         verifier.publish(catalog, deletes=deletes)
@@ -168,7 +168,8 @@ def verify_destination(
     if findings.problems:
         raise Failure(
             f"{escaped(bucket.location)} has {len(findings.problems)} problems; -w json lists them all. "
-            "Running members take a new base backup if one is needed, and --delete-corrupt then removes corrupt files"
+            "Running members take a new base backup if one is needed, and --delete-corrupt then removes corrupt files. "
+            "If a timeline's cluster is gone, restore it first, or delete the timeline's folder"
         )
 
 

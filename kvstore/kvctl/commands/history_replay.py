@@ -253,10 +253,16 @@ async def _first_difference(past: "PastKeys", replica: Replica) -> bytes:
 async def _compare_members(session: Session, last: int) -> int:
     """Return the number of members. Raises Failure if a member does not respond or its changes differ."""
     urls = await targets(session, cluster=True)
-    first = (await session.client.history_retention()).first_revision
+    retention = await session.client.history_retention()
+    first, step = retention.first_revision, _REVISIONS
     while first <= last:
-        end = min(first + _REVISIONS - 1, last)
+        end = min(first + step - 1, last)
+        if step > _REVISIONS:  # a long step must not reach far into the changes that follow a gap
+            async for change in session.client.history(from_revision=max(first, retention.whole_revision), limit=1):
+                end = min(end, change.revision + _REVISIONS)
         digests = await _digests(session, urls, first, end)
+        # A restore may have skipped any number of revisions, so the step grows while there are no changes.
+        step = 2 * step if set(digests) == {hashlib.sha256().digest()} else _REVISIONS
         while len(set(digests)) > 1 and first < end:  # bisect down to the first differing revision
             middle = (first + end) // 2
             half = await _digests(session, urls, first, middle)

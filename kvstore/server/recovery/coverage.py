@@ -4,9 +4,12 @@ A timeline consists of base backups and *parts*, which are files of consecutive 
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, final
 
+from kvstore.backup.complete.archive import job_files
 from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.drivers import Forbidden
 from kvstore.backup.complete.timeline import FOLDER, Base, Part, Timeline, chain_after, corruption_mark
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
@@ -90,7 +93,14 @@ class Coverage:
         own = corruption_mark(f"{FOLDER}/{self.timeline.name}/")
         marks = [name for name, _ in self._root.list(FOLDER) if name.startswith(corruption_mark(""))]
         backups = [name for name in marks if not name.startswith(corruption_mark(f"{FOLDER}/"))]
-        return {name.removeprefix(own).replace("_", "/") for name in marks if name.startswith(own)}, len(backups)
+        shipped = [name for name in marks if name.startswith(own)]
+        files: list[Base | Part] = [*self.timeline.bases(), *self.timeline.parts()] if shipped else []
+        present = {own + file.name.replace("/", "_"): file.name for file in files}
+        present |= {corruption_mark(name): name for name, _ in (job_files(self._root) if backups else ())}
+        for name in sorted({*shipped, *backups} - present.keys()):  # pruning or a lifecycle rule has deleted the file
+            with suppress(Forbidden):
+                self._root.delete(name)
+        return {present[name] for name in shipped if name in present}, len(present.keys() & backups)
 
     def _note(self, file: Base | Part) -> None:
         self.last = max(self.last, file.last)

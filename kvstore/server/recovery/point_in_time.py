@@ -206,7 +206,7 @@ class _Rebuilding:
                 contents = download.result()
                 _check_link(self._timeline.bucket.url(part.name), contents, name, index, previous)
             except BackupError as error:
-                advice = f"--before-index {index + 1} restores everything before this part"
+                advice = f"`--from {self._location} --before-index {index + 1}` restores everything before this part"
                 raise RestoreError(f"{error}; {advice}") from error
             self._has_plain_files |= not contents.is_encrypted
             yield contents.entries[index + 1 - part.first : before - part.first]
@@ -234,7 +234,8 @@ class _Rebuilding:
             last, time = min(later)
             raise RestoreError(
                 f"entries {index + 1} to {last} are missing from {self._timeline.bucket.url(PARTS)}, between {state} "
-                f"and {shown_ns(time)}; --before-index {index + 1} restores everything before them"
+                f"and {shown_ns(time)}; `--from {self._location} --before-index {index + 1}` restores everything "
+                "before them"
             )
         if revision is not None:
             raise RestoreError(f"the log in {self._location} ends at {state}, before revision {revision}")

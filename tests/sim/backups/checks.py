@@ -379,7 +379,7 @@ class Checker:
                 verifier.backup_file(bucket, listed)
             for summary in catalog.timelines:
                 if timelines is None or summary.name in timelines:
-                    verifier.timeline(summary)
+                    verifier.timeline(catalog, summary)
             verifier.publish(catalog, deletes=deletes)
             return verifier.findings.problems
 

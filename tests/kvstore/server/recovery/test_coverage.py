@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.backup.complete.bucket import Bucket
-from kvstore.backup.complete.timeline import Base, Part, Timeline
+from kvstore.backup.complete.timeline import Base, Part, Timeline, corruption_mark
 from kvstore.server.recovery.coverage import Coverage
 
 
@@ -39,3 +39,15 @@ async def test_intact_part_does_not_make_up_for_an_empty_one_that_a_restore_woul
     coverage = Coverage(Bucket(tmp_path), "t", lambda: 0.0)
     await coverage.list_all()
     assert coverage.restorable == 10
+
+
+async def test_marks_of_corruption_end_with_their_files(tmp_path: Path) -> None:
+    root, coverage = Bucket(tmp_path), Coverage(Bucket(tmp_path), "t", lambda: 0.0)
+    paths = [f"log/t/{Base(10, 1, 1).name}", f"log/t/{Part(12, 11, 1, 1).name}", "kvstore-1-1.db"]
+    for path in [*paths, *map(corruption_mark, paths), other := corruption_mark("log/other/base/1.db")]:
+        root.put(path, b"contents")
+    for count in (3, 2, 1, 0):
+        await coverage.list_all()
+        assert coverage.corrupt_count == count
+        root.delete(paths[count - 1])
+    assert [name for name, _ in root.list("log")] == [other]

@@ -115,7 +115,7 @@ def test_second_try_of_a_restore_warns_that_its_revision_is_too_low(folder: Path
 def test_later_restores_of_a_copy_remember_when_it_left_its_original() -> None:
     copy, later = new_name(2, 100 * SECOND), new_name(3, 300 * SECOND)
     lineage = Lineage().branch("original", Position(5, 1), Lineage()).branch(copy, Position(9, 2), Lineage())
-    ended = [Lineage.decode(lineage.encode()).saw_end_of("original", at * SECOND, later) for at in (0, 99, 200, -1)]
+    ended = [Lineage.decode(lineage.encode()).saw_end_of("original", "", at * SECOND, later) for at in (0, 99, 200, -1)]
     assert ended == [True, True, False, False]
 
 
@@ -171,6 +171,13 @@ def test_verify_deletes_no_file_that_is_needed_or_only_lacks_its_key(folder: Pat
     flip_byte(base := max(folder.glob("log/*/base/*.db")), -20)
     assert (kvctl(*verify)[0], base.exists()) == (1, True)
 
+    flip_byte(base, -20)
+    (mark,) = folder.glob("log/corrupt-*")
+    assert (kvctl(*verify, f"--key-file={tmp_path / 'cd'}")[0], mark.exists()) == (1, True)
+    mark.write_text("deep")
+    assert (kvctl(*verify, "--deep")[0], mark.exists()) == (0, True)
+    assert (kvctl(*verify, "--deep", f"--key-file={tmp_path / 'ab'}")[0], mark.exists()) == (0, False)
+
 
 def test_verify_takes_no_error_of_its_own_disk_for_corruption(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -187,11 +194,12 @@ def test_verify_takes_no_error_of_its_own_disk_for_corruption(
     assert not list(folder.glob("log/corrupt-*"))
 
 
-def test_lag_is_counted_across_the_revisions_that_a_restore_has_skipped(folder: Path, tmp_path: Path) -> None:
+def test_lag_and_verify_pass_the_revisions_that_a_restore_has_skipped(folder: Path, tmp_path: Path) -> None:
     with running(tmp_path / "data", backup_dir=str(folder)) as client:
         client.set_subscription("mail", "orders/", prefix=True, ordered=True)
         put_shipped(client, folder, "orders/1")
     restored = restore(tmp_path, folder, f"--bump-revision={10**15}", "--mark-compacted")
-    with running(restored.data_dir) as client:
+    with Member(restored.data_dir) as member, SyncClient(member.address) as client:
         client.put("orders/2", "v")
         assert [one.waiting for one in client.tasks.subscriptions()] == [2]
+        assert "have the same changes" in kvctl("history", "verify", "--cluster", f"--endpoints={member.address}")[1]

@@ -98,7 +98,7 @@ def test_restore_error_names_the_corrupt_or_missing_log_part(
     for options in ([], ["--at=now"], ["--at=5"]) if fault in ("changed", "missing") else ([],):
         said = restore(tmp_path, folder, *options).refusal()
         assert (f"entries {index} to {index} are missing" if fault == "missing" else str(part)) in said
-        assert f"--before-index {index} restores everything before" in said
+        assert f"--before-index {index}` restores everything before" in said
     assert restore(tmp_path, folder, f"--before-index={index}").keys() == list("ab")
 
 
