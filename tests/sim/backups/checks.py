@@ -162,7 +162,7 @@ class Checker:
             elif path not in problems:
                 self._env.complain(f"a corrupt file verifies: {path}")
         for cluster in self.clusters:
-            found = len([file for file in self._corrupt.values() if file.cluster is cluster and file.kind != "job"])
+            found = {path for path, file in self._corrupt.items() if file.cluster is cluster and file.kind != "job"}
             if found:
                 cluster.vanished = max(cluster.vanished, self._now())
             cluster.corrupt_found = found
@@ -197,7 +197,7 @@ class Checker:
             shipper, applied = member.server.shipper, member.server.store.current_revision
             if re.match(r"\w+\(", shipper.last_failure):
                 self._env.complain(f"the shipper of {member.name} has raised {shipper.last_failure}")
-            if has_audited and cluster.corrupt_found and shipper.restorable_time:
+            if has_audited and cluster.corrupt_found & self._corrupt.keys() and shipper.restorable_time:
                 self._env.marks["corrupt_reported"] += 1
                 if not shipper.status().problem:
                     self._env.complain(f"{member.name} does not report the corrupt files that were found")

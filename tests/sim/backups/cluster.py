@@ -89,7 +89,7 @@ class Cluster:
         self.has_unnoticed_loss = False  # a file has vanished, and the next audit is not due yet
         self.whole = (math.inf, 0.0)  # the time range (from, to) in which every write was shipped
         self.seen_running: list[float] = []  # the times at which the destination had to show that the cluster ran
-        self.corrupt_found = 0  # how many of its files the last verification has marked
+        self.corrupt_found = set[str]()  # those of its files that the last verification has marked
 
     @property
     def now(self) -> float:
