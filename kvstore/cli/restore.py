@@ -105,6 +105,7 @@ def restore(
     [bold]kvstore restore --from backup.db --name a --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380
     --initial-advertise-peer-urls http://10.0.0.1:2380 --bump-revision 1000000000 --mark-compacted[/bold]
     """
+    from kvstore.backup.complete.identity import note_source
     from kvstore.server.audit.record import record_offline
     from kvstore.server.data.restore import REPEATS, TOKENS_REPEAT, RestoreError
 
@@ -130,6 +131,8 @@ def restore(
             made, notes = _from_snapshot(config, path, skip_hash_check, bump_revision), list[str]()
         else:
             made, notes = _from_store(config, path, kind, target, timeline, key_file, bump_revision)
+        if folder := bucket.Bucket(path).folder:
+            note_source(folder.absolute(), config.data_dir)
         record_offline(config.data_dir, "Restore", {"from": redact_urls(path), "revision": made.loaded.revision})
     except OSError as error:
         _fail(f"{path}: {error.strerror or error}", _FAILED)

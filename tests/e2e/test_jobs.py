@@ -58,7 +58,7 @@ def test_backup_and_check_jobs_run_on_request(tmp_path: Path) -> None:
             assert backup["member"] == saver.name
             files.add(backup["file"])
             cluster.kv().Put(pb.PutRequest(key=b"k", value=b"v"), timeout=5, metadata=token(cluster))
-        kept = sorted(str(file) for file in folder.iterdir())
+        kept = sorted(str(file) for file in folder.glob("[!.]*"))
         assert kept == sorted(files)[1:]
         assert sorted(str(folder / file.name) for file in copies.glob("*.db")) == kept
         restored = [str(BIN / "kvstore"), "restore", "--from", backup["url"], "--data-dir", str(tmp_path / "restored")]

@@ -38,11 +38,11 @@ def make_folder(path: Path) -> None:
 
 
 @contextmanager
-def replacing(path: Path) -> Iterator[IO[bytes]]:
+def replacing(path: Path, suffix: str = PART) -> Iterator[IO[bytes]]:
     """Open PATH.part for a `with` block. On success the file durably replaces PATH; on an error it is deleted."""
     if path.is_dir():
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(path))
-    part = path.with_name(path.name + PART)
+    part = path.with_name(path.name + suffix)
     part.unlink(missing_ok=True)
     with create_private(part) as file:
         try:

@@ -6,6 +6,7 @@ A driver makes each request once and reports the cause of a failure. Deadlines a
 import math
 import os
 import re
+import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -110,7 +111,8 @@ class FolderDriver:
     def put(self, path: str, pieces: bytes | Iterable[bytes], chunk_bytes: int, seconds: float) -> None:
         with self._errors(path) as target:
             disk.make_folder(target.parent)
-            with disk.replacing(target) as file:
+            # Members that share a folder may write the same file at the same time.
+            with disk.replacing(target, f".{secrets.token_hex(4)}{disk.PART}") as file:
                 synced = 0
                 for piece in [pieces] if isinstance(pieces, bytes) else pieces:
                     disk.check_room(target.parent, len(piece))

@@ -114,7 +114,7 @@ def _size_from(index: int, bases: list[Base], parts: list[Part]) -> int:
 
 def _remove_abandoned(folder: Path, seconds: float) -> None:
     """Remove the temporary files of members that were killed while they wrote them."""
-    for path in folder.glob(f"*/*{disk.PART}"):
+    for path in folder.rglob(f"*{disk.PART}"):
         with suppress(FileNotFoundError):
             if path.stat().st_mtime <= time.time() - seconds:
                 path.unlink()

@@ -1,6 +1,7 @@
 """The `kvctl backup` subcommands for a --backup-dir or --backup-url: status, timelines, init and verification."""
 
 import math
+import stat
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -23,8 +24,8 @@ PROBLEMS_SHOWN: Final = 20
 async def backup_status(session: NoFields) -> None:
     """Show up to when the shipped log can be restored, as each member has found by listing its files.
 
-    The exit code is 1 if no member ships the log, if writes that are older than a minute cannot be restored, if the
-    backup folder has vanished, or if `kvctl backup verify` has found corrupt files.
+    The exit code is 1 if no member ships the log, if writes that are older than a minute cannot be restored, if a
+    backup folder has vanished, if the heartbeat is refused, or if `kvctl backup verify` has found corrupt files.
 
     Example:
 
@@ -68,10 +69,10 @@ async def backup_init(
     session: NoFields,
     folder: Annotated[str, typer.Argument(metavar="FOLDER", help="A --backup-dir, or a file:// --backup-url.")],
 ) -> None:
-    """Accept a backup folder that was emptied or replaced on purpose. This needs no cluster.
+    """Accept a backup folder that is new, or was emptied on purpose, and create it if needed. This needs no cluster.
 
     Members refuse a folder that is not the one they have used, since it may be the mount point of a missing share.
-    Within seconds of this command, they continue with a new base backup. An object store does not need it.
+    Run this as their user. Within seconds, they continue with a new base backup. An object store does not need it.
 
     Example:
 
@@ -81,9 +82,11 @@ async def backup_init(
     from kvstore.backup.complete.identity import initialize
 
     with reported(folder):
-        if (path := Bucket(folder).folder) is None or not path.is_dir():
+        if (path := Bucket(folder).folder) is None or path.is_file():
             raise Failure(f"{escaped(folder)} is not a directory")
         initialize(path)
+        if not (found := path.stat()).st_uid and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+            say(f"Warning: only root can write to {escaped(str(path))}; if the members run as another user, chown it")
     session.show({"destination": str(path)}, f"Members now accept {escaped(str(path))}")
 
 

@@ -28,6 +28,7 @@ from kvstore.backup.complete.archive import job_files
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.catalog import Summary, read_catalog
 from kvstore.backup.complete.codec import BackupError, read_keys
+from kvstore.backup.complete.identity import newest
 from kvstore.backup.complete.timeline import FOLDER, Timeline, cluster_of, timeline_names
 from kvstore.common.redaction import redact_urls
 from kvstore.common.times import shown_ns
@@ -60,6 +61,12 @@ async def check_backups(config: ServerConfig, channel_factory: ChannelFactory, s
     """
     location, action = config.backup_url or config.backup_dir, config.backup_on_bootstrap
     if not location or not (found := await _list(root := Bucket(location), config)):
+        if location and action != "warn" and root.folder and not await in_daemon_thread(partial(newest, root.folder)):
+            log.error(
+                "found no backup destination in this folder, so this member bootstraps an EMPTY cluster",
+                folder=root.location,
+                what_to_do=f"unless the cluster is new, stop all members, mount the share, and restore it ({PAGE})",
+            )
         return
     seen = await look(tuple(_peer_urls(config)), channel_factory)
     running, empty = _running(seen, config), _empty_cluster_id(config)

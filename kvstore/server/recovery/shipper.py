@@ -18,6 +18,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final, final
 
 import structlog
@@ -25,9 +26,9 @@ import structlog
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.catalog import read_catalog
 from kvstore.backup.complete.codec import BackupError
-from kvstore.backup.complete.drivers import Forbidden
-from kvstore.backup.complete.identity import VANISHED, Identity
-from kvstore.backup.complete.timeline import FOLDER, new_name, started_at
+from kvstore.backup.complete.drivers import BucketError, Forbidden, Transient
+from kvstore.backup.complete.identity import Identity
+from kvstore.backup.complete.timeline import ALIVE, FOLDER, new_name, started_at
 from kvstore.common.times import shown_ns
 from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
@@ -52,6 +53,7 @@ log = structlog.get_logger(__name__)
 SHIP_SECONDS: Final = 2.0
 HEARTBEAT_SECONDS: Final = 8.0  # below point_in_time.LOSS_SECONDS, so that a running cluster can be restored to now
 CHECK_SECONDS: Final = 0.25
+FOLDER_SECONDS: Final = 5.0  # the time between two checks of a folder's identity
 PRUNE_SECONDS: Final = 3600.0
 READ_BACK_SECONDS: Final = 3600.0
 STOP_SECONDS: Final = 2.0  # how long a stopping member may take to ship its last entries
@@ -82,10 +84,17 @@ class LogShipper:
         location = config.backup_url or config.backup_dir
         self.failures = 0
         self.last_failure = ""  # the reason of the last failure
-        folder = Bucket(location).folder if location else None
-        self._identity = Identity(folder, config.data_dir) if folder else None
-        # The backup job shares this, so that it does not write to a folder that has vanished either.
-        self.destination = Bucket(location, self._identity and self._identity.check) if location else None
+        self._identities: list[Identity] = []
+        self._beat_problem = ""
+        # At the first start after an upgrade or a restore, the folder is in use unless the setting is new. But a
+        # restored member's --backup-dir is often on a new machine.
+        timeline = replica.cluster.timeline()
+        is_upgraded = timeline and config.backup_log_retention and replica.store.feature_level < schema.LEVEL_TASK_INDEX
+        may_be_used = bool(is_upgraded or (config.backup_url and not timeline and replica.cluster.lineage()))
+        # The backup job shares these, so that it does not write to a folder that has vanished either.
+        self.destination = self._checked(location, config.data_dir, may_be_used) if location else None
+        has_both = config.backup_url and config.backup_dir
+        self.local = self._checked(has_both, config.data_dir, False) if has_both else self.destination
         self._root = self.destination if config.backup_log_retention else None
         self._is_new = not replica.store.applied_index
         self._replica = replica
@@ -105,6 +114,17 @@ class LogShipper:
         self._warn_at = 0.0
         self._warn_stale_at = self._started + WARN_SECONDS  # no warning at first: the first base backup takes time
 
+    def _checked(self, location: str | Path, data_dir: Path, may_be_used: bool) -> Bucket:
+        if (folder := Bucket(location).folder) is None:
+            return Bucket(location)
+        self._identities.append(identity := Identity(folder, data_dir, may_be_used=may_be_used))
+        return Bucket(location, identity.check)
+
+    @property
+    def folder_problem(self) -> str:
+        """Why a backup folder is not to be trusted, and what to do, or "" if all is well."""
+        return next((one.problem for one in self._identities if one.problem), "")
+
     @property
     def corrupt_files(self) -> int:
         """The number of corrupt files that the last `kvctl backup verify` has found."""
@@ -120,7 +140,7 @@ class LogShipper:
         replica, coverage = self._replica, self._coverage
         if self._root is None:
             return 0.0
-        if coverage is None or coverage.listed_at is None:
+        if coverage is None or coverage.listed_at is None or any(one.is_unconfirmed for one in self._identities[:1]):
             return replica.now() - self._started
         since = self._unrestorable_since(coverage)
         lag = 0.0 if since is None else max((replica.log_time() - since) / 1e9, 0.001)
@@ -154,10 +174,8 @@ class LogShipper:
     def status(self) -> ShippingStatus | None:
         if self._root is None:
             return None
-        lag, problem = self.lag_seconds, ""
-        if self._identity and self._identity.has_vanished:
-            problem = f"the backup folder {VANISHED}"
-        elif self.corrupt_files:
+        lag, problem = self.lag_seconds, self.folder_problem or self._beat_problem
+        if not problem and self.corrupt_files:
             problem = f"{self.corrupt_files} files are corrupt; run `kvctl backup verify --delete-corrupt DESTINATION`"
         return ShippingStatus(
             is_standby=self._writer is None and bool(self._replica.config.backup_url) and not self._replica.leads,
@@ -186,8 +204,8 @@ class LogShipper:
         return self._writer is not None and await self._attempt(self._writer.drop_past)
 
     def start(self) -> None:
-        if self._root is not None:
-            self._supervisor.start(self._supervise(self._root))
+        if self.destination is not None:
+            self._supervisor.start(self._supervise(self.destination))
 
     async def name_timeline(self) -> None:
         """Before a backup, try to give the cluster a timeline name, which identifies the cluster in its backups.
@@ -209,8 +227,12 @@ class LogShipper:
         """Restart the shipping or standby tasks whenever this member's role or the timeline changes."""
         current, is_shared = None, bool(self._replica.config.backup_url)
         await self._published.wait()
-        if self._identity and self._is_new and is_shared and self._replica.cluster.timeline():
-            await self._retry(partial(in_daemon_thread, self._identity.expect), RETRY_SECONDS_MAX)
+        if root.folder and self._root and self._is_new and is_shared and self._replica.cluster.timeline():
+            await self._retry(partial(in_daemon_thread, self._identities[0].expect), RETRY_SECONDS_MAX)
+        for identity in self._identities:
+            self._supervisor.start(_watch(identity))
+        if self._root is None:
+            return
         self._supervisor.start(self._check_permission(root))
         if self._replica.config.backup_on_bootstrap == "restore":
             self._supervisor.start(self._repeat(partial(self._check_choice, root), READ_BACK_SECONDS, WARN_SECONDS))
@@ -224,7 +246,7 @@ class LogShipper:
                 if current is None or name != current[0]:
                     self._coverage = Coverage(root, name, replica.now) if name else None
                     self._oldest_write = (0, 0)
-                current, self._writer = (name, term, ships), None
+                current, self._writer, self._beat_problem = (name, term, ships), None, ""
                 self._session.start(self._ship(root, self._coverage) if ships else self._stand_by(self._coverage, term))
             self._warn_if_stale()
             await asyncio.sleep(CHECK_SECONDS)
@@ -246,7 +268,7 @@ class LogShipper:
                 "the shipped log is stale, so a restore would lose writes",
                 restorable_until=shown_ns(self.restorable_time) if self.restorable_time else "nothing",
                 lag_seconds=round(lag),
-                last_failure=self.last_failure or "none; the store is slow or does not respond",
+                last_failure=self.folder_problem or self.last_failure or "none; the store is slow or does not respond",
             )
 
     async def _check_permission(self, root: Bucket) -> None:
@@ -304,11 +326,23 @@ class LogShipper:
         writer = TimelineWriter(self._replica, self._storage, self._backups, coverage, self._session)
         await self._retry(lambda: writer.resume(root), RETRY_SECONDS_MAX)
         self._writer = writer
-        self._session.start(self._repeat(writer.beat, HEARTBEAT_SECONDS, RETRY_SECONDS_MAX))
+        self._session.start(self._repeat(lambda: self._beat(writer), HEARTBEAT_SECONDS, RETRY_SECONDS_MAX))
         self._session.start(self._audit(writer, coverage))
         self._session.start(self._repeat(lambda: self._renew(writer), CHECK_SECONDS, RENEW_RETRY_SECONDS_MAX))
         self._session.start(self._repeat(lambda: self._prune(writer), CHECK_SECONDS, RETRY_SECONDS_MAX))
         await self._repeat(writer.ship, SHIP_SECONDS, RETRY_SECONDS_MAX)
+
+    async def _beat(self, writer: TimelineWriter) -> None:
+        """Store a heartbeat, and report if that is refused, since the lag does not show it."""
+        try:
+            await writer.beat()
+        except BucketError as error:
+            if not isinstance(error, Transient):
+                self._beat_problem = (
+                    f"cannot overwrite `{ALIVE}`, so a restore may prefer a copy of this cluster: {error}"
+                )
+            raise
+        self._beat_problem = ""
 
     async def _audit(self, writer: TimelineWriter, coverage: Coverage) -> None:
         async def read_back() -> None:
@@ -377,6 +411,18 @@ class LogShipper:
                 log.warning("could not ship the log", reason=self.last_failure, lag_seconds=round(self.lag_seconds))
             return False
         return True
+
+
+async def _watch(identity: Identity) -> None:
+    """Check a folder regularly, so that it is known before the first backup job, and its problem is up to date."""
+    logged = ""
+    while True:
+        with suppress(BackupError, OSError):  # shipping and the backup job report these
+            await in_daemon_thread(identity.check)
+        if identity.problem not in ("", logged):
+            log.warning("a backup folder needs attention", reason=identity.problem)
+        logged = identity.problem
+        await asyncio.sleep(FOLDER_SECONDS)
 
 
 async def _if_permitted(deleting: Awaitable[None]) -> None:

@@ -54,9 +54,9 @@ class BackupJob:
         config = self._server.config
         assert config.backup_dir is not None, "only members with a backup directory take this job"
         await self._server.shipper.name_timeline()
-        destination = self._server.shipper.destination
+        local, destination = self._server.shipper.local, self._server.shipper.destination
+        assert local is not None
         assert destination is not None
-        local = Bucket(config.backup_dir) if config.backup_url else destination
         await in_daemon_thread(local.list)  # fails if the folder has vanished
         await self._refuse_if_encrypted(local)
         header, path = await self._write(config.backup_dir, try_restore)
@@ -74,7 +74,7 @@ class BackupJob:
         await in_daemon_thread(partial(_move, path, path.with_name(name)))
         for bucket in buckets:
             made |= await _prune(bucket, header, keep, has_failed=False)
-        return made
+        return made | ({"warning": problem} if (problem := self._server.shipper.folder_problem) else {})
 
     async def _refuse_if_encrypted(self, bucket: Bucket) -> None:
         """Raise BackupError if the existing backups are encrypted and this member has no encryption key."""

@@ -38,6 +38,7 @@ log = structlog.get_logger(__name__)
 POLL_SECONDS: Final = 0.5
 IDLE_SECONDS: Final = 5.0  # how long a member without a job stays registered as a worker
 TTL_SECONDS: Final = 10
+YIELD_SECONDS: Final = 2.0  # how long a member whose backup may fail leaves the job to the others
 
 
 @final
@@ -46,6 +47,7 @@ class MemberJobs:
         self._server = server
         self._queues = [f"{MEMBER_QUEUE}{server.member_id:x}", *([BACKUP_QUEUE] if server.config.backup_dir else [])]
         self._lease = 0
+        self._has_failed = False  # whether this member's last backup job has failed
         self._assigned: asyncio.Queue[pb.Delivery] = asyncio.Queue()
         server.tasks.on_events.append(self._on_events)
 
@@ -58,13 +60,19 @@ class MemberJobs:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            queues = self._server.tasks.ledger.queues  # read each time, since a snapshot replaces this dict
-            if any(name in queues and queues[name].row.waiting for name in self._queues):
+            is_unfit = BACKUP_QUEUE in self._queues and (self._has_failed or self._server.shipper.folder_problem)
+            if is_unfit and BACKUP_QUEUE in self._waiting():
+                await asyncio.sleep(YIELD_SECONDS)
+            if waiting := self._waiting():
                 try:
-                    await self._work()
+                    await self._work(waiting if is_unfit else self._queues)
                 except KvError as error:
                     log.warning("could not start a built-in job yet", reason=error.message)
                     await asyncio.sleep(IDLE_SECONDS)
+
+    def _waiting(self) -> list[str]:
+        queues = self._server.tasks.ledger.queues  # read each time, since a snapshot replaces this dict
+        return [name for name in self._queues if name in queues and queues[name].row.waiting]
 
     # The member acts as an ordinary worker
 
@@ -75,7 +83,7 @@ class MemberJobs:
     async def _task(self, **command: Any) -> None:
         await self._propose(Op.TASK, pb.TaskCommand(**command).SerializeToString())
 
-    async def _work(self) -> None:
+    async def _work(self, queues: list[str]) -> None:
         lease = self._lease = secrets.randbits(62) + 1
         self._assigned = asyncio.Queue()
         # A worker's lease is granted even if the store is full. Below that level, older members would refuse it.
@@ -83,9 +91,9 @@ class MemberJobs:
         await self._propose(Op.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=TTL_SECONDS).SerializeToString(), mark)
         keeping = asyncio.create_task(self._keep(lease))
         try:
-            await self._task(work=pb.TaskWorkRequest(worker=lease, queues=self._queues, capacity=1))
+            await self._task(work=pb.TaskWorkRequest(worker=lease, queues=queues, capacity=1))
             with suppress(TimeoutError):
-                while not keeping.done():
+                while self._lease and not keeping.done():
                     async with asyncio.timeout(IDLE_SECONDS):
                         delivery = await self._assigned.get()
                     await self._do(delivery)
@@ -124,8 +132,12 @@ class MemberJobs:
         except Exception as error:  # every failure becomes the task's error
             text = _error_text(error)
             log.warning("built-in job failed", task=task.id, job=task.name, reason=text)
+            if task.name == "backup":  # take no more, so that the retry goes to another member
+                await self._task(work=pb.TaskWorkRequest(worker=self._lease, capacity=0))
+                self._has_failed, self._lease = True, 0
             await self._task(fail=pb.TaskFailRequest(**end, error=text))
         else:
+            self._has_failed &= task.name != "backup"
             raw = json.dumps({"member": self._server.config.name, **result}).encode()
             await self._task(complete=pb.TaskCompleteRequest(**end, result=raw))
 

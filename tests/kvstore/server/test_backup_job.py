@@ -13,8 +13,11 @@ from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.codec import BackupError
 from kvstore.backup.complete.pruning import prune_files
 from kvstore.backup.complete.timeline import Base, Timeline, new_name
+from kvstore.client import Client
+from kvstore.common.reserved import BACKUP_QUEUE
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.services.tasks import backup_job
+from kvstore.services.tasks import backup_job, jobs
+from kvstore.tasks.function import TaskOptions, make_task
 from tests.kvstore.server.live import Live, LiveMember
 
 DAY = 86_400 * 10**9
@@ -63,14 +66,32 @@ async def test_failed_jobs_do_not_prune_good_backups(member: LiveMember, tmp_pat
     assert archive.is_encrypted
 
 
-async def test_job_fails_while_its_share_is_unmounted(member: LiveMember, tmp_path: Path) -> None:
+@pytest.mark.parametrize("share", ["local", "remote"])
+async def test_job_fails_while_its_share_is_unmounted(member: LiveMember, tmp_path: Path, share: str) -> None:
     await back_up(member)
-    (tmp_path / "remote").rename(tmp_path / "unmounted")
+    (tmp_path / share).rename(tmp_path / "unmounted")
     with pytest.raises(codec.BackupError, match="has vanished"):
         await back_up(member)
-    assert not (tmp_path / "remote").exists()
-    (tmp_path / "unmounted").rename(tmp_path / "remote")
+    assert not (tmp_path / share).exists()
+    (tmp_path / "unmounted").rename(tmp_path / share)
     await back_up(member)
+
+
+async def test_retry_of_a_job_goes_to_another_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run(job: backup_job.BackupJob) -> dict:
+        tried.append(job._server.config.name)
+        if tried[-1] == tried[0]:
+            raise BackupError("has vanished")
+        return {}
+
+    tried: list[str] = []
+    monkeypatch.setattr(backup_job.BackupJob, "run", run)
+    monkeypatch.setattr(jobs, "POLL_SECONDS", 0.01)
+    settings = {"backup_dir": tmp_path / "local", "backup_log_retention": 0}
+    async with Live(tmp_path, 2, **settings) as live, Client(live.running[0].url, timeout=20) as client:
+        task = make_task("backup", [], {}, TaskOptions(retries=1, queue=BACKUP_QUEUE))
+        await client.tasks.submit([task])
+        assert (await client.tasks.get(task.id, wait=True)).state == "done", tried
 
 
 async def test_all_attempts_of_a_job_count_as_one_backup_for_retention(member: LiveMember, tmp_path: Path) -> None:

@@ -58,7 +58,7 @@ class Store:
 
     def folder_driver(self, root: Path, check: Callable[[], None] | None) -> Driver:
         """Replaces FolderDriver. Faults affect the members' shippers and jobs, which are those that pass a check."""
-        return _Mount(self, root, check) if check else FolderDriver(root, None)
+        return _Mount(self, root, check) if check and root.name == FOLDER else FolderDriver(root, check)
 
     def troubled_until(self, *calls: str) -> float:
         """Return the time after which these calls are free of faults, and no request is still delayed by one."""

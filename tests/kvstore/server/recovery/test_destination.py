@@ -1,13 +1,18 @@
 """A destination that vanishes, is corrupt, stops growing or is used by two clusters is never taken for a good one."""
 
+import os
 import shutil
 import time
+from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from structlog.testing import capture_logs
 
+from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.drivers import BucketError
-from kvstore.backup.complete.identity import Identity, initialize
+from kvstore.backup.complete.identity import PREFIX, Identity, initialize
 from kvstore.backup.complete.lineage import Lineage, Position
 from kvstore.backup.complete.timeline import ALIVE, Heartbeat, PartHeader, new_name
 from kvstore.client import SyncClient
@@ -15,6 +20,7 @@ from kvstore.embedded import Member
 from kvstore.mvcc import engine
 from kvstore.server.recovery import coverage, shipper
 from tests.kvstore.server.recovery.support import flip_byte, kvctl, metric, put_shipped, restore, running, timelines
+from tests.support.faulty_s3 import URL, faulty_s3
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.usefixtures("quick")
@@ -54,6 +60,78 @@ def test_unmounted_share_fails_shipping_even_after_a_restart(folder: Path, tmp_p
         assert kvctl("backup", "init", str(folder))[0] == 0
         wait_for(lambda: "no write is missing" in status(member)[1], "a new base backup")
     assert restore(tmp_path, folder).keys() == list("ab")
+
+
+def test_restored_member_refuses_the_mount_point_of_its_source(folder: Path, tmp_path: Path) -> None:
+    with running(tmp_path / "data", backup_dir=str(folder)) as client:
+        put_shipped(client, folder, "a")
+    restored = restore(tmp_path, folder)
+    folder.rename(tmp_path / "unmounted")
+    with Member(restored.data_dir, backup_dir=str(folder)) as member:
+        wait_for(lambda: "has vanished" in status(member)[1], "the problem")
+        assert (kvctl("backup", "init", str(folder))[0], folder.is_dir()) == (0, True)
+        wait_for(lambda: "no write is missing" in status(member)[1], "a new base backup")
+
+
+@pytest.mark.parametrize("event", ["upgrade", "restore"])
+def test_empty_folder_that_the_cluster_may_have_used_is_reported(folder: Path, tmp_path: Path, event: str) -> None:
+    data_dir, settings = tmp_path / "data", {"backup_url": folder.as_uri()}
+    with pytest.MonkeyPatch.context() as patch:
+        with running(data_dir, **settings) as client:
+            put_shipped(client, folder, "a")
+        share = folder.rename(tmp_path / "unmounted")
+        if event == "restore":
+            data_dir = restore(tmp_path, share).data_dir
+        else:  # an earlier release leaves a lower feature level, no note and no identity
+            patch.setattr(shipper, "schema", SimpleNamespace(LEVEL_DELIVERY=2, LEVEL_TASK_INDEX=99))
+            for path in [*data_dir.glob("destination-*"), *share.glob(".kvstore-*")]:
+                path.unlink()
+        with Member(data_dir, **settings) as member, SyncClient(member.address) as client:
+            put_shipped(client, folder, "b")
+            code, said = status(member)
+            assert (code, "earlier backups" in said, metric(member, "lag_seconds") > 0) == (1, True, True)
+    folder.rename(tmp_path / "under the mount point")
+    share.rename(folder)
+    with Member(data_dir, **settings) as member:
+        wait_for(lambda: "no write is missing" in status(member)[1], "the share is up to date")
+    assert restore(tmp_path, folder).keys() == list("ab")
+
+
+def test_refuse_mode_logs_that_it_found_no_destination(folder: Path, tmp_path: Path) -> None:
+    for name, is_logged in (("first", True), ("prepared", False)):
+        if not is_logged:
+            initialize(folder / name)
+        with capture_logs() as logs, Member(backup_dir=str(folder / name), backup_on_bootstrap="refuse"):
+            assert any("found no backup destination" in one["event"] for one in logs) == is_logged
+
+
+def test_heartbeat_that_cannot_be_overwritten_is_reported(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with faulty_s3(monkeypatch) as s3, Member(backup_url=URL) as member:
+        s3.fault = lambda one: one.verb == "PUT" and one.key in s3.files and one.refuse(403, "AccessDenied")
+        wait_for(lambda: "cannot overwrite `alive`" in status(member)[1], "the problem")
+        s3.fault = lambda _: None
+        wait_for(lambda: status(member)[0] == 0, "the end of the problem")
+
+
+def test_members_can_write_the_same_file_at_once(folder: Path) -> None:
+    def pieces() -> Iterator[bytes]:
+        yield bytes(6 << 20)
+        Bucket(folder).put(ALIVE, b"of another member")
+
+    Bucket(folder).put(ALIVE, pieces())
+    assert [path.stat().st_size for path in folder.iterdir()] == [6 << 20]
+
+
+def test_init_replaces_an_identity_from_the_future_if_the_folder_is_writable(folder: Path, tmp_path: Path) -> None:
+    initialize(folder, f"{PREFIX}{time.time_ns() + 3600 * SECOND:020}")
+    (identity := Identity(folder, tmp_path)).check()
+    shutil.rmtree(folder)
+    assert kvctl("backup", "init", str(folder))[0] == 0
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "access", lambda *_: False)  # root could write to any folder
+        with pytest.raises(BucketError, match="cannot write"):
+            identity.check()
+    identity.check()
 
 
 def test_only_a_newer_identity_replaces_the_known_one(folder: Path, tmp_path: Path) -> None:

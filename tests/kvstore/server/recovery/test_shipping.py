@@ -279,7 +279,7 @@ def test_log_retention_needs_a_unit_and_zero_disables_shipping(tmp_path: Path) -
     with Member(backup_dir=str(tmp_path / "b"), backup_log_retention="0") as member, SyncClient(member.address) as one:
         one.put("a", "v")
         assert metric(member, "lag_seconds") == 0
-    assert not (tmp_path / "b").exists()
+    assert not (tmp_path / "b/log").exists()
 
 
 @pytest.mark.parametrize("when", ["running", "stopped"])
