@@ -72,7 +72,7 @@ class ScheduleOptions(TypedDict, total=False):
 class App:
     """A registry of task functions and a connection to the cluster.
 
-    endpoints, options: as for `kvstore.client.Client`.
+    endpoints, options: as for `kvstore.client.Client`. Setting `app.endpoints` moves later calls to another cluster.
     name: identifies the app as the owner of the schedules that it declares. It must be unique in the cluster.
     task_defaults: the `TaskOptions` of functions that do not give their own.
 
