@@ -27,6 +27,14 @@ PRUNED: Final = "kvstore: the task has completed"  # how the error begins for a 
 _TOKEN: Final = re.compile(rb"[0-9a-f]{16}")  # how the key of a Django task's attempt ends
 
 
+def django_prefix(id_: str) -> str:
+    return f"{DJANGO_KEYS}{quote(id_, safe='')}/"
+
+
+def is_django_attempt(key: bytes, prefix: str) -> bool:
+    return bool(_TOKEN.fullmatch(key, len(prefix)))
+
+
 class DeletionFilters(TaskFilters, total=False):
     """The arguments of `TaskCalls.delete_all` that select tasks."""
 
@@ -127,10 +135,10 @@ class DeletingCalls(FindingCalls):
         """Delete the keys in which the Django backend keeps the attempts of a task that has not succeeded."""
         if task.state == "done" or not task.attempt or task.is_workflow or "." not in task.name:
             return
-        prefix, deleted = f"{DJANGO_KEYS}{quote(task.id, safe='')}/", False
+        prefix, deleted = django_prefix(task.id), False
         with suppress(PermissionDenied):  # a task that a schedule has submitted cannot be told from other programs'
             found = await self._calls.read(lambda e: e.kv.Range, ops.get(prefix, prefix=True, keys_only=True), timeout)
-            for key in [kv.key for kv in found.kvs if _TOKEN.fullmatch(kv.key, len(prefix))]:
+            for key in [kv.key for kv in found.kvs if is_django_attempt(kv.key, prefix)]:
                 await self._calls.mutate(lambda e: e.kv.DeleteRange, ops.delete(key), timeout)
                 deleted = True
         if not deleted and b'"django.tasks":' in task.payload:

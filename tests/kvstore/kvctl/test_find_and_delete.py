@@ -160,8 +160,10 @@ async def test_run_is_deleted_with_its_finished_descendants_and_erased_from_the_
         return {text for text in (secret, secret.title(), secret.upper()) if text.encode() in data}
 
     await run_family(app, secret)
-    await app.client.put("django/tasks/1/2", secret)  # the error of a Django task, which was deleted with it
-    await app.client.delete("django/tasks/1/2")
+    kept = [f"django/tasks/other/{1:016x}", "django/tasks/top/config"]
+    for key in [*kept, f"django/tasks/top/{1:016x}", f"django/tasks/top/{2:016x}", f"django/tasks/waiter/{3:016x}"]:
+        revision = (await app.client.put(key, "kept" if key in kept else secret)).header.revision
+    await app.client.delete("django/", prefix=True)  # as the Django backend does when a task succeeds
     with pytest.raises(PreconditionFailed, match="it is suspended"):
         await app.client.tasks.delete("waiter")
     assert (await kvctl("task", "delete", "top", "--dry-run")).out == "leaf\nmiddle\n"
@@ -176,6 +178,8 @@ async def test_run_is_deleted_with_its_finished_descendants_and_erased_from_the_
     done = await kvctl("task", "delete", "top", "--erase", "--yes")
     assert "\n2\nNo file of any member holds the deleted tasks" in f"\n{done.out}"
     assert (done.code, await ids(app.client), traces()) == (0, [], set())
+    past = await app.client.get("django/", prefix=True, revision=revision)
+    assert ([kv.key.decode() for kv in past.kvs if kv.value], "other Django tasks" in done.err) == (kept, True)
     with pytest.raises(NotFound):
         await app.handle("top").delete()
 

@@ -18,6 +18,7 @@ from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
+    from kvstore.client import Client
     from kvstore.client.tasks import Deleted, DeletionFilters
 
 SHOWN_MAX: Final = 10  # the most tasks that a prompt or a list of refusals names
@@ -154,16 +155,29 @@ async def _finish(session: Session, result: "Deleted", erasure_seconds: float | 
             with suppress(NotFound):
                 await session.client.tasks.get(parent)
                 say(f"warning: the run {escaped(parent)} stays, and its journal keeps the results of its children")
-        # An erasure rewrites all files, whatever its keys. Only Django's tasks have past values in the history.
-        has_django = bool((await session.client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)).values)
-        key = DJANGO_KEYS if has_django else QUEUE_KEYS
-        number = (await session.client.erase_history(key, prefix=has_django)).erasure.number
+        number = await _erase(session.client, result.ids)
         found = await history_erase.wait_for_erasure(session.client, number, erasure_seconds)
         session.show(counts | {"erasure": number} | history_erase.members_json(found, number), str(result.deleted))
         history_erase.report(session, found, number, _CLAIM, _COPIES)
     if result.refused:
         flush()
         raise Failure(f"{counted(result.refused, 'task')} could not be deleted")
+
+
+async def _erase(client: "Client", ids: Collection[str]) -> int:
+    """Commit the erasures for these deleted tasks, and return the number of the last one."""
+    from kvstore.client.tasks.deleting import django_prefix, is_django_attempt
+
+    # An erasure rewrites all files, whatever its keys. Only Django's tasks have past values in the history.
+    past = await client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)
+    number, has_django = 0, past.values or past.more
+    for prefix in map(django_prefix, ids if has_django else ()):
+        changed = {change.event.kv.key async for change in client.history(prefix, prefix=True)}
+        if keys := [key for key in changed if is_django_attempt(key, prefix)]:
+            number = (await client.erase_history(min(keys), max(keys) + b"\0")).erasure.number
+    if has_django:
+        say(f"Past errors of other Django tasks are kept; `kvctl history erase {DJANGO_KEYS} --prefix` erases them.")
+    return number or (await client.erase_history(QUEUE_KEYS)).erasure.number
 
 
 def _say_refusals(result: "Deleted") -> None:
