@@ -4,11 +4,15 @@ Members of two versions compare only the attributes that both use. An attribute 
 has declared it. It is never deleted from the state, because `apply` may still use it, and that version may return.
 """
 
+import logging
+from collections.abc import Iterable
 from hashlib import sha256
 from typing import Any, Final, TypeAlias, final
 
 from raft.errors import ConfigError
 from raft.member.state import State, encode
+
+logger = logging.getLogger("raft.member")
 
 Hashes: TypeAlias = dict[str, str]  # by attribute; the entry VERSION lists the attributes that the class declares
 VERSION: Final = ""
@@ -18,6 +22,11 @@ ADDED: Final = "+"  # precedes the hash of an attribute that an upgrade has adde
 
 def hashed(data: bytes) -> str:
     return sha256(data).hexdigest()[:32]
+
+
+def _saved_as(attributes: Iterable[str]) -> set[str]:
+    """Return the names that these attributes may have in a dump, where a private one often lacks its underscore."""
+    return {name for attribute in attributes for name in (attribute, attribute.lstrip("_"))}
 
 
 @final
@@ -56,15 +65,30 @@ class Attributes:
                 del values[name]
             self._added |= {name: first for name, first in layout.get("added", {}).items() if name in self._declared}
             self._added |= {name: hashed(encode(values[name])) if name in values else None for name in added}
+        old, new = self._renames(dump, layout)
+        before = {name: repr(values.get(name)) for name in new if old}
         state.restore(dump)
+        unset = sorted(name for name in before if before[name] == repr(values.get(name)))
+        if unset and type(state).dump is not State.dump and isinstance(again := state.dump(), dict):
+            old -= again.keys() - values.keys()  # a dump may name its values freely
+        if old and unset:  # correct code can look the same, so this is not refused
+            logger.warning("if %s were renamed to %s, `restore` must move their values", sorted(old), unset)
         earlier = {*self._dropped, *layout["declared"], *layout.get("dropped", ())} if layout else {*self._dropped}
         names = values.keys() & dump.keys() & earlier - self._declared if isinstance(dump, dict) else ()
         self._dropped = {name: hashed(encode(dump[name])) for name in names}
 
+    def _renames(self, dump: Any, layout: dict[str, Any] | None) -> tuple[set[str], set[str]]:
+        """Return the names in the dump that the class no longer declares, and the attributes that may replace them."""
+        if not isinstance(dump, dict):
+            return set(), set()
+        old = {name for name in dump.keys() - _saved_as(self._declared) if dump[name]}
+        new = {name for name in self._declared - {"_abc_impl"} if dump.keys().isdisjoint(_saved_as([name]))}
+        return (old & _saved_as(layout["declared"]), new - {*layout["declared"]}) if layout else (old, new)
+
     def dump(self) -> tuple[bytes, dict[str, bytes] | None]:
         """Return the encoded dump, and the encoding of each attribute if the dump consists of attributes."""
         dump = self._state.dump()
-        if type(dump) is not dict or not dump.keys() <= vars(self._state).keys():
+        if type(dump) is not dict or not dump.keys() <= _saved_as(vars(self._state)):
             return encode(dump), None
         parts = {name: encode({name: value})[2:-1] for name, value in dump.items()}
         return b"j{%b}" % b",".join(parts.values()), parts

@@ -10,6 +10,7 @@ from time import monotonic
 import pytest
 
 from raft import ConfigError, Diverged, State
+from raft.member.attributes import Attributes
 from raft.testing.members import SimulatedCluster
 
 A, B, C = (f"node{number}:7000" for number in (1, 2, 3))
@@ -130,6 +131,58 @@ def test_renamed_attribute_is_refused_unless_restore_moves_it(deploy):
     with pytest.raises(ConfigError, match=r"drops the saved attributes \['seats'\] and adds \['places'\]"):
         deploy(Renamed, [A])
     assert deploy(Migrated).read(A, lambda state: len(state.places)) == 6
+
+
+class Lenient(Renamed):
+    def restore(self, dump):
+        self.places = dump.get("places", [])
+
+
+class FreelyNamed(Renamed):
+    def __init__(self):
+        super().__init__()
+        self._cache = {}
+
+    def dump(self):
+        return {"seats": self.places}
+
+    def restore(self, dump):
+        self.places = dump["seats"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "has_layout", "is_lost"),
+    [
+        (Renamed, False, True),
+        *[(Lenient, has_layout, True) for has_layout in (False, True)],
+        *[(kind, has_layout, False) for kind in (Migrated, Waiting, FreelyNamed) for has_layout in (False, True)],
+    ],
+)
+def test_rename_that_cannot_be_refused_is_logged_if_it_loses_a_value(kind, has_layout, is_lost, caplog):
+    Attributes(kind()).restore({"seats": [1]}, Attributes(Seats()).layout() if has_layout else None)
+    assert caplog.messages == ["if ['seats'] were renamed to ['places'], `restore` must move their values"] * is_lost
+
+
+def test_rolling_upgrade_adds_a_field_to_a_dump_of_private_attributes(deploy, caplog):
+    def private(*names):
+        class Private(State):
+            def __init__(self):
+                self.restore({})
+
+            def apply(self, seat):
+                self._seats.add(seat)
+
+            def dump(self):
+                return {name: sorted(getattr(self, f"_{name}")) for name in names}
+
+            def restore(self, dump):
+                vars(self).update({f"_{name}": {*dump.get(name, ())} for name in names})
+
+        return Private
+
+    deploy(private("seats"))
+    deploy(private("seats", "waiting"))
+    assert "differs" not in caplog.text
 
 
 def test_deleted_attribute_stays_deleted(deploy):
