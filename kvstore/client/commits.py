@@ -5,14 +5,16 @@ TTLs or increments         Keys.Txn
 tasks                      Tasks.Submit or Tasks.Complete, with one of those two txns inside
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
 from kvstore.client import tracing, txn
 from kvstore.client.calls import Calls
-from kvstore.client.errors import Unimplemented
+from kvstore.client.errors import ClientError, Unimplemented
+from kvstore.client.logs import warn
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Header, SubmitResult, TxnResult
 from kvstore.common import levels
@@ -23,6 +25,7 @@ from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
 
 T = TypeVar("T")
+Result = TypeVar("Result", bound=TxnResult | None)
 
 
 async def commit(
@@ -47,7 +50,8 @@ async def commit(
             if idempotency_key and is_generated(task.id):
                 task.id = ""  # let the cluster choose the id, so that a repeated request is identical
         with sending(wanted):
-            return _with_tasks(then, await write(lambda e: e.tasks.Submit, wanted, timeout))
+            response = await write(lambda e: e.tasks.Submit, wanted, timeout)
+        return _with_tasks(then, response, await checked(calls, request, txn_result(response), timeout))
     call: Callable[..., Any] = calls.read if txn.reads_only(request) else write
     if not isinstance(request, KeysTxnRequest):
         with sending(request):
@@ -55,7 +59,31 @@ async def commit(
     if keeps_ttl(request):
         await calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
     with sending(request):
-        return TxnResult.of(await of_keys_service(call(lambda e: e.keys.Txn, request, timeout)))
+        result = TxnResult.of(await of_keys_service(call(lambda e: e.keys.Txn, request, timeout)))
+    return await checked(calls, request, result, timeout)
+
+
+async def checked(calls: Calls, request: AnyTxn | None, result: Result, timeout: float | None) -> Result:
+    """Return the result of a transaction, after a warning for each key that `keep_ttl` has created."""
+    if result is not None and isinstance(request, KeysTxnRequest):
+        for key in _kept_keys(request, result):
+            await warn_if_created(calls, key, result.header.revision, timeout)
+    return result
+
+
+def _kept_keys(request: KeysTxnRequest, result: TxnResult) -> Iterator[bytes]:
+    for op, response in zip(request.success if result.succeeded else request.failure, result.responses, strict=False):
+        if isinstance(response, TxnResult):
+            yield from _kept_keys(op.request_txn, response)
+        elif op.request_put.keep_ttl:
+            yield op.request_put.key
+
+
+async def warn_if_created(calls: Calls, key: bytes, revision: int, timeout: float | None) -> None:
+    with suppress(ClientError):  # the put has succeeded, and its user may lack the permission to read
+        found = await calls.read(lambda e: e.kv.Range, txn.get(key, revision=revision, keys_only=True), timeout)
+        if found.kvs and found.kvs[0].version == 1:
+            warn("keep_ttl found the key missing or expired, and has created it without a TTL")
 
 
 async def require_features(calls: Calls, tasks: Iterable[Task], request: AnyTxn | None, timeout: float | None) -> None:
@@ -75,8 +103,7 @@ def split_tasks(
     return [one for one in found if not isinstance(one, Task)], [one for one in found if isinstance(one, Task)]
 
 
-def _with_tasks(then: Sequence[txn.Operation], response: TaskSubmitResponse) -> TxnResult:
-    result = txn_result(response)
+def _with_tasks(then: Sequence[txn.Operation], response: TaskSubmitResponse, result: TxnResult | None) -> TxnResult:
     assert result is not None
     if not result.succeeded:
         return result

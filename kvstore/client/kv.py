@@ -7,12 +7,11 @@ from typing import Any, Final, Unpack, cast
 from kvstore.client import txn as ops
 from kvstore.client.calls import BREAKS_MAX, Calls, Stream, with_header
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.commits import commit, of_keys_service
+from kvstore.client.commits import commit, of_keys_service, warn_if_created
 from kvstore.client.durations import Duration
 from kvstore.client.errors import ClientError, Compacted, Unavailable, Unimplemented
 from kvstore.client.former_names import client_alias
 from kvstore.client.lease import LeaseCalls
-from kvstore.client.logs import warn
 from kvstore.client.txn import DeleteOptions, GetOptions, PutOptions
 from kvstore.client.types import (
     Bytes,
@@ -113,12 +112,8 @@ class KeyCalls:
                 await self._calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
             call = self._calls.mutate(lambda e: e.keys.Put, expiring, timeout, idempotency_key)
             result = PutResult.of(await of_keys_service(call))
-            with suppress(ClientError):  # the put has succeeded, and its user may lack the permission to read
-                found = keep_ttl and await self.get(
-                    key, revision=result.header.revision, keys_only=True, timeout=timeout
-                )
-                if found and found.kvs and found.kvs[0].version == 1:
-                    warn("keep_ttl found the key missing or expired, and has created it without a TTL")
+            if keep_ttl:
+                await warn_if_created(self._calls, expiring.key, result.header.revision, timeout)
             return result
         request = ops.put(key, value, **options)
         return PutResult.of(await self._calls.mutate(lambda e: e.kv.Put, request, timeout, idempotency_key))

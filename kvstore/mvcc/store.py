@@ -362,6 +362,7 @@ class MvccStore(EngineReader):
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
         super().__init__(engine, options)
         self.engine = engine
+        self.warn_of_keep_ttl_at = 0  # the entry time from which that warning may be logged again; it is not stored
         self.options = options
         self.writes = 0  # counts batches, so that a view can tell whether it still shows the current state
         # Called in order after `swap`, so that components reload what they have cached from the store. The callbacks

@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple, final
 
+import structlog
+
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
@@ -41,6 +43,9 @@ from kvstore.state.counters import increment, new_values
 from kvstore.state.expiry import expire, time_to_live
 from raft.varint import varint
 
+log = structlog.get_logger(__name__)
+
+_WARNING_INTERVAL: Final = 60_000 * MILLISECOND
 _CHUNK: Final = 256
 _EMPTY_HEADER: Final = b"\x0a\x00"
 
@@ -111,6 +116,9 @@ def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
             deadline = group.entry_time + request.ttl_ms * MILLISECOND
         elif request.keep_ttl and prev is not None and group.feature_level >= schema.LEVEL_TRANSACTIONS:
             deadline = group.deadline_of(key, prev)
+        elif request.keep_ttl and prev is None and group.entry_time >= group.store.warn_of_keep_ttl_at:
+            group.store.warn_of_keep_ttl_at = group.entry_time + _WARNING_INTERVAL
+            log.warning("keep_ttl has created a missing or expired key without a TTL", key=repr(key[:200]))
     group.put(key, value, lease, prev)
     if deadline != NEVER:
         group.set_ttl(key, deadline, kept=isinstance(request, KeysPutRequest) and not request.ttl_ms)

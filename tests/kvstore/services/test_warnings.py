@@ -19,6 +19,7 @@ from kvstore.kvctl.session import run_reporting
 from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, PutRequest
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub
+from kvstore.pb.tasks_pb2 import Task
 from kvstore.rpc import FRONTS
 from kvstore.server.maintenance.topic_limits import TopicLimiter
 from kvstore.tasks import App
@@ -79,6 +80,20 @@ async def test_an_expired_key_is_not_streamed_and_keep_ttl_warns_of_it(member: R
     with pytest.warns(UserWarning, match="without a TTL") as caught:
         await client.put("a/1", keep_ttl=True)
     assert caught[0].filename == __file__
+
+
+async def test_keep_ttl_in_a_transaction_warns_if_it_creates_the_key(member: RunningMember, client: Client) -> None:
+    renew = [txn.version("a").greater(0)], [txn.put("a", keep_ttl=True)], [txn.put("a", ttl=1)]
+    with capture_logs() as logs:
+        assert [(await client.txn(*renew)).succeeded for _ in range(2)] == [False, True]
+        member.server.clock += 100
+        with pytest.warns(UserWarning, match="without a TTL"):
+            await client.txn(then=[txn.txn(then=[txn.put("a", keep_ttl=True)])])
+    assert [one["key"] for one in logs if "keep_ttl" in one["event"]] == ["b'a'"]
+    with pytest.warns(UserWarning, match="without a TTL"):
+        await client.txn(then=[txn.submit(Task(id="1")), txn.put("b", keep_ttl=True)])
+    with pytest.warns(UserWarning, match="without a TTL"):
+        await client.tasks.submit([Task(id="2")], txn.txn(then=[txn.put("c", keep_ttl=True)]))
 
 
 async def test_wider_readers_are_warned_of_dropped_messages(

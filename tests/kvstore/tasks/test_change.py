@@ -45,6 +45,7 @@ async def app(tmp_path):
         yield app
 
 
+@pytest.mark.filterwarnings("ignore:keep_ttl found")
 async def test_keep_ttl_option_keeps_a_ttl_set_earlier_in_the_transaction(app):
     async with app.transaction() as change:
         change.put("key", "1", keep_ttl=True)
@@ -110,6 +111,7 @@ def test_common_repeated_writes_are_accepted(names):
         pytest.param(3, "text", marks=pytest.mark.long),
     ],
 )
+@pytest.mark.filterwarnings("ignore:keep_ttl found")
 async def test_every_sequence_of_calls_on_one_key_matches_separate_calls_or_is_refused(app, length, stored):
     await app.client.lease_grant(3600, LEASE)
 
