@@ -15,7 +15,7 @@ from kvstore.tasks.workflows.branches import Branch
 from kvstore.tasks.workflows.cache import RunCache
 from kvstore.tasks.workflows.dry import DryStore, Finding, find_out
 from kvstore.tasks.workflows.errors import Cancelled, RunStopped
-from kvstore.tasks.workflows.journal import Journal, Kind
+from kvstore.tasks.workflows.journal import EFFECTS, Journal, Kind
 from kvstore.tasks.workflows.replay import describe
 from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.store import Store
@@ -80,6 +80,8 @@ class WorkflowFunction(TaskFunction[P, R]):
         except BaseException:
             await run.close()
             raise
+        if suspension is None or run.has_claimed_all:
+            _warn_of_unused(run, is_finished=suspension is None)
         # What the function has collected in `current()` would be missing in the next attempt.
         is_kept = suspension is not None and not (
             attempt.operations or attempt.tasks or attempt.compares or attempt._reads
@@ -147,11 +149,22 @@ async def _call(body: Callable[[], Any]) -> Any:
     return await body()
 
 
+def _warn_of_unused(run: Run, *, is_finished: bool) -> None:
+    """A step that was renamed and moved looks like a removed step and an added one, which is no reason to stop."""
+    journal, task = run.journal, run.journal.store.id
+    # During a deploy, the older code does not come to the steps that the newer code has inserted.
+    if records := sorted({describe(one) for one in run.replay.effects.values() if is_finished or not one.is_inserted}):
+        new = [one for one in journal.entries if one.is_inserted or one.number > journal.loaded]
+        if added := sorted({describe(one) for one in new if one.kind in EFFECTS} - {*records}):
+            text = "the replay left records unused and ran new steps; if one was renamed, it has run twice"
+            log_once(log, text, task=task, records=tuple(records[:10]), new=tuple(added[:10]))
+        elif is_finished:
+            log.warning("the replay left records unused; the code has changed", task=task, records=records[:10])
+
+
 async def _finish(run: Run, attempt: Attempt) -> Any:
     """Return the result of a function that has ended, or write its last entry and raise."""
     journal = run.journal
-    if records := sorted({describe(one) for one in run.replay.effects.values()}):
-        log.warning("the replay left records unused; the code has changed", task=attempt.id, records=records[:10])
     try:
         if run.is_root_cancelled and _has_ignored_cancel(run.root):
             raise run.cancelled()

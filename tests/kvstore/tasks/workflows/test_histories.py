@@ -8,7 +8,9 @@ from contextvars import ContextVar
 from functools import wraps
 
 import pytest
+from structlog.testing import capture_logs
 
+from kvstore.client.logs import log_once
 from kvstore.tasks import App, NonRetryable, current
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows.cache import RunCache
@@ -346,6 +348,29 @@ async def test_a_changed_step_does_not_run_although_it_has_moved_or_its_result_s
 
     assert "went astray" in await history.upgrade(version)
     assert history.done == ([0, 1, 2] if "loop" in change else [0])
+
+
+@pytest.mark.parametrize("steps", ["pay pack charge", "pay pack", "charge pack ship", "pack pay"])
+@in_virtual_time
+async def test_a_step_that_is_renamed_and_moved_is_logged_with_both_names(history, steps):
+    def version(is_new):
+        async def main():
+            for name in steps.split() if is_new else ["charge", "pack"] if steps == "pack pay" else ["pack", "charge"]:
+                await wf.step.using(name=name)(history.do, name)
+            await wf.wait_for("go")
+            await wf.wait_for("go")
+
+        return main
+
+    history.deploy(version(is_new=False))
+    await history.until_waiting()
+    log_once.cache_clear()
+    with capture_logs() as logs:
+        history.deploy(version(is_new=True))
+        history.append(Kind(kind=Kind.SIGNAL, name="go", data=b"null"))
+        await history.until_waiting()
+    found = [(one["records"], one["new"]) for one in logs if "unused" in one["event"]]
+    assert found == [(("the step charge",), ("the step pay",))] * ("charge" not in steps)
 
 
 @in_virtual_time
