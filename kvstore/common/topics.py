@@ -14,6 +14,7 @@ from typing import Final
 from kvstore.common.reserved import RECLAIM, TOPIC_KEYS
 
 NAME_BYTES_MAX: Final = 128
+UNREAD_MAX: Final = 10_000  # the count of a subscription's unread changes stops here
 _NAME: Final = re.compile(r"[^/:*?\[\]\x00-\x20\x7f]+")
 _PATTERN: Final = re.compile(r"[^/:\[\]\x00-\x20\x7f]+")
 # Matches the wildcards of NATS, MQTT, AMQP and SQL, shell braces, and the special characters of regular expressions.

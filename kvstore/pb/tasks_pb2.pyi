@@ -2259,6 +2259,7 @@ class Subscription(_message.Message):
     MISSED_REVISION_FIELD_NUMBER: _builtins.int
     QUEUE_FIELD_NUMBER: _builtins.int
     UNREAD_FIELD_NUMBER: _builtins.int
+    HAS_MORE_UNREAD_FIELD_NUMBER: _builtins.int
     ACTIVE_CONSUMER_FIELD_NUMBER: _builtins.int
     SET_BY_FIELD_NUMBER: _builtins.int
     DEFERRED_FIELD_NUMBER: _builtins.int
@@ -2294,6 +2295,8 @@ class Subscription(_message.Message):
     """Changes before this revision were pruned before they could be enqueued. 0: none were."""
     unread: _builtins.int
     """Number of changes after the offset, counted up to 10,000."""
+    has_more_unread: _builtins.bool
+    """`unread` is a lower bound, because the count has stopped at 10,000 or run out of time."""
     active_consumer: _builtins.str
     """The active subscriber of an ordered subscription: its host and process id, or its lease id. Empty: there is none."""
     set_by: _builtins.int
@@ -2343,6 +2346,7 @@ class Subscription(_message.Message):
         missed_revision: _builtins.int = ...,
         queue: Global___TaskQueue | None = ...,
         unread: _builtins.int = ...,
+        has_more_unread: _builtins.bool = ...,
         active_consumer: _builtins.str = ...,
         set_by: _builtins.int = ...,
         deferred: _abc.Iterable[Global___DeferredKey] | None = ...,
@@ -2353,7 +2357,7 @@ class Subscription(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_ms", b"_backoff_ms", "_retries", b"_retries", "_run_timeout_ms", b"_run_timeout_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "checked", b"checked", "gap", b"gap", "place", b"place", "queue", b"queue", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_ms", b"_backoff_ms", "_retries", b"_retries", "_run_timeout_ms", b"_run_timeout_ms", "active_consumer", b"active_consumer", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "checked", b"checked", "deferrals", b"deferrals", "deferred", b"deferred", "gap", b"gap", "gaps", b"gaps", "id", b"id", "is_ordered", b"is_ordered", "key", b"key", "kind", b"kind", "missed_revision", b"missed_revision", "name", b"name", "pattern", b"pattern", "place", b"place", "queue", b"queue", "range_end", b"range_end", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "set_by", b"set_by", "unread", b"unread"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_ms", b"_backoff_ms", "_retries", b"_retries", "_run_timeout_ms", b"_run_timeout_ms", "active_consumer", b"active_consumer", "backoff_max_ms", b"backoff_max_ms", "backoff_ms", b"backoff_ms", "checked", b"checked", "deferrals", b"deferrals", "deferred", b"deferred", "gap", b"gap", "gaps", b"gaps", "has_more_unread", b"has_more_unread", "id", b"id", "is_ordered", b"is_ordered", "key", b"key", "kind", b"kind", "missed_revision", b"missed_revision", "name", b"name", "pattern", b"pattern", "place", b"place", "queue", b"queue", "range_end", b"range_end", "retries", b"retries", "run_timeout_ms", b"run_timeout_ms", "set_by", b"set_by", "unread", b"unread"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backoff_max_ms: _TypeAlias = _typing.Literal["backoff_max_ms"]  # noqa: Y015
     _WhichOneofArgType__backoff_max_ms: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms"]  # noqa: Y015

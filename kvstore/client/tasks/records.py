@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 
 from kvstore.client.task_states import FINISHED
 from kvstore.client.types import TxnResult
+from kvstore.common.topics import UNREAD_MAX
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import TaskState
 
@@ -206,7 +207,7 @@ class SubscriptionInfo:
     topic: str  # a name or pattern; empty if the group reads the keys from `key` to `range_end`
     key: bytes
     range_end: bytes
-    waiting: int  # unassigned messages; counts at most 1,000 queued plus 10,000 not yet queued
+    waiting: int  # unassigned messages; a lower bound if `has_more` is set
     running: int  # messages assigned to consumers
     delayed: int  # failed messages that wait for a retry
     parked: int  # the former name of `dead_letters`
@@ -218,6 +219,7 @@ class SubscriptionInfo:
     retries: int | None = None  # this field, `backoff` and `run_timeout` are None if they are not set
     backoff: float | None = None  # seconds
     run_timeout: float | None = None  # seconds
+    has_more: bool = False  # the count of `waiting` has stopped at about 10,000, or run out of time
 
     @property
     def dead_letters(self) -> int:
@@ -246,6 +248,7 @@ class SubscriptionInfo:
             missed_revision=message.missed_revision,
             is_ordered=message.is_ordered,
             active_consumer=message.active_consumer,
+            has_more=message.has_more_unread or message.unread >= UNREAD_MAX,  # older members lack the flag
             retries=message.retries if message.HasField("retries") else None,
             backoff=message.backoff_ms / 1000 or None,
             run_timeout=message.run_timeout_ms / 1000 or None,

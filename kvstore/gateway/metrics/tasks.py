@@ -50,13 +50,19 @@ def subscription_metrics(measured: Sequence[Subscription]) -> Iterable[Metric]:
     found = {(one.name, "ordered" if one.is_ordered else "group"): one for one in measured}
     yield gauges(
         "kvstore_subscription_lag",
-        "Number of messages that the subscription has not acknowledged. Counting stops at about 10,000.",
+        "Number of messages that the subscription has not acknowledged. See `kvstore_subscription_lag_partial`.",
         labels,
         {
             at: one.unread + one.queue.waiting + one.queue.delayed + one.queue.running
             for at, one in found.items()
             if one.key
         },
+    )
+    yield gauges(
+        "kvstore_subscription_lag_partial",
+        "1 if the lag is only a lower bound, because its count has stopped at 10,000 or run out of time.",
+        labels,
+        {at: one.has_more_unread for at, one in found.items() if one.key},
     )
     yield gauges(
         "kvstore_subscription_consumers",

@@ -26,7 +26,6 @@ TITLES: Final = (
     *("NAME", "READS", "WAITING", "DELAYED", "RUNNING", "DEAD-LETTERED"),
     *("CONSUMERS", "KIND", "ACTIVE", "GAP"),
 )
-COUNTED: Final = 10_000  # the server counts at most this many waiting messages
 
 Name = Annotated[str, typer.Argument(help="The name of the subscription.")]
 
@@ -64,7 +63,7 @@ def _row(one: "SubscriptionInfo") -> tuple[str, ...]:
     reads = (
         escaped(one.topic) if one.topic else text_of(one.key) + (f"..{text_of(one.range_end)}" if one.range_end else "")
     )
-    waiting = f"{one.waiting}{'+' * (one.waiting >= COUNTED)}"
+    waiting = f"{one.waiting}{'+' * one.has_more}"
     # The key range is unknown if only older clients have consumed the subscription, or if the user may not read those
     # keys.
     if one.is_ordered and not one.key:

@@ -1,7 +1,7 @@
 """Measures how far each subscription lags, for the list of subscriptions and for the metrics.
 
 Counting unread changes means reading the history. A measurement therefore has a time limit, and the next measurement
-continues where the previous one stopped. So a count may be too low for a while.
+continues where the previous one stopped. A count that is unfinished is marked as a lower bound.
 """
 
 import asyncio
@@ -12,6 +12,7 @@ from typing import Final, final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
+from kvstore.common.topics import UNREAD_MAX
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
@@ -25,7 +26,6 @@ from kvstore.state.topics.gaps import resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of, subscribers, unregistered
 from kvstore.state.topics.selection import is_of_kind, is_reclaimed, is_wanted, pattern_of
 
-UNREAD_MAX: Final = 10_000  # counting stops at this many unread changes
 MEASURE_SECONDS: Final = 1.0
 STRIDE: Final = 50_000  # revisions that are searched between two checks of the deadline
 CONSUMER_LENGTH_MAX: Final = 128
@@ -91,13 +91,15 @@ class LagMeter:
         now = asyncio.get_running_loop().time
         deadline = now() + MEASURE_SECONDS
         for one in sorted(found, key=lambda one: self._counts[one.name].time if one.name in self._counts else 0):
+            one.has_more_unread = True
             if now() < deadline:
                 with suppress(KvError):  # the history was pruned meanwhile, so the next measurement starts again
-                    await self._count(one, deadline)
+                    one.has_more_unread = not await self._count(one, deadline)
             if count := self._counts.get(one.name):
                 one.unread = min(count.unread, UNREAD_MAX)
 
-    async def _count(self, source: Subscription, deadline: float) -> None:
+    async def _count(self, source: Subscription, deadline: float) -> bool:
+        """Continue the count, and return whether it is finished."""
         store, now = self._server.store, asyncio.get_running_loop().time
         bounds, head = range_bounds(source.key, source.range_end), row_after(source.place)
         deferred = {key.order: row_after(key.place) for key in source.deferred}
@@ -116,8 +118,9 @@ class LagMeter:
                     count.unread += _unread_among(events, Records(store), source, head, deferred)
                     count.next_row = events[-1][0] + b"\0"
                     if count.unread >= UNREAD_MAX or now() >= deadline:
-                        return
+                        return False
             count.next_row = stop
+        return count.next_row >= end and count.unread <= UNREAD_MAX
 
 
 def _unread_among(

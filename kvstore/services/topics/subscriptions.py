@@ -285,7 +285,7 @@ class SubscriptionService:
         check_unchanged(self._server, table)
         for one in found:
             if table.refuse_read(who, one.key, one.range_end) is not None:
-                one.key, one.range_end, one.pattern, one.unread = b"", b"", "", 0
+                one.key, one.range_end, one.pattern, one.unread, one.has_more_unread = b"", b"", "", 0, False
                 one.ClearField("deferred")  # this field holds digests of keys, from which the keys could be guessed
         self._tasks.reply(call, pb.TaskSubscriptionsResponse(subscriptions=found[:PAGE], more=len(found) > PAGE))
 

@@ -193,7 +193,7 @@ function subscriptionCells(subscription) {
     ${lag && !workers && !active ? badge("no consumers", "bad") : nothing}
     ${missed ? html`<small class="warning">missed pruned messages before revision ${count(missed)}</small>` : nothing}`,
     pattern ? shownText(pattern) : key ? source(fromBase64(key), fromBase64(end)) : "unknown keys",
-    [backlog, lag >= COUNTED_MAX ? "+" : ""],
+    [backlog, subscription.has_more_unread || lag >= COUNTED_MAX ? "+" : ""],
     link(delayed, "DELAYED"),
     link(running, "RUNNING"),
     countLink(dead, address("topics", { name: utf8(name) }), "bad"),

@@ -20,6 +20,7 @@ from kvstore.client.errors import (
 )
 from kvstore.client.topics.options import subscription_request
 from kvstore.gateway.metrics.tasks import subscription_metrics
+from kvstore.kvctl.commands.subscription import _line
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.services.topics.lag import LagMeter
@@ -79,11 +80,24 @@ async def test_subscription_to_a_topic_pattern_is_read_and_listed_with_its_lag(
         [one] = await client.tasks.subscriptions()
         assert (one.is_ordered, one.topic, one.consumers) == (ordered, "orders.??", 1)
         assert (one.waiting + one.running, bool(one.active_consumer)) == (4, ordered)
-    lag, _ = subscription_metrics(await LagMeter(member.server).measure())
+    lag, partial, _ = subscription_metrics(await LagMeter(member.server).measure())
+    assert ([one.value for one in partial.samples], one.has_more) == ([0], False)
     assert [(one.labels["kind"], one.value) for one in lag.samples] == [("ordered" if ordered else "group", 4)]
     async with reader(client, ordered) as opened:
         found += await take(opened, aiter(opened), 4)
     assert sorted(found) == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("limit", [("UNREAD_MAX", 2), ("MEASURE_SECONDS", 0)])
+async def test_unfinished_count_of_the_lag_is_marked(
+    client: Client, member: RunningMember, limit: tuple[str, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.set_subscription("mail", topic="orders.*", ordered=True)
+    monkeypatch.setattr(f"kvstore.services.topics.lag.{limit[0]}", limit[1])
+    lag, partial, _ = subscription_metrics(await LagMeter(member.server).measure())
+    assert [one.value for one in (*lag.samples, *partial.samples)] == [limit[1], 1]
+    [found] = await client.tasks.subscriptions()
+    assert f"mail: {limit[1]}+ waiting" in _line(found, is_for_people=True)
 
 
 @both_kinds
