@@ -362,7 +362,6 @@ class MvccStore(EngineReader):
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
         super().__init__(engine, options)
         self.engine = engine
-        self.warn_of_keep_ttl_at = 0  # the entry time from which that warning may be logged again; it is not stored
         self.options = options
         self.writes = 0  # counts batches, so that a view can tell whether it still shows the current state
         # Called in order after `swap`, so that components reload what they have cached from the store. The callbacks
@@ -374,6 +373,7 @@ class MvccStore(EngineReader):
         self.estimate_time: Callable[[], int] = lambda: 0  # estimates the log time; the member sets it
         self.task_bytes = 0  # total size of the client-supplied data in tasks (kvstore/state/tasks/)
         self.receipt_bytes = 0  # total size of the data stored for idempotency keys (receipts.py)
+        self.warn_of_keep_ttl_at = 0  # the entry time from which that warning may be logged again; it is not stored
         self.page_counts = PageCounts()
         self._counts: list[KeyCounts] = []  # the cached key counts, newest first
         self._counting: KeyCounts | None = None  # the key counts that a running scan is filling
@@ -560,6 +560,7 @@ class MvccStore(EngineReader):
         self.engine = self._engine = other.engine
         self.writes += 1  # earlier views no longer show the current state
         self.drop_counts(*schema.latest_rows(b"", None))
+        self.warn_of_keep_ttl_at = 0  # the entry time from which that warning may be logged again; it is not stored
         self.page_counts = PageCounts()
         self.format = other.format
         self.feature_level = other.feature_level
