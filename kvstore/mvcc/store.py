@@ -560,7 +560,6 @@ class MvccStore(EngineReader):
         self.engine = self._engine = other.engine
         self.writes += 1  # earlier views no longer show the current state
         self.drop_counts(*schema.latest_rows(b"", None))
-        self.warn_of_keep_ttl_at = 0  # the entry time from which that warning may be logged again; it is not stored
         self.page_counts = PageCounts()
         self.format = other.format
         self.feature_level = other.feature_level
