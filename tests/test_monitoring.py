@@ -210,7 +210,9 @@ def page(tmp_path_factory: pytest.TempPathFactory, certificates: Certificates) -
         for call, request in requests:
             wait_for(partial(succeeds, call, request), "a response")
         measured = "etcd_network_peer_round_trip_time_seconds_bucket"
-        wait_for(lambda: any(measured in line for line in scraped(cluster.members[0])), "the first round trip")
+        wait_for(
+            lambda: any(measured in line for one in cluster.members for line in scraped(one)), "the first round trip"
+        )
         return [line for member in cluster.members for line in scraped(member)]
 
 
