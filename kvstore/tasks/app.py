@@ -339,6 +339,7 @@ class App:
 
         Afterwards, `succeeded` says whether it has committed. It does not if the block raises an exception, if a
         condition is false, if all its tasks exist already, or if it has writes and a task's unique key is taken.
+        If nobody looks at the outcome of such a transaction, a warning is logged.
         """
         change = Transaction(self, self.client._calls.limits)
         yield change

@@ -359,10 +359,7 @@ class Transaction(Change):
         if not (submitted.repeated and any(is_generated(task.id) for task in self.tasks)):
             self.duplicates = submitted.duplicates
         self.succeeded = len(self.duplicates) < len(self.tasks) if self.result is None else self.result.succeeded
-        # A program that has chosen the ids of its tasks has asked for a repeat not to write again.
-        has_signal = any(isinstance(one, SignalRequest) for one in self.operations)
-        is_dropped = bool(self.duplicates and self.operations) and not self.succeeded
-        self._is_lost = (is_dropped and (has_signal or not submitted.repeated)) or not (self.succeeded or self.ids)
+        self._is_lost = not self.succeeded and bool(self.operations or not self.ids)
 
 
 class Attempt(Change):

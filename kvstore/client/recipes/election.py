@@ -75,7 +75,7 @@ class Election(LockBase):
         return found.kvs[0] if found.kvs else None
 
     async def observe(self) -> AsyncIterator[KeyValue]:
-        """Yield the current leader, and then every new value and every new leader, indefinitely."""
+        """Yield the current leader, and again whenever the leader or its value has changed, indefinitely."""
         async for found in lock_queue.observe(self._client, self._name):
             yield found.kvs[0]
 

@@ -27,7 +27,7 @@ from kvstore.state.tasks.timers import deletes_dead_letter
 
 POLL_SECONDS: Final = 0.1  # the polling interval, and so the longest delay of a task that is due
 REFUSED_SECONDS: Final = 1.0
-WARNING_SECONDS: Final = 60.0  # the least time between two warnings of deleted dead letters
+WARNING_SECONDS: Final = 60.0  # the least time between two warnings of dead letters, or of one schedule
 TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 CALENDAR_SECONDS: Final = 0.02  # time budget for schedules in one poll; the rest wait for the next poll
 POSTPONED_MS: Final = 3_600_000
@@ -48,6 +48,8 @@ class TaskClock:
         self._polled_at = -math.inf  # the event loop time of the last poll
         self._timeouts_from = 0.0
         self._warns_from = -math.inf
+        self._skipped: dict[str, int] = {}  # the counts of the schedules in the last proposal, from before it
+        self._warned: dict[str, float] = {}  # when a schedule's skipped run was last logged
         self._has_more = False  # whether timers are due that did not fit into the last proposal
 
     async def run(self) -> None:
@@ -61,6 +63,7 @@ class TaskClock:
         if not self._knows_time():
             return
         try:
+            self._warn_of_skipped_runs()
             due = self._due(self._replica.log_time())
         except Exception:  # Only log the error. Every leader would hit it, so exiting would stop the whole cluster.
             log.exception("could not find the timers that are due")
@@ -106,6 +109,7 @@ class TaskClock:
         schedule = read_schedule(TaskRows(self._replica.store), name)
         if schedule is None:
             return 0  # the applier will also find that the schedule is gone
+        self._skipped[name] = schedule.skipped
         try:
             offset_ms = read_offset(self._replica.store) // MILLISECOND
             if now_ms - schedule.next_ms >= EVERY_MS_MIN and next_time(schedule, schedule.next_ms, offset_ms) <= now_ms:
@@ -133,6 +137,17 @@ class TaskClock:
             self._resume()
             if self._has_more:  # poll again at once, so that due timers do not pile up
                 asyncio.get_running_loop().call_soon(self._poll)
+
+    def _warn_of_skipped_runs(self) -> None:
+        rows, now = TaskRows(self._replica.store), self._replica.now()
+        before, self._skipped = self._skipped, {}
+        for name, count in before.items():
+            schedule = read_schedule(rows, name)
+            if schedule and schedule.skipped > count and now >= self._warned.get(name, -math.inf) + WARNING_SECONDS:
+                self._warned[name] = now
+                text = "a schedule has skipped a run, because its last task is unfinished or a quota is full"
+                log.warning(text, schedule=name, last_task=schedule.last_id, skipped=schedule.skipped)
+        self._warned = {name: at for name, at in self._warned.items() if now < at + WARNING_SECONDS}
 
     def _resume(self) -> None:
         self._proposing = False

@@ -72,6 +72,17 @@ async def test_missed_runs_are_logged(rig: Rig, seconds: int, has_missed: bool) 
     assert any("missed" in line["event"] for line in logged) == has_missed
 
 
+async def test_skipped_runs_are_logged_at_a_limited_rate(rig: Rig) -> None:
+    await rig.tasks.set_schedule("job", Task(), every=60)
+    await rig.tasks.set_schedule("overlapping", Task(), every=60, may_overlap=True)
+    with capture_logs() as logged:
+        for seconds in (60, 60, 59, 1, 0):
+            rig.server.clock += seconds
+            await rig.poll()
+    assert [one.skipped for one in await rig.tasks.schedules()] == [2, 0]
+    assert [(line["schedule"], line["skipped"]) for line in logged if "skipped" in line] == [("job", 1)]
+
+
 async def test_deletions_of_dead_letters_are_logged_at_a_limited_rate(rig: Rig) -> None:
     await rig.tasks.submit([Task(id="cancelled"), *[Task(id=id_, start_timeout_ms=1) for id_ in "ab"]])
     await rig.tasks.cancel("cancelled")

@@ -46,7 +46,7 @@ async def test_the_stored_id_of_a_follow_up_leads_to_the_task_that_has_its_uniqu
 
 @pytest.mark.parametrize(
     ("option", "has_signal", "looks", "count"),
-    [("unique_key", False, False, 1), ("unique_key", False, True, 0), ("id", False, False, 0), ("id", True, False, 1)],
+    [("unique_key", False, False, 1), ("unique_key", False, True, 0), ("id", False, False, 1), ("id", True, False, 1)],
 )
 async def test_transaction_that_a_duplicate_has_prevented(app, warned, option, has_signal, looks, count):
     run = app.workflow(name="run")(lambda: None).using(**{option: "k"})
