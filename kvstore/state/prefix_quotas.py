@@ -14,6 +14,7 @@ from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.offsets import offset_key
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, TOPIC_KEYS
+from kvstore.common.topics import topic_prefix
 from kvstore.common.transactions import AnyOp, AnyPut
 from kvstore.mvcc import schema
 from kvstore.mvcc.overlay import add_interval, covers
@@ -90,6 +91,8 @@ async def check_txn(
     for prefix, growth in growths.items():
         if growth.exceeded():
             await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)
+            if growth.exceeded() and (key := next((one for one in messages if one.startswith(prefix)), b"")):
+                group.store.quotas.refused_topics[prefix] = topic_prefix(key)  # for server/topics/full_quotas.py
             _check(quotas, prefix, growth.exceeded())
 
 

@@ -1,7 +1,7 @@
 """Frees a quota that topic keys have filled. Otherwise a topic whose keys do not repeat would stay full for ever.
 
-A program may also use a topic's keys as its current state, so the leader deletes as little as it can: nothing until the
-quota has refused a write, and then only the oldest keys of the largest topic, whose subscriptions have finished them.
+A program may also use a topic's keys as its current state, so the leader deletes as little as it can: only after the
+quota has refused a message of its largest topic, and only the oldest keys that the topic's subscriptions have finished.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from kvstore.server.topics.retention import SubscriptionRetention
 
 log = structlog.get_logger(__name__)
 
-FULL_SHARE: Final = 0.9  # keys are deleted above this fraction of a quota
+FULL_SHARE: Final = 0.75  # below this fraction of a quota, a refusal only means that the request was too large
 FREED_SHARE: Final = 0.25  # the fraction of a topic's finished keys that one round deletes
 CHECK_SECONDS: Final = 1.0
 REST: Final = 10  # minimum pause after a round, as a multiple of the round's duration
@@ -29,6 +29,8 @@ async def keep_freeing(replica: Replica, subscriptions: SubscriptionRetention) -
         try:
             if replica.leads and replica.config.auto_compaction_at_quota:
                 await free_full_quotas(replica, subscriptions)
+            else:
+                replica.store.quotas.refused_topics.clear()
         except KvError as error:
             log.warning("could not free the quota of a topic", reason=error.message)
         await asyncio.sleep(max(CHECK_SECONDS, REST * (replica.now() - start)))
@@ -37,14 +39,15 @@ async def keep_freeing(replica: Replica, subscriptions: SubscriptionRetention) -
 async def free_full_quotas(replica: Replica, subscriptions: SubscriptionRetention) -> None:
     """Raises KvError."""
     quotas = replica.store.quotas
-    for prefix in [one for one, refusals in quotas.refusals.items() if refusals and one.startswith(TOPIC_KEYS)]:
-        if (quota := quotas.prefixes.get(prefix)) is None:
+    for prefix in list(quotas.refused_topics):
+        topic, quota = quotas.refused_topics.pop(prefix, b""), quotas.prefixes.get(prefix)
+        if quota is None or not topic or not prefix.startswith(TOPIC_KEYS):
             continue
         lacks_keys = 0 < FULL_SHARE * quota.max_keys < quota.used_keys
-        if not lacks_keys and not 0 < FULL_SHARE * quota.max_bytes < quota.used_bytes:
-            continue
-        for topic, _ in (await TopicKeys(replica, prefix=prefix).by_topic(count=lacks_keys)).most_common(1):
-            if first := await subscriptions.first_pending(topic):
+        is_full = lacks_keys or 0 < FULL_SHARE * quota.max_bytes < quota.used_bytes
+        if is_full and (first := await subscriptions.first_pending(topic)):
+            sizes = await TopicKeys(replica, prefix=prefix).by_topic(count=lacks_keys)
+            if sizes[topic] == max(sizes.values(), default=-1):
                 keys = TopicKeys(replica, prefix=max(topic, prefix), revision=first - 1)
                 if count := await keys.delete_oldest(int(FREED_SHARE * await keys.measure())):
                     name = topic.decode(errors="replace")

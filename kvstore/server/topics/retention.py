@@ -163,7 +163,9 @@ class SubscriptionRetention:
         """Return a revision before which all subscriptions have finished a topic, or 0 if none subscribes to it."""
         queues = {queue: source for queue, source in self._ledger.sources.items() if may_read(source, topic)}
         found = await self._examine(queues, _NOTHING, 0) if any(one.pattern for one in queues.values()) else []
-        return min([one.pending for one in found], default=0)
+        budget = self._replica.store.budget()
+        held = [at for one in found for at, _ in await self._messages(one.source.name, budget)]  # not in `pending`
+        return min([one.pending for one in found] + held, default=0)
 
     def is_behind(self, source: Subscription) -> bool:
         """Whether the revision at which the subscription would resume has been pruned."""

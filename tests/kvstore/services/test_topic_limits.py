@@ -358,35 +358,32 @@ async def test_topic_limit_does_not_inflate_the_measured_size_of_the_history(
 
 
 @both_kinds
-async def test_a_full_quota_frees_only_the_oldest_finished_keys_of_its_largest_topic(
+async def test_a_full_quota_frees_only_the_oldest_finished_keys_of_the_refused_topic(
     member: RunningMember, client: Client, kind: str
 ) -> None:
     await client.set_prefix_quota("kvstore/topics/", max_keys=10)
 
-    async def keys_after_a_round() -> list[str]:
+    async def keys(*, refused: str = "") -> list[str]:
+        if refused:
+            with pytest.raises(errors.QuotaExceeded):
+                await client.publish(refused, "9", key="9")
         await free_full_quotas(member.server, member.server.history.subscriptions)
-        return [
-            one.key.decode().removeprefix("kvstore/topics/")
-            for one in (await client.get("kvstore/topics/", prefix=True)).kvs
-        ]
+        return [one.key.decode() for one in (await client.get("kvstore/topics/", prefix=True)).kvs]
 
     await client.publish("state", "0", key="oldest")
-    await read(client, kind, 1, topic="state")
-    await client.tasks.delete_subscription("mail")
+    async with client.consume("cache", topic="state") as messages:
+        await messages.done(await anext(aiter(messages)))
     for number in range(9):
         await client.publish("orders", str(number), key=str(number))
-    everything = await keys_after_a_round()
-    assert len(everything) == 10
-    with pytest.raises(errors.QuotaExceeded):
-        await client.publish("orders", "9", key="9")
-    assert await keys_after_a_round() == everything, "the topic has no subscription"
-    await read(client, kind, 0)
-    assert await keys_after_a_round() == everything, "no message is acknowledged"
+    everything = await keys()
+    assert await keys(refused="orders") == everything, "the topic has no subscription"
+    async with getattr(client, kind)("mail", topic="orders") as messages:
+        await anext(aiter(messages))
+        assert await keys(refused="orders") == everything, "the first message is being handled"
     await read(client, kind, 3)
-    assert await keys_after_a_round() == everything[1:]
-    assert await keys_after_a_round() == everything[1:], "the quota has room again"
+    assert await keys() == everything, "nothing was refused since"
+    assert await keys(refused="state") == everything, "another topic has filled the quota"
+    assert await keys(refused="orders") == everything[1:]
     await client.publish("orders", "9", key="9")
     assert sorted(await read(client, kind, 7)) == list(range(3, 10))
-    await client.set_prefix_quota("kvstore/topics/orders/", max_keys=9)
-    await client.remove_prefix_quota("kvstore/topics/")
-    assert len(await keys_after_a_round()) == 10, "this quota has refused nothing"
+    assert len(await keys()) == 10
