@@ -15,7 +15,7 @@ from kvstore.client import tracing, txn
 from kvstore.client.calls import Calls
 from kvstore.client.errors import ClientError, Unimplemented
 from kvstore.client.logs import warn
-from kvstore.client.task_ids import is_generated
+from kvstore.client.task_ids import is_generated, warn_if_reused
 from kvstore.client.types import Header, SubmitResult, TxnResult
 from kvstore.common import levels
 from kvstore.common.task_rules import newest_option
@@ -51,7 +51,10 @@ async def commit(
                 task.id = ""  # let the cluster choose the id, so that a repeated request is identical
         with sending(wanted):
             response = await write(lambda e: e.tasks.Submit, wanted, timeout)
-        return _with_tasks(then, response, await checked(calls, request, txn_result(response), timeout))
+        outcome = txn_result(response)
+        if response.duplicates and outcome is not None and outcome.succeeded:
+            warn_if_reused(wanted.tasks[at] for at in response.duplicates)
+        return _with_tasks(then, response, await checked(calls, request, outcome, timeout))
     call: Callable[..., Any] = calls.read if txn.reads_only(request) else write
     if not isinstance(request, KeysTxnRequest):
         with sending(request):

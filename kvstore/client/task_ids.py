@@ -20,7 +20,7 @@ def is_generated(id_: str, age_ns_max: int = GENERATED_NS_MAX) -> bool:
 def warn_if_reused(duplicates: Iterable[Task]) -> None:
     """Warn about each duplicate task that has a generated ID and no unique key.
 
-    The program expects such a task to be new, and `done` does not report that it was skipped.
+    The program expects such a task to be new, so it does not check whether it was skipped.
     """
     for task in duplicates:
         if is_generated(task.id) and not task.unique_key:

@@ -382,18 +382,18 @@ class HistoryCalls:
 
         size: the limit in bytes for compacted changes. With 0, changes are pruned as soon as they are compacted.
         age: the maximum age of a change.
-        prefixes: a shorter or longer maximum age by key prefix. The longest matching prefix applies. Omitting it
-            warns if the policy had prefixes; pass `{}` to remove them.
+        prefixes: a shorter or longer maximum age by key prefix. The longest matching prefix applies. Leaving out a
+            prefix of the present policy warns; pass `{}` to remove them all.
 
         Without arguments, everything is retained. Revisions that have not been compacted are never pruned.
         """
         seconds = None if age is None else round(age.total_seconds())
         budget = pb.HistoryBudget(bytes=size, age_seconds=seconds)
         known = await self._calls.read(lambda e: e.history.Budget, pb.HistoryBudgetRequest(), timeout)
-        if prefixes is None and known.budget.prefixes and (size is not None or age is not None):
-            ages = [
-                f"{one.prefix.decode(errors='replace')}={one.age_seconds / 3600:g}h" for one in known.budget.prefixes
-            ]
+        kept = {to_bytes(prefix) for prefix in prefixes or ()}
+        dropped = [one for one in known.budget.prefixes if one.prefix not in kept]
+        if dropped and (prefixes or (prefixes is None and (size is not None or age is not None))):
+            ages = [f"{one.prefix.decode(errors='replace')}={one.age_seconds / 3600:g}h" for one in dropped]
             warn(f"the new retention policy removes these ages of prefixes: {', '.join(ages)}")
         if prefixes:
             if not known.whole_revision:

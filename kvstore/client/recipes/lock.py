@@ -15,12 +15,14 @@ from typing import Final, Self
 
 from kvstore.client.errors import ClientError
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.logs import warn
+from kvstore.client.logs import Logger, warn
 from kvstore.client.recipes.lock_queue import Contender, LockBase
 from kvstore.client.recipes.session import Session
 from kvstore.client.types import Bytes, Header, to_bytes
 
 LOCK_TTL: Final = 10  # seconds, as in etcdctl
+
+log = Logger(__name__)
 
 
 class Lock(LockBase):
@@ -37,7 +39,7 @@ class Lock(LockBase):
         name, locks = to_bytes(self._name), self._session._locks
         if name in locks:
             warn(f"this session already uses the lock {name!r}, so both enter it; call `lock` with a new session")
-        self._is_left = False
+        self._is_left = self._has_told_loss = False
         async with AsyncExitStack() as stack:
             locks.append(name)
             stack.callback(locks.remove, name)
@@ -52,6 +54,8 @@ class Lock(LockBase):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        if self._session.is_lost and not self._has_told_loss:
+            log.warning("the lock was lost before its block ended; another client may have held it", lock=self._name)
         await self._stack.aclose()
         self._is_left = True
 

@@ -91,6 +91,7 @@ class LockBase(ABC):
         self._name = name
         self._contender: Contender | None = None
         self._is_left = False
+        self._has_told_loss = False
 
     @property
     def key(self) -> bytes:
@@ -105,13 +106,15 @@ class LockBase(ABC):
     @property
     def is_lost(self) -> bool:
         """Whether the lease may have expired, so that another client may have taken over."""
-        return self._session.is_lost
+        self._has_told_loss = self._session.is_lost
+        return self._has_told_loss
 
     async def lost(self) -> None:
         """Wait until `is_lost` is True. Raises `RuntimeError` after the block, unless the lease was lost."""
         if self._is_left and not self.is_lost:
             raise RuntimeError(BLOCK_ENDED)
         await self._session.lost()
+        self._has_told_loss = True
 
     @property
     def _held(self) -> Contender:

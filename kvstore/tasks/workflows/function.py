@@ -2,9 +2,12 @@
 
 import asyncio
 import inspect
+import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial, wraps
+from types import CodeType
 from typing import Any, NoReturn, ParamSpec, TypeVar, final
+from weakref import WeakSet
 
 from kvstore.client.logs import Logger, log_once
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, Task, TaskJournalResponse
@@ -25,6 +28,7 @@ P = ParamSpec("P")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
 log = Logger(__name__)
+_bodies = WeakSet[CodeType]()  # the code of all workflows, by which a direct call is found on the stack
 
 
 class _ContinueAsNew(BaseException):
@@ -36,7 +40,13 @@ def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
 
     The run keeps its id, its parent, and the signals that it has not received yet. Its children continue without it.
     """
-    raise _ContinueAsNew(current_run().function.task(*args, **kwargs).payload)
+    function = current_run().function
+    stack = traceback.walk_stack(inspect.currentframe())
+    inner = next((frame.f_code for frame, _ in stack if frame.f_code in _bodies), None)
+    if inner is not None and inner != function._code:
+        text = "continue_as_new in a directly called workflow restarts its caller; start it with `child` instead"
+        log_once(log, text, workflow=inner.co_name, caller=function.name)
+    raise _ContinueAsNew(function.task(*args, **kwargs).payload)
 
 
 @final
@@ -49,6 +59,9 @@ class WorkflowFunction(TaskFunction[P, R]):
     def __init__(self, function: Callable[P, Any], name: str, **options: Any) -> None:
         super().__init__(function, name, **options)
         self._body = function
+        self._code = getattr(inspect.unwrap(function), "__code__", None)
+        if self._code is not None:
+            _bodies.add(self._code)
         self.is_async = inspect.iscoroutinefunction(inspect.unwrap(function))
 
         @wraps(function)

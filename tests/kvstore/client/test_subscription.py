@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -136,3 +137,19 @@ async def test_lock_is_lost_when_its_client_closes(client: Client) -> None:
     async with asyncio.timeout(30), client.lock("door") as lock:
         await client.close()
         assert lock.is_lost
+
+
+@pytest.mark.parametrize("later", ["done", "ack"])
+@pytest.mark.parametrize("reaction", ["none", "done", "ack", "failed"])
+async def test_passing_a_change_whose_done_has_failed_warns(client: Client, reaction: str, later: str) -> None:
+    await client.txn(then=[txn.put(f"orders/{number}", "") for number in range(4)])
+    async with client.subscribe("totals", "orders/", prefix=True, backoff=0.001) as orders:
+        changes = aiter(orders)
+        first = await anext(changes)
+        assert not await orders.done(first, compares=[txn.version("no").greater(0)])
+        if reaction != "none":
+            await (orders.failed(first, "conflict") if reaction == "failed" else getattr(orders, reaction)(first))
+        await anext(changes)  # this one is acknowledged as a part of a batch
+        with pytest.warns(UserWarning, match="skipped a change") if reaction == "none" else nullcontext():
+            await getattr(orders, later)(await anext(changes))
+        assert await orders.done(await anext(changes))

@@ -14,6 +14,7 @@ from structlog.testing import capture_logs
 
 from kvstore.client import CaughtUp, Client, SyncClient, errors, txn
 from kvstore.client.history import follow_lists
+from kvstore.client.task_ids import new_id
 from kvstore.common.idempotency import warn_of_empty_key
 from kvstore.kvctl.session import run_reporting
 from kvstore.pb.history_pb2 import FollowRequest
@@ -260,3 +261,34 @@ async def test_an_empty_idempotency_key_is_logged(tmp_path: Path, front: str) ->
                 metadata = () if key is None else [("idempotency-key", key)]
                 await call(request or AuthRoleAddRequest(name=repr(key)), metadata=metadata)
             assert any("empty idempotency-key" in one["event"] for one in logs) == (key == "")
+
+
+async def test_a_policy_with_other_prefixes_warns_of_those_that_it_drops(client: Client) -> None:
+    day = timedelta(days=1)
+    await client.set_history_retention(prefixes={"audit/": day, "locks/": day})
+    with pytest.warns(UserWarning, match="prefixes: audit/=24h$"):
+        await client.set_history_retention(prefixes={b"locks/": 2 * day, b"hits/": day})
+    await client.set_history_retention(age=day, prefixes={})
+
+
+async def test_a_txn_logs_a_reused_task_unless_its_id_was_chosen(client: Client) -> None:
+    tasks = [Task(id="chosen"), Task(id=new_id())]
+    for expected in ([], [tasks[1].id]):
+        with capture_logs() as logs:
+            await client.txn(then=tasks)
+        assert [one["task"] for one in logs if "submitted before" in one["event"]] == expected
+
+
+@pytest.mark.parametrize("look", ["never", "too early", "is_lost", "lost"])
+async def test_leaving_a_lost_lock_is_logged_unless_the_program_knows(member: RunningMember, look: str) -> None:
+    with capture_logs() as logs:
+        async with Client(member.url) as client:
+            async with client.lock("kept"):
+                pass
+            async with client.session(ttl=1) as session, client.lock("lost", session=session) as lock:
+                assert look != "too early" or not lock.is_lost
+                await client.lease_revoke(session.lease)
+                await (lock if look == "lost" else session).lost()
+                assert look != "is_lost" or lock.is_lost
+    expected = [] if "lost" in look else ["lost"]
+    assert [one["lock"] for one in logs if "lock was lost" in one["event"]] == expected

@@ -10,6 +10,7 @@ from kvstore.client import txn
 from kvstore.client.calls import Calls
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import ClientError, MessagesPruned, PreconditionFailed, Unimplemented
+from kvstore.client.logs import warn
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.ordered.attempts import Attempts, Failure
 from kvstore.client.topics.ordered.reader import ChangeReader
@@ -51,6 +52,7 @@ class Subscriber:
         # then not be committed.
         self._has_gone_back = not is_first
         self._dead_letter: Offset | None = None  # the offset of the newest dead letter
+        self._refused: set[Offset] = set()  # the changes whose `done` has failed, until they are dealt with
         # The offset at which this subscriber regained the lock. Changes up to it can no longer be committed.
         self._floor = NO_OFFSET if is_first else turn.offset
         self._run_timeout = turn.session.run_timeout = self._source.run_timeout_ms / 1000
@@ -242,13 +244,26 @@ class Subscriber:
             is_done = await self._redelivery.done(operations, compares, tasks)
         else:
             is_done = self._is_current(change) and await self.turn.advance(_offset(change), operations, compares, tasks)
+            if not is_done and self.has(change):
+                self._refused.add(_offset(change))
+            elif is_done and self._refused:
+                self._pass_refused(_offset(change))
         if is_done:
             self._settle(change)
         return is_done
 
+    def _pass_refused(self, offset: Offset) -> None:
+        is_skipping = any(one < offset for one in self._refused)
+        self._refused = {one for one in self._refused if one > offset}
+        if is_skipping:
+            advice = "call `done` again, `failed` to retry the change, or `ack` to skip it"
+            warn(f"the subscription {self._source.name} has skipped a change whose `done` returned False; {advice}")
+
     def try_ack(self, change: Change | Message) -> bool:
         """Acknowledge `change` on the fast path if it was just delivered. Otherwise do nothing and return False."""
         if change is not self._handling or self._timer or change is self._redelivery.change or self.turn.is_over:
+            return False
+        if self._refused:
             return False
         self._handling = None
         self.turn.ack(self._delivered)
@@ -260,6 +275,7 @@ class Subscriber:
             await self._redelivery.done((), (), ())
         elif self._is_current(change) and not self.turn.is_over:
             self.turn.ack(_offset(change))
+            self._pass_refused(_offset(change))
 
     async def failed(self, change: Change, error: str, *, is_final: bool, delay: float | None = None) -> None:
         if is_final and not self._source.id:
@@ -286,11 +302,13 @@ class Subscriber:
 
     def _go_back(self, last: Change) -> None:
         self._has_gone_back, self._delivered = True, self._previous
+        self._refused.discard(_offset(last))
         if self._reader is not None:
             self._reader.pending.appendleft(last)
 
     async def _read_after(self, offset: Offset) -> None:
         self._has_gone_back, self._delivered = self._has_gone_back or offset < self._delivered, offset
+        self._refused = {one for one in self._refused if one <= offset}
         self._handling = None
         self._stop_timer()
         reader, self._reader = self._reader, None

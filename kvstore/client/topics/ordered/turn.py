@@ -268,6 +268,7 @@ class Turn:
                 # Retry with `Client.txn`, which skips duplicate tasks instead of failing. It needs feature level 4 to
                 # submit tasks, so omit the tasks if they all exist already.
                 succeeded = (await self._client.txn(when, then if made.repeated else [*then, *tasks])).succeeded
+                tasks = tasks if made.repeated else ()  # `Client.txn` warns of the tasks that it gets
             warn_if_reused([task for task in tasks if task.id in made.duplicates])
         else:
             succeeded = (await self._client.txn(when, then)).succeeded

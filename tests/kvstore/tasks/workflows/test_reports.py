@@ -7,6 +7,7 @@ from datetime import date
 from typing import Generic, TypeVar
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.client import txn
 from kvstore.client.errors import PreconditionFailed
@@ -290,3 +291,22 @@ async def test_a_step_may_use_a_client_that_the_function_has_passed_to_it(app):
     async with working(app):
         await (await app.submit(painter)).result(SECONDS)
     assert (await app.client.get("color")).value == b"green"
+
+
+async def test_continuing_in_a_directly_called_workflow_is_logged(app):
+    @app.workflow
+    async def inner(left: int):
+        if left == 2:
+            await inner(1)  # a workflow may call itself
+        if left:
+            wf.continue_as_new(0)
+
+    @app.workflow
+    async def outer(left: int):
+        await inner(left)
+
+    async with working(app):
+        for function, expected in ((inner, []), (outer, ["inner"])):
+            with capture_logs() as logs:
+                await (await app.submit(function, 2)).result(SECONDS)
+            assert [one["workflow"] for one in logs if "restarts its caller" in one["event"]] == expected
