@@ -395,6 +395,11 @@ class HistoryCalls:
         if dropped and (prefixes or (prefixes is None and (size is not None or age is not None))):
             ages = [f"{one.prefix.decode(errors='replace')}={one.age_seconds / 3600:g}h" for one in dropped]
             warn(f"the new retention policy removes these ages of prefixes: {', '.join(ages)}")
+        if not known.is_default and (prefixes or size is not None or age is not None):
+            if size is None and known.budget.HasField("bytes"):
+                warn("the new retention policy removes the limit on the history's size")
+            if age is None and known.budget.HasField("age_seconds"):
+                warn("the new retention policy removes the limit on the history's age")
         if prefixes:
             if not known.whole_revision:
                 raise Unimplemented("the member runs an earlier version that does not support retention by prefix")

@@ -269,6 +269,8 @@ async def test_a_policy_with_other_prefixes_warns_of_those_that_it_drops(client:
     with pytest.warns(UserWarning, match="prefixes: audit/=24h$"):
         await client.set_history_retention(prefixes={b"locks/": 2 * day, b"hits/": day})
     await client.set_history_retention(age=day, prefixes={})
+    with pytest.warns(UserWarning, match="removes the limit on the history's age"):
+        await client.set_history_retention(size=10**9)
 
 
 async def test_a_txn_logs_a_reused_task_unless_its_id_was_chosen(client: Client) -> None:
