@@ -106,6 +106,7 @@ def restore(
     --initial-advertise-peer-urls http://10.0.0.1:2380 --bump-revision 1000000000 --mark-compacted[/bold]
     """
     from kvstore.backup.complete.identity import note_source
+    from kvstore.member import logs
     from kvstore.server.audit.record import record_offline
     from kvstore.server.data.restore import REPEATS, TOKENS_REPEAT, RestoreError
 
@@ -124,6 +125,7 @@ def restore(
         _fail(str(error), _USAGE_ERROR)
     target = _target(at, before_index)
     os.umask(0o077)
+    logs.leave_to_program()  # a replay may log, and by default structlog prints to stdout
     try:
         kind = _kind_of(path)
         _check_target(path, kind, target, timeline)

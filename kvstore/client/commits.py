@@ -67,10 +67,9 @@ async def commit(
 
 
 async def checked(calls: Calls, request: AnyTxn | None, result: Result, timeout: float | None) -> Result:
-    """Return the result of a transaction, after a warning for each key that `keep_ttl` has created."""
+    """Return the result of a transaction, after a warning if `keep_ttl` has created a key."""
     if result is not None and isinstance(request, KeysTxnRequest):
-        for key in _kept_keys(request, result):
-            await warn_if_created(calls, key, result.header.revision, timeout)
+        await warn_if_created(calls, list(_kept_keys(request, result)), result.header.revision, timeout)
     return result
 
 
@@ -82,11 +81,14 @@ def _kept_keys(request: KeysTxnRequest, result: TxnResult) -> Iterator[bytes]:
             yield op.request_put.key
 
 
-async def warn_if_created(calls: Calls, key: bytes, revision: int, timeout: float | None) -> None:
+async def warn_if_created(calls: Calls, keys: Sequence[bytes], revision: int, timeout: float | None) -> None:
     with suppress(ClientError):  # the put has succeeded, and its user may lack the permission to read
-        found = await calls.read(lambda e: e.kv.Range, txn.get(key, revision=revision, keys_only=True), timeout)
-        if found.kvs and found.kvs[0].version == 1:
-            warn("keep_ttl found the key missing or expired, and has created it without a TTL")
+        size = calls.limits.txn_ops or len(keys) or 1  # nested transactions together can exceed --max-txn-ops
+        for at in range(0, len(keys), size):
+            reads = [txn.get(key, revision=revision, keys_only=True) for key in keys[at : at + size]]
+            found = await calls.read(lambda e: e.kv.Txn, txn.txn(then=reads), timeout)
+            if any(kv.version == 1 for one in found.responses for kv in one.response_range.kvs):
+                warn("keep_ttl found the key missing or expired, and has created it without a TTL")
 
 
 async def require_features(calls: Calls, tasks: Iterable[Task], request: AnyTxn | None, timeout: float | None) -> None:

@@ -113,7 +113,7 @@ class KeyCalls:
             call = self._calls.mutate(lambda e: e.keys.Put, expiring, timeout, idempotency_key)
             result = PutResult.of(await of_keys_service(call))
             if keep_ttl:
-                await warn_if_created(self._calls, expiring.key, result.header.revision, timeout)
+                await warn_if_created(self._calls, [expiring.key], result.header.revision, timeout)
             return result
         request = ops.put(key, value, **options)
         return PutResult.of(await self._calls.mutate(lambda e: e.kv.Put, request, timeout, idempotency_key))

@@ -118,7 +118,8 @@ def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
             deadline = group.deadline_of(key, prev)
         elif request.keep_ttl and prev is None and group.entry_time >= group.store.warn_of_keep_ttl_at:
             group.store.warn_of_keep_ttl_at = group.entry_time + _WARNING_INTERVAL
-            log.warning("keep_ttl has created a missing or expired key without a TTL", key=repr(key[:200]))
+            revision = group.current_revision + 1  # not the key, since no erasure reaches a log
+            log.warning("keep_ttl has created a missing or expired key without a TTL", revision=revision)
     group.put(key, value, lease, prev)
     if deadline != NEVER:
         group.set_ttl(key, deadline, kept=isinstance(request, KeysPutRequest) and not request.ttl_ms)

@@ -107,6 +107,11 @@ class Identity:
             if (folder / found).stat().st_mtime < time.time() - _TOUCH_SECONDS:
                 os.utime(folder / found)
 
+    def refresh(self) -> None:
+        """Like `check`, but only update `problem`."""
+        with suppress(BucketError, OSError):
+            self.check()
+
     def _remember(self, name: str) -> None:
         with disk.replacing(self._note) as file:
             file.write(name.encode())

@@ -93,8 +93,10 @@ class LogShipper:
         may_be_used = bool(is_upgraded or (config.backup_url and not timeline and replica.cluster.lineage()))
         # The backup job shares these, so that it does not write to a folder that has vanished either.
         self.destination = self._checked(location, config.data_dir, may_be_used) if location else None
-        has_both = config.backup_url and config.backup_dir
-        self.local = self._checked(has_both, config.data_dir, False) if has_both else self.destination
+        self.local, self._local_identity = self.destination, None
+        if config.backup_url and config.backup_dir:  # the folder only holds copies, so it may be a temporary one
+            self._local_identity = Identity(config.backup_dir, config.data_dir)
+            self.local = Bucket(config.backup_dir, self._local_identity.refresh)
         self._root = self.destination if config.backup_log_retention else None
         self._is_new = not replica.store.applied_index
         self._replica = replica
@@ -122,8 +124,12 @@ class LogShipper:
 
     @property
     def folder_problem(self) -> str:
-        """Why a backup folder is not to be trusted, and what to do, or "" if all is well."""
+        """Why the destination's folder is not to be trusted, and what to do, or "" if all is well."""
         return next((one.problem for one in self._identities if one.problem), "")
+
+    @property
+    def job_warning(self) -> str:
+        return self.folder_problem or (self._local_identity.problem if self._local_identity else "")
 
     @property
     def corrupt_files(self) -> int:
@@ -140,7 +146,7 @@ class LogShipper:
         replica, coverage = self._replica, self._coverage
         if self._root is None:
             return 0.0
-        if coverage is None or coverage.listed_at is None or any(one.is_unconfirmed for one in self._identities[:1]):
+        if coverage is None or coverage.listed_at is None or any(one.is_unconfirmed for one in self._identities):
             return replica.now() - self._started
         since = self._unrestorable_since(coverage)
         lag = 0.0 if since is None else max((replica.log_time() - since) / 1e9, 0.001)
@@ -229,7 +235,7 @@ class LogShipper:
         await self._published.wait()
         if root.folder and self._root and self._is_new and is_shared and self._replica.cluster.timeline():
             await self._retry(partial(in_daemon_thread, self._identities[0].expect), RETRY_SECONDS_MAX)
-        for identity in self._identities:
+        for identity in filter(None, [*self._identities, self._local_identity]):
             self._supervisor.start(_watch(identity))
         if self._root is None:
             return
@@ -417,8 +423,7 @@ async def _watch(identity: Identity) -> None:
     """Check a folder regularly, so that it is known before the first backup job, and its problem is up to date."""
     logged = ""
     while True:
-        with suppress(BackupError, OSError):  # shipping and the backup job report these
-            await in_daemon_thread(identity.check)
+        await in_daemon_thread(identity.refresh)
         if identity.problem not in ("", logged):
             log.warning("a backup folder needs attention", reason=identity.problem)
         logged = identity.problem

@@ -57,7 +57,7 @@ class BackupJob:
         local, destination = self._server.shipper.local, self._server.shipper.destination
         assert local is not None
         assert destination is not None
-        await in_daemon_thread(local.list)  # fails if the folder has vanished
+        await in_daemon_thread(local.list)  # fails if the folder has vanished and there is no URL
         await self._refuse_if_encrypted(local)
         header, path = await self._write(config.backup_dir, try_restore)
         name = header.file_name
@@ -74,7 +74,7 @@ class BackupJob:
         await in_daemon_thread(partial(_move, path, path.with_name(name)))
         for bucket in buckets:
             made |= await _prune(bucket, header, keep, has_failed=False)
-        return made | ({"warning": problem} if (problem := self._server.shipper.folder_problem) else {})
+        return made | ({"warning": problem} if (problem := self._server.shipper.job_warning) else {})
 
     async def _refuse_if_encrypted(self, bucket: Bucket) -> None:
         """Raise BackupError if the existing backups are encrypted and this member has no encryption key."""

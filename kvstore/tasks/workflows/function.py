@@ -202,6 +202,9 @@ async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> No
     """Write the last entry of a function that has raised, and decide what the worker reports."""
     journal, errors = run.journal, leaves(error)
     if all(isinstance(one, _ContinueAsNew) for one in errors):
+        if attempt.operations or attempt.tasks:
+            text = "continue_as_new discards what was written or submitted outside steps; do that in a step"
+            log_once(log, text, workflow=run.function.name)
         earlier = [
             one.number for one in journal.entries if one.kind == Kind.VALUE and one.number < journal.continued.number
         ]

@@ -175,7 +175,9 @@ async def test_run_is_deleted_with_its_finished_descendants_and_erased_from_the_
     assert "refused: waiter: it is suspended\nrefused: top: its child waiter stays\n" in done.err
     await app.client.tasks.cancel("waiter", force=True)
     assert (await app.client.tasks.delete_all(only_workflows=True, dry_run=True)).ids == ("waiter", "top")
-    done = await kvctl("task", "delete", "top", "--erase", "--yes")
+    with patch.object(Client, "history", autospec=True, side_effect=Client.history) as history:
+        done = await kvctl("task", "delete", "top", "--erase", "--yes")
+    assert history.call_count == 1
     assert "\n2\nNo file of any member holds the deleted tasks" in f"\n{done.out}"
     assert (done.code, await ids(app.client), traces()) == (0, [], set())
     past = await app.client.get("django/", prefix=True, revision=revision)

@@ -66,15 +66,25 @@ async def test_failed_jobs_do_not_prune_good_backups(member: LiveMember, tmp_pat
     assert archive.is_encrypted
 
 
-@pytest.mark.parametrize("share", ["local", "remote"])
-async def test_job_fails_while_its_share_is_unmounted(member: LiveMember, tmp_path: Path, share: str) -> None:
-    await back_up(member)
-    (tmp_path / share).rename(tmp_path / "unmounted")
-    with pytest.raises(codec.BackupError, match="has vanished"):
+@pytest.mark.parametrize("has_url", [False, True])
+async def test_job_fails_while_its_destination_is_unmounted(tmp_path: Path, has_url: bool) -> None:
+    share = tmp_path / "share"
+    settings = {"backup_dir": tmp_path / "local", "backup_url": share.as_uri()} if has_url else {"backup_dir": share}
+    async with Live(tmp_path, 1, backup_log_retention=0, **settings) as live:
+        await back_up(member := live.running[0])
+        share.rename(tmp_path / "unmounted")
+        with pytest.raises(codec.BackupError, match="has vanished"):
+            await back_up(member)
+        assert not share.exists()
+        (tmp_path / "unmounted").rename(share)
         await back_up(member)
-    assert not (tmp_path / share).exists()
-    (tmp_path / "unmounted").rename(tmp_path / share)
-    await back_up(member)
+
+
+async def test_job_with_a_url_only_warns_of_a_lost_local_folder(member: LiveMember, tmp_path: Path) -> None:
+    assert "warning" not in await back_up(member)
+    (tmp_path / "local").rename(tmp_path / "gone")
+    assert "has vanished" in (await back_up(member))["warning"]
+    assert (len(names(tmp_path / "remote")), member.server.shipper.folder_problem) == (2, "")
 
 
 async def test_retry_of_a_job_goes_to_another_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,6 +4,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.client import Client
 from kvstore.client.errors import NotFound
@@ -24,6 +25,20 @@ async def test_consumer_waits_for_its_group_to_exist_and_stops_when_the_group_is
         await client.tasks.delete_subscription("mail")
         with pytest.raises(NotFound, match="deleted"):
             await asyncio.wait_for(anext(messages), 10)
+
+
+async def test_consumer_warns_if_its_group_is_missing_after_a_reconnect(tmp_path: Path) -> None:
+    member = RunningMember(tmp_path)
+    async with member, Client(member.url) as client, client.consume("mail") as consumer:
+        with capture_logs() as logs:
+            first = asyncio.ensure_future(anext(aiter(consumer)))
+            await until(lambda: member.server.tasks.ledger.workers, "the consumer")
+            assert not [one for one in logs if "does not exist" in one["event"]]
+            await client.lease_revoke(consumer._inbox._session.lease)
+            await until(lambda: any("does not exist" in one["event"] for one in logs), "the warning")
+        await client.set_subscription("mail", topic="orders")
+        await client.publish("orders", "a cat")
+        await consumer.done(await first)
 
 
 def test_pruned_backlogs_are_removed_in_bounded_steps_one_busy_key_at_a_time() -> None:

@@ -89,8 +89,17 @@ async def test_keep_ttl_in_a_transaction_warns_if_it_creates_the_key(member: Run
         assert [(await client.txn(*renew)).succeeded for _ in range(2)] == [False, True]
         member.server.clock += 100
         with pytest.warns(UserWarning, match="without a TTL"):
-            await client.txn(then=[txn.txn(then=[txn.put("a", keep_ttl=True)])])
-    assert [one["key"] for one in logs if "keep_ttl" in one["event"]] == ["b'a'"]
+            result = await client.txn(then=[txn.txn(then=[txn.put("a", keep_ttl=True)])])
+    logged = [(one.get("key"), one["revision"]) for one in logs if "keep_ttl" in one["event"]]
+    assert logged == [(None, result.header.revision)]
+    puts = [txn.put(f"many/{number}", keep_ttl=True) for number in range(130)]
+    await client.txn(then=[txn.txn(then=[txn.put(one.key) for one in part]) for part in (puts[:65], puts[65:-1])])
+    with (
+        mock.patch.object(type(client._calls), "read", autospec=True, side_effect=type(client._calls).read) as read,
+        pytest.warns(UserWarning, match="without a TTL"),
+    ):
+        await client.txn(then=[txn.txn(then=puts[:65]), txn.txn(then=puts[65:])])
+    assert read.call_count == 2
     with pytest.warns(UserWarning, match="without a TTL"):
         await client.txn(then=[txn.submit(Task(id="1")), txn.put("b", keep_ttl=True)])
     with pytest.warns(UserWarning, match="without a TTL"):

@@ -171,11 +171,15 @@ async def _erase(client: "Client", ids: Collection[str]) -> int:
     # An erasure rewrites all files, whatever its keys. Only Django's tasks have past values in the history.
     past = await client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)
     number, has_django = 0, past.values or past.more
-    for prefix in map(django_prefix, ids if has_django else ()):
-        changed = {change.event.kv.key async for change in client.history(prefix, prefix=True)}
-        if keys := [key for key in changed if is_django_attempt(key, prefix)]:
-            number = (await client.erase_history(min(keys), max(keys) + b"\0")).erasure.number
     if has_django:
+        attempts = {django_prefix(id_): set[bytes]() for id_ in ids}
+        async for change in client.history(DJANGO_KEYS, prefix=True):
+            key = change.event.kv.key
+            prefix = key[: key.rfind(b"/") + 1].decode(errors="replace")
+            if prefix in attempts and is_django_attempt(key, prefix):
+                attempts[prefix].add(key)
+        for keys in filter(None, attempts.values()):
+            number = (await client.erase_history(min(keys), max(keys) + b"\0")).erasure.number
         say(f"Past errors of other Django tasks are kept; `kvctl history erase {DJANGO_KEYS} --prefix` erases them.")
     return number or (await client.erase_history(QUEUE_KEYS)).erasure.number
 

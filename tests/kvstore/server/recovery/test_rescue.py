@@ -2,6 +2,8 @@
 
 import asyncio
 import re
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -87,6 +89,16 @@ def test_restore_replays_the_log_and_leaves_the_source_unchanged(source: Path, t
     assert re.search(r"kept the store up to entry \d+ and 2\d entries from the log", done.said)
     assert "missing" not in done.said
     assert files_of(source) == before
+
+
+def test_what_a_replay_logs_goes_to_stderr(tmp_path: Path) -> None:
+    with running(tmp_path / "live") as client:
+        with pytest.warns(UserWarning, match="without a TTL"):
+            client.put("secret", keep_ttl=True)
+        source = as_after_a_crash(tmp_path / "live", tmp_path / "crashed")
+    command = [sys.executable, "-m", "kvstore", "restore", f"--from={source}", f"--data-dir={tmp_path}/new"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert ("keep_ttl" in done.stdout, "keep_ttl" in done.stderr, "secret" in done.stderr) == (False, True, False)
 
 
 def test_entries_that_are_not_marked_as_committed_are_restored(source: Path, tmp_path: Path) -> None:

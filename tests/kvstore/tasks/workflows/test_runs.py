@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore.client import txn
 from kvstore.client.errors import NotFound, PreconditionFailed
@@ -265,6 +266,21 @@ async def test_continue_as_new_keeps_signals_in_order_and_drops_the_rest(app):
         assert await app.handle("c").result(SECONDS) == [0, 1, 2, 3, 4]
     assert await counted(app, "rounds") == 5
     assert await kinds(app.handle("c")) == ["signal", "continued", "step"]
+
+
+async def test_continue_as_new_warns_of_the_writes_that_it_discards(app):
+    @app.workflow
+    async def rounds(number: int, writes: bool):
+        if writes:
+            current().put(f"round/{number}", "1")
+        if number:
+            wf.continue_as_new(number - 1, writes)
+
+    async with working(app):
+        for writes in (False, True):
+            with capture_logs() as logs:
+                await (await app.submit(rounds, 1, writes)).result(SECONDS)
+            assert any("continue_as_new discards" in one["event"] for one in logs) == writes
 
 
 async def test_new_code_resumes_and_compensates_old_runs(app):
