@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ 57551daa665047f1
+# Written by `make manifests` from chart/ 17ed7816d5aae4d2
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

@@ -247,14 +247,14 @@ def test_backup_taken_without_a_quorum_expires_no_other_backup() -> None:
     assert remaining(backups, 1) == backups
 
 
-def rendered(tmp_path: Path, template: str, existing: object, *values: str) -> dict[str, Any]:
+def rendered(tmp_path: Path, template: str, existing: object, *values: str, release: str = "kvstore") -> dict[str, Any]:
     """Return the template's objects by kind, with `existing` as the result of `lookup`."""
     if shutil.which("helm") is None:
         pytest.skip("helm is not installed")
     chart = shutil.copytree(CHART, tmp_path / "chart", dirs_exist_ok=True)
     file = chart / "templates" / template
     file.write_text(re.sub(r'lookup ".* }}', f"fromJson `{json.dumps(existing)}` }}}}", file.read_text()))
-    helm = ["helm", "template", "kvstore", str(chart), f"--show-only=templates/{template}", *values]
+    helm = ["helm", "template", release, str(chart), f"--show-only=templates/{template}", *values]
     return {one["kind"]: one for one in yaml.safe_load_all(subprocess.check_output(helm))}
 
 
@@ -279,6 +279,14 @@ def test_a_restore_starts_at_a_revision_that_grows_with_the_time(tmp_path: Path,
     said = subprocess.check_output([*restore["command"], *restore["args"]], cwd=tmp_path, env=environment, text=True)
     assert "--data-dir other " in said
     assert f"--bump-revision {bump} --mark-compacted" in said
+
+
+@pytest.mark.slow
+def test_the_backup_alert_selects_the_cronjob_of_its_release(tmp_path: Path) -> None:
+    job = rendered(tmp_path, "backup.yaml", {}, release="prod")["CronJob"]["metadata"]["name"]
+    rules = rendered(tmp_path, "monitoring.yaml", {}, "--set=monitoring=true", release="prod")["PrometheusRule"]
+    [selector] = re.findall(r'cronjob=~"(.*?)"', str(rules))
+    assert re.fullmatch(selector, job)
 
 
 def hook_command(job: dict[str, Any]) -> list[str]:

@@ -141,6 +141,10 @@ def restore(
     except (BackupError, RestoreError) as error:
         _fail(str(error), _FAILED)
     _report(config, made, notes)
+    if kind == "snapshot":
+        typer.echo("kvstore: a snapshot's changes have no time, so their age counts from the next change", err=True)
+    if made.loaded.lacks_policy:
+        typer.echo("kvstore: the snapshot has no retention policy; set one with `kvctl history retention`", err=True)
     if kind == "snapshot" and skip_hash_check:
         typer.echo("kvstore: warning: a copy of member/snap/db lacks the writes that only etcd's log has", err=True)
     if made.repeats_tokens:

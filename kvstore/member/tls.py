@@ -109,7 +109,7 @@ def reload_certificates(config: ServerConfig) -> None:
     if problem := tls_problem(config, config.rpc) or error:
         log.warning("new certificates cannot be read; keeping the previous ones", reason=problem, signal="SIGHUP")
     else:
-        log.info("reloaded certificates", signal="SIGHUP")
+        log.info("reloaded certificates", signal="SIGHUP", note="other settings need a restart")
 
 
 def make_certificates(config: ServerConfig) -> None:

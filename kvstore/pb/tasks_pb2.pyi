@@ -2161,7 +2161,7 @@ class TaskSetScheduleResponse(_message.Message):
     DECLARED_BY_FIELD_NUMBER: _builtins.int
     moved_from: _builtins.str
     """From feature level 7 on, these fields report what the request may have changed unintentionally.
-    The queue of the replaced schedule, if that may have been another team's.
+    The queue of the replaced schedule, if it was another one.
     """
     resumed: _builtins.bool
     """The replaced schedule was paused, and this one is not."""

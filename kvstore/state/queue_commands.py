@@ -21,7 +21,7 @@ different versions must compute the same hashes.
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, final
 
-from kvstore.auth.table import AuthTable, Identity
+from kvstore.auth.table import Identity
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
@@ -215,7 +215,7 @@ class Tasks:
         elif kind == "retry":
             body = submission.retry(tasks, command.retry, now, who.user)
         elif kind == "set_schedule":
-            body = _set_schedule(tasks, command.set_schedule, group.auth.table, who.user)
+            body = _set_schedule(tasks, command.set_schedule)
         elif kind in _STEPS:
             body = _STEPS[kind](tasks, getattr(command, kind), now)
         else:
@@ -251,7 +251,7 @@ def _set_queue(tasks: Lifecycle, wanted: TaskSetQueueRequest, now: int) -> None:
         row.rate, row.next = wanted.rate, now
 
 
-def _set_schedule(tasks: Lifecycle, wanted: TaskSetScheduleRequest, table: AuthTable, user: str) -> bytes:
+def _set_schedule(tasks: Lifecycle, wanted: TaskSetScheduleRequest) -> bytes:
     if wanted.if_timer and tasks.has_transactions:
         tasks.schedules.check_unchanged(wanted.schedule.name, wanted.if_timer)
     if wanted.owner and tasks.has_transactions:
@@ -261,8 +261,7 @@ def _set_schedule(tasks: Lifecycle, wanted: TaskSetScheduleRequest, table: AuthT
     response = TaskSetScheduleResponse()
     if tasks.has_index and not (wanted.owner or wanted.if_timer) and (old := tasks.schedules.get(wanted.schedule.name)):
         response.resumed, response.declared_by = old.paused and not wanted.schedule.paused, old.owner
-        is_own = not table.enabled or (old.creator == user and not table.is_root(user))
-        if old.task.queue != wanted.schedule.task.queue and not is_own:
+        if old.task.queue != wanted.schedule.task.queue:
             response.moved_from = old.task.queue
     tasks.note_if_empty()
     tasks.schedules.set(wanted.schedule)

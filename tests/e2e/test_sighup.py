@@ -46,7 +46,8 @@ def test_sighup_reloads_certificates(front: str, make_cluster: Callable[..., Clu
         assert serial() == before
 
         own.renew_server()
-        assert hang_up(member)["msg"] == "reloaded certificates"
+        line = hang_up(member)
+        assert (line["msg"], line["note"]) == ("reloaded certificates", "other settings need a restart")
         wait_for(lambda: serial() != before, "the renewed certificate")
         cluster.kv().Put(rpc_pb2.PutRequest(key=b"k"), timeout=10)
         assert "a relay has exited" not in member.log()

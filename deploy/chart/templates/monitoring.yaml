@@ -17,7 +17,7 @@ kind: PrometheusRule
 metadata:
   name: {{ .Release.Name }}
   labels: {{- include "kvstore.labels" . | nindent 4 }}
-spec: {{- .Files.Get "monitoring/alerts.yaml" | nindent 2 }}
+spec: {{- .Files.Get "monitoring/alerts.yaml" | replace "kvstore.*-backup" (printf "%s-backup" .Release.Name) | nindent 2 }}
 ---
 apiVersion: v1
 kind: ConfigMap

@@ -17,6 +17,7 @@ from typing import Final
 from kvstore.backup.complete import disk
 from kvstore.backup.complete.archive import UNCOPIED, Header, describe, job_files
 from kvstore.backup.complete.bucket import Bucket
+from kvstore.backup.complete.codec import BackupError
 from kvstore.backup.complete.timeline import Base, Part, Timeline, started_at
 
 # Minimum number of base backups to keep, in case one is corrupt. An erasure or a full disk may leave fewer.
@@ -39,23 +40,34 @@ def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool =
 
     A job that fails to copy its backup to the destination leaves a file with the prefix UNCOPIED. These files are
     counted separately. If `has_failed` is true, no other files are deleted. Files dated after `newest` are kept but not
-    counted, since their dates may come from a wrong clock.
+    counted, since their dates may come from a wrong clock. A final error reports the files that escape `keep`.
     """
     # `kept[True]` counts the kept files of failed jobs, and `kept[False]` those of successful jobs.
     later, kept = newest, Counter([has_failed])
-    for name, _ in reversed(job_files(bucket)):
+    files, skipped = job_files(bucket), list[str]()
+    if not newest.timeline and len(files) > keep:
+        raise BackupError("below feature level 2, a cluster cannot tell which are its own; see `kvctl feature-level`")
+    for name, _ in reversed(files):
         is_uncopied = name.startswith(UNCOPIED)
-        if name.removeprefix(UNCOPIED) >= newest.file_name or (has_failed and not is_uncopied):
+        if name.removeprefix(UNCOPIED) == newest.file_name or (has_failed and not is_uncopied):
             continue
-        header = describe(bucket, name).header
+        header, is_surplus = describe(bucket, name).header, max(kept[is_uncopied], kept[False]) >= keep
+        if header is None and is_surplus:
+            skipped.append(f"{bucket.url(name)} is archived or cannot be read")
         if header is None or not _is_same_cluster(header, newest):
             continue
+        if name.removeprefix(UNCOPIED) > newest.file_name:
+            if header.time_ns > newest.time_ns:
+                skipped.append(f"{bucket.url(name)} is dated in the future")
+            continue
         is_repeated = bool(header.job) and header.job == later.job and header.attempt < later.attempt
-        if is_repeated or max(kept[is_uncopied], kept[False]) >= keep:
+        if is_repeated or is_surplus:
             bucket.delete(name)
         else:
             kept[is_uncopied] += 1
             later = later if is_uncopied and not has_failed else header
+    if skipped:
+        raise BackupError(f"`keep` has skipped {len(skipped)} of the files; {skipped[-1]}")
 
 
 def _is_same_cluster(header: Header, own: Header) -> bool:

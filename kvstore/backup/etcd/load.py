@@ -54,6 +54,7 @@ class Loaded:
     keys: int
     leases: int
     has_more_keys: bool = False  # whether counting stopped early, so that `keys` is a lower bound
+    lacks_policy: bool = False  # whether the source is a snapshot without a retention policy
 
 
 def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgress) -> Loaded:
@@ -120,7 +121,7 @@ class _Loading:
         if self._format >= rows.FORMAT_TRANSACTIONS:
             self._batch.put(rows.TTLS_UNRECORDED, rows.pack_u64(revision))
         self._store.commit(self._batch, StateRow(INDEX, TERM, revision, compact))
-        return Loaded(revision, compact, keys, len(self._leases))
+        return Loaded(revision, compact, keys, len(self._leases), lacks_policy=schema.HISTORY not in meta)
 
     def _rows(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
         for page in self._reader.rows(bucket):

@@ -205,6 +205,8 @@ class Description:
                 self.ranges.append(("read", *bounds))
         if type_name == "PutManyRequest":
             self.ranges += [(kind, *range_bounds(one, b"")) for one in message.keys[:MESSAGES_MAX]]
+        elif type_name == "LeaseRevokeRequest":  # it deletes keys that it does not name, and these may be anywhere
+            self.ranges.append((kind, b"", None))
         elif type_name == "SignalRequest":
             self.ranges.append((kind, b"", b""))
         elif "Subscription" in type_name and isinstance(key, str):

@@ -215,6 +215,14 @@ def test_kvctl_says_whose_schedule_it_replaces(alone: Cluster, users: Clients) -
     users["b"].tasks.delete_schedule("monthly")
 
 
+def test_kvctl_warns_if_it_shows_one_of_several_tasks_with_an_id(alone: Cluster, users: Clients) -> None:
+    for team in "ab":
+        users[team].tasks.submit([Task(id="shown", queue=f"{team}.q")])
+    warning = kvctl(alone, ROOT, "task", "show", "shown").error
+    assert "showing the task of the queue a.q" in warning
+    assert qualified("b.q", "shown") in warning
+
+
 def test_an_id_can_be_derived_from_a_qualified_id() -> None:
     derived = qualified("b.q", "order-7") + "-mail"
     assert make_task("f", [], {}, {"id": derived}).id == derived.removeprefix("kvstore/id/")

@@ -257,6 +257,15 @@ async def test_read_policy_covers_writes_that_return_values(tmp_path: Path) -> N
     assert found[5]["request"]["subscriptions"][0]["pattern"] == "secret"
 
 
+async def test_write_policy_covers_the_revocation_of_a_lease(tmp_path: Path) -> None:
+    settings = AuditSettings(tmp_path / "audit", (AuditRule(("write",), prefixes=(b"s/",)),))
+    async with audited(tmp_path, settings) as proofs, Client(proofs._server.url) as client:
+        lease = await client.lease_grant(60)
+        await client.put("s/1", "", lease=lease.id)
+        await client.lease_revoke(lease.id)
+    assert [one["action"].partition("/")[2] for one in events(tmp_path / "audit")] == ["Put", "LeaseRevoke"]
+
+
 async def test_event_of_a_task_names_its_queue(tmp_path: Path) -> None:
     rules = (AuditRule(("write",), prefixes=(b"kvstore/tasks/mail",)),)
     async with audited(tmp_path, AuditSettings(tmp_path / "audit", rules)) as proofs:

@@ -173,5 +173,8 @@ def test_pruning_deletes_only_older_readable_backups_of_this_cluster(tmp_path: P
     kept.append(replace(kept[2], time_ns=19 * DAY))
     folder.put(UNCOPIED + kept[-1].file_name, codec.encode(KIND, kept[-1].to_json(), []))
     folder.put("kvstore-1970-01-02T00-00-00Z-1.db", b"unreadable")
-    prune_files(folder, own, 1)
+    with pytest.raises(BackupError, match="below feature level 2"):
+        prune_files(folder, replace(own, timeline=""), 1)
+    with pytest.raises(BackupError, match=r"skipped 2 of the files; .*00Z-1.db is archived or cannot be read"):
+        prune_files(folder, own, 1)
     assert [one.header for one in list_backups(folder)] == [None, *sorted(kept, key=lambda one: one.time_ns)]

@@ -110,6 +110,16 @@ async def test_watches_are_limited_across_streams(member: RunningMember) -> None
             assert member.server.hub.watcher_count == 2
 
 
+async def test_a_first_quota_warns_of_the_default_limit_that_it_lifts(member: RunningMember) -> None:
+    async with client_of(member, "root") as root:
+        await root.set_user_quota("*", max_watches=1000)
+        with pytest.warns(UserWarning, match="limit of 1000 watches no longer applies to ann"):
+            await root.set_user_quota("ann", max_requests_per_second=2000)
+        await root.set_user_quota("ann", max_requests_per_second=3000)
+        await root.set_user_quota("bob", max_requests_per_second=2000, max_watches=0)
+        await root.set_user_quota("root", max_requests_per_second=2000)  # the default has never applied to root
+
+
 async def test_every_kind_of_stream_counts_as_a_watch(member: RunningMember) -> None:
     async with (
         client_of(member, "root") as root,

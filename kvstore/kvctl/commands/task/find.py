@@ -99,7 +99,11 @@ async def task_show(session: Session, id_: arguments.TaskId) -> None:
 
     kvctl task show 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
-    task = await session.client.tasks.get(id_)
+    try:
+        task = await session.client.tasks.get(id_, exact=False)
+    except PreconditionFailed as error:  # a script may have the id from `submit`, so an exact match still wins
+        task = await session.client.tasks.get(id_)
+        say(f"warning: showing the task of the queue {escaped(task.queue)}; {escaped(str(error))}")
     journal = await session.client.tasks.journal(id_) if task.is_workflow else []
     if session.is_json:
         entries = {"journal": list(map(output.record_json, journal))} if task.is_workflow else {}

@@ -331,7 +331,10 @@ def test_bump_revision_also_skips_the_fencing_tokens_of_tasks(tmp_path: Path) ->
             assert Ledger(TaskRows(store)).next_number() > 1000
         assert "fencing tokens" not in done.said
     assert "set it again with `kvctl member voters 1`" in done.said
-    assert "only etcd's log has" in restore(tmp_path, tmp_path / "snapshot", "--skip-hash-check").said
+    said = restore(tmp_path, tmp_path / "snapshot", "--skip-hash-check").said
+    for note in ("only etcd's log has", "changes have no time", "has no retention policy"):
+        assert note in said
+        assert note not in done.said
 
 
 def test_bump_revision_warns_if_the_feature_level_keeps_the_tokens(

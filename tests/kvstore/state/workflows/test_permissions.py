@@ -180,7 +180,7 @@ async def set_nightly(runs, user, queue, **fields):
 
 async def test_root_takes_no_schedule_away_from_its_team(runs):
     await set_nightly(runs, "owner", "writable")
-    assert await set_nightly(runs, "owner", "q") == ("", ["q"])
+    assert await set_nightly(runs, "owner", "q") == ("writable", ["q"])
     await set_nightly(runs, "root", "q", paused=True)
     assert await set_nightly(runs, "root", "other") == ("", ["other", "q"])
     assert await set_nightly(runs, "root", "third") == ("other", ["q", "third"])
