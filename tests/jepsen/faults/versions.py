@@ -15,7 +15,7 @@ OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older
 USUAL = "HEAD~40"
 # The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
 # cluster is raised as soon as tasks are used.
-OLDEST = "29773a00cd4f92ae0f82326f673c91a148b874b3"
+OLDEST = "4c5cead57d27c3c75386db47b2bf77871414c248"
 
 
 def older_commit() -> str:
