@@ -54,7 +54,9 @@ class QuotaTable:
         self.users: dict[str, UserQuota] = {}
         self.lengths: list[int] = []  # the distinct lengths of the prefixes, ascending
         self.refusals: dict[bytes, int] = {}  # writes rejected per prefix since startup, for /metrics
-        self.refused_topics: dict[bytes, bytes] = {}  # by a full quota's prefix, the last topic that it has refused
+        self.refused_topics: dict[
+            bytes, set[bytes]
+        ] = {}  # by a quota's prefix, the topics it has just refused new keys
         self.on_change: list[Callable[[], None]] = []  # called when quotas were set or removed; must not raise
         # Returns the subscriptions by queue, as apply sees them. `Tasks` sets this callback.
         self.subscriptions: Callable[[], dict[str, Subscription]] = dict

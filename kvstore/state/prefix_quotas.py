@@ -91,9 +91,17 @@ async def check_txn(
     for prefix, growth in growths.items():
         if growth.exceeded():
             await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)
-            if growth.exceeded() and (key := next((one for one in messages if one.startswith(prefix)), b"")):
-                group.store.quotas.refused_topics[prefix] = topic_prefix(key)  # for server/topics/full_quotas.py
+            if growth.exceeded() and prefix.startswith(TOPIC_KEYS):
+                _note_refusal(group, prefix, puts, quotas.quota(prefix).max_bytes)
             _check(quotas, prefix, growth.exceeded())
+
+
+def _note_refusal(group: WriteGroup, prefix: bytes, puts: dict[bytes, int], max_bytes: int) -> None:
+    """Tell server/topics/full_quotas.py which topics were refused new keys that an emptier quota would take."""
+    topics = group.store.quotas.refused_topics.setdefault(prefix, set())
+    for key, size in [one for one in puts.items() if one[0].startswith(prefix)][:_CHUNK]:
+        if len(topics) < _CHUNK and not 0 < max_bytes < len(key) + size and group.get_latest(key) is None:
+            topics.add(topic_prefix(key))
 
 
 def _net_writes(

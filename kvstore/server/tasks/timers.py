@@ -27,7 +27,8 @@ from kvstore.state.tasks.timers import deletes_dead_letter
 
 POLL_SECONDS: Final = 0.1  # the polling interval, and so the longest delay of a task that is due
 REFUSED_SECONDS: Final = 1.0
-WARNING_SECONDS: Final = 60.0  # the least time between two warnings of dead letters, or of one schedule
+WARNING_SECONDS: Final = 60.0  # the least time between two warnings of one kind
+NAMES_MAX: Final = 20  # in one warning
 TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 CALENDAR_SECONDS: Final = 0.02  # time budget for schedules in one poll; the rest wait for the next poll
 POSTPONED_MS: Final = 3_600_000
@@ -49,7 +50,8 @@ class TaskClock:
         self._timeouts_from = 0.0
         self._warns_from = -math.inf
         self._skipped: dict[str, int] = {}  # the counts of the schedules in the last proposal, from before it
-        self._warned: dict[str, float] = {}  # when a schedule's skipped run was last logged
+        self._skipping: set[str] = set()  # the schedules that have skipped a run since the last warning
+        self._warns_of_skips_from = -math.inf
         self._has_more = False  # whether timers are due that did not fit into the last proposal
 
     async def run(self) -> None:
@@ -139,15 +141,15 @@ class TaskClock:
                 asyncio.get_running_loop().call_soon(self._poll)
 
     def _warn_of_skipped_runs(self) -> None:
-        rows, now = TaskRows(self._replica.store), self._replica.now()
         before, self._skipped = self._skipped, {}
         for name, count in before.items():
-            schedule = read_schedule(rows, name)
-            if schedule and schedule.skipped > count and now >= self._warned.get(name, -math.inf) + WARNING_SECONDS:
-                self._warned[name] = now
-                text = "a schedule has skipped a run, because its last task is unfinished or a quota is full"
-                log.warning(text, schedule=name, last_task=schedule.last_id, skipped=schedule.skipped)
-        self._warned = {name: at for name, at in self._warned.items() if now < at + WARNING_SECONDS}
+            if (schedule := read_schedule(TaskRows(self._replica.store), name)) and schedule.skipped > count:
+                self._skipping.add(name)
+        if self._skipping and self._replica.now() >= self._warns_of_skips_from:
+            names, self._skipping = sorted(self._skipping), set()
+            self._warns_of_skips_from = self._replica.now() + WARNING_SECONDS
+            text = "schedules have skipped runs, because their last tasks are unfinished or a quota is full"
+            log.warning(text, count=len(names), schedules=names[:NAMES_MAX])
 
     def _resume(self) -> None:
         self._proposing = False

@@ -1,7 +1,7 @@
 """Frees a quota that topic keys have filled. Otherwise a topic whose keys do not repeat would stay full for ever.
 
 A program may also use a topic's keys as its current state, so the leader deletes as little as it can: only after the
-quota has refused a message of its largest topic, and only the oldest keys that the topic's subscriptions have finished.
+quota has refused a new key of its largest topic, and only the oldest keys that the topic's subscriptions have finished.
 """
 
 import asyncio
@@ -9,7 +9,6 @@ from typing import Final
 
 import structlog
 
-from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.errors import KvError
 from kvstore.server.replica import Replica
 from kvstore.server.topics.message_keys import TopicKeys
@@ -40,15 +39,17 @@ async def free_full_quotas(replica: Replica, subscriptions: SubscriptionRetentio
     """Raises KvError."""
     quotas = replica.store.quotas
     for prefix in list(quotas.refused_topics):
-        topic, quota = quotas.refused_topics.pop(prefix, b""), quotas.prefixes.get(prefix)
-        if quota is None or not topic or not prefix.startswith(TOPIC_KEYS):
-            continue
-        lacks_keys = 0 < FULL_SHARE * quota.max_keys < quota.used_keys
-        is_full = lacks_keys or 0 < FULL_SHARE * quota.max_bytes < quota.used_bytes
-        if is_full and (first := await subscriptions.first_pending(topic)):
-            sizes = await TopicKeys(replica, prefix=prefix).by_topic(count=lacks_keys)
-            if sizes[topic] == max(sizes.values(), default=-1):
-                keys = TopicKeys(replica, prefix=max(topic, prefix), revision=first - 1)
-                if count := await keys.delete_oldest(int(FREED_SHARE * await keys.measure())):
-                    name = topic.decode(errors="replace")
-                    log.warning("deleted the oldest keys of a topic because its quota is full", topic=name, keys=count)
+        if (quota := quotas.prefixes.get(prefix)) is not None:
+            lacks_keys = 0 < FULL_SHARE * quota.max_keys < quota.used_keys
+            if lacks_keys or 0 < FULL_SHARE * quota.max_bytes < quota.used_bytes:
+                for topic, _ in (await TopicKeys(replica, prefix=prefix).by_topic(count=lacks_keys)).most_common(1):
+                    if topic in quotas.refused_topics.get(prefix, ()):
+                        await _free(replica, max(topic, prefix), await subscriptions.first_pending(topic))
+        quotas.refused_topics.pop(prefix, None)  # only now, since refusals during the round are outdated
+
+
+async def _free(replica: Replica, prefix: bytes, first_pending: int) -> None:
+    keys = TopicKeys(replica, prefix=prefix, revision=first_pending - 1)
+    if first_pending and (count := await keys.delete_oldest(int(FREED_SHARE * await keys.measure()))):
+        name = prefix.decode(errors="replace")
+        log.warning("deleted the oldest keys of a topic because its quota is full", prefix=name, keys=count)

@@ -80,7 +80,7 @@ async def test_skipped_runs_are_logged_at_a_limited_rate(rig: Rig) -> None:
             rig.server.clock += seconds
             await rig.poll()
     assert [one.skipped for one in await rig.tasks.schedules()] == [2, 0]
-    assert [(line["schedule"], line["skipped"]) for line in logged if "skipped" in line] == [("job", 1)]
+    assert [line["schedules"] for line in logged if "skipped runs" in line["event"]] == [["job"]]
 
 
 async def test_deletions_of_dead_letters_are_logged_at_a_limited_rate(rig: Rig) -> None:

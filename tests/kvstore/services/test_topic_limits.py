@@ -383,6 +383,9 @@ async def test_a_full_quota_frees_only_the_oldest_finished_keys_of_the_refused_t
     await read(client, kind, 3)
     assert await keys() == everything, "nothing was refused since"
     assert await keys(refused="state") == everything, "another topic has filled the quota"
+    with pytest.raises(errors.QuotaExceeded):
+        await client.txn(then=[txn.put(ORDERS + "8", "8"), txn.put("kvstore/topics/state/new", "")])
+    assert await keys() == everything, "the largest topic was not the one to grow"
     assert await keys(refused="orders") == everything[1:]
     await client.publish("orders", "9", key="9")
     assert sorted(await read(client, kind, 7)) == list(range(3, 10))
