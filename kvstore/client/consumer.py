@@ -9,11 +9,13 @@ A consumer is a worker on the group's task queue (inbox.py).
 """
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from types import TracebackType
 from typing import Final, Self, final
 
@@ -53,6 +55,7 @@ log = Logger(__name__)
 
 QUEUE: Final = SUBSCRIPTION_QUEUE
 PREFETCH: Final = 10
+REMEMBERED_SECONDS: Final = 60.0  # how long the cluster recognizes a repeated `done`
 RETRY_SECONDS: Final = 0.2
 REFUSED_SECONDS: Final = 1.0
 ACKS_MAX: Final = 500  # the most acknowledgements in one request
@@ -181,22 +184,28 @@ class Consumer:
 
         Returns False and commits nothing if a condition is false, or if the message was reassigned because this
         consumer was too slow or unreachable. Use `has` to tell the two cases apart. A refused operation raises as in
-        `Client.txn`, and the message stays with this consumer.
+        `Client.txn`, and the message stays with this consumer. If a response was lost and the outage has lasted over
+        a minute, the cluster no longer knows whether this call has committed; it then warns and returns False.
         """
         writes, tasks = split_tasks(operations, tasks)
         request = txn.txn(compares, writes) if writes or compares else None
         work = [one.SerializeToString() for one in (*writes, *tasks)]
         digest, is_held, failures = hash((message.token, *work)), self.has(message), 0
         complete = partial(self._tasks.complete, message.task, message.token, txn=request, tasks=tasks)
+        doubt_since = inf  # when a try that may have committed began
         while True:
+            began = time.monotonic()
             try:
                 outcome = await self._inbox.settle([message.token], until_admitted(complete))
                 break
             except StaleAttempt:
                 self._inbox.forget(message.token)
+                if work and time.monotonic() - doubt_since > REMEMBERED_SECONDS:
+                    warn("`done` returns False, but may have committed before an outage of over a minute")
                 return False
             except Unavailable as error:  # the outcome is unknown, and retrying is idempotent
                 self._inbox.check_client()
+                doubt_since = min(doubt_since, began) if error.outcome_unknown else doubt_since
                 failures = count_failure(failures, self._request.subscription.name, error)
                 await asyncio.sleep(RETRY_SECONDS)
         if outcome.completed:

@@ -246,6 +246,8 @@ class ConsumerSpans:
     def _begin(self, item: Message | Change) -> None:
         from opentelemetry import context, propagate
 
+        if not isinstance(item, Message) and item.event.type == "DELETE":
+            return
         message = item if isinstance(item, Message) else Message.of(item)
         if not message.headers.keys().isdisjoint(propagate.get_global_textmap().fields):
             outer, change = context.get_current(), message.change

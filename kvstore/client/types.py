@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
+from kvstore.client.logs import warn
 from kvstore.common import topics
 
 if TYPE_CHECKING:
@@ -351,6 +352,8 @@ class Message(_LazyChange):
     @classmethod
     def of(cls, change: Change, attempt: int = 1, task: str = "", token: int = 0) -> Message:
         kv = change.event.kv
+        if change.event.type == "DELETE" and topics.split_key(kv.key):
+            warn("this change is the deletion of a topic's key, and not a message; check `change.event.type`")
         return cls._of_key(change, kv.key, kv.value, attempt, task, token)
 
     @classmethod

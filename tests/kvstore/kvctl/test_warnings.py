@@ -93,3 +93,10 @@ async def test_task_watch_says_that_it_leaves_tasks_out(app: App, kvctl: Kvctl) 
     with mock.patch.object(watch, "WATCHED_MAX", 0):
         async with working(app):
             assert "the others are not watched" in await (await app.submit(watches)).result(30)
+
+
+async def test_a_filtered_list_of_a_subscription_says_that_it_has_only_dead_letters(app: App, kvctl: Kvctl) -> None:
+    await app.client.set_subscription("mail", topic="orders")
+    command = ("task", "list", "--queue", "kvstore/subscription/mail")
+    assert "dead letters" not in (await kvctl(*command)).err
+    assert "only the dead letters" in (await kvctl(*command, "--since", "1h ago")).err

@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.client import CaughtUp, Client, SyncClient, errors, txn
+from kvstore.client import CaughtUp, Client, Message, SyncClient, consumer, errors, txn
 from kvstore.client.history import follow_lists
 from kvstore.client.task_ids import new_id
 from kvstore.common.idempotency import warn_of_empty_key
@@ -303,3 +303,24 @@ async def test_leaving_a_lost_lock_is_logged_unless_the_program_knows(member: Ru
                 assert look != "is_lost" or lock.is_lost
     expected = [] if "lost" in look else ["lost"]
     assert [one["lock"] for one in logs if "lock was lost" in one["event"]] == expected
+
+
+async def test_a_deletion_is_no_message(client: Client) -> None:
+    await client.publish("orders", "1", key="a")
+    await client.delete("kvstore/topics/orders/a")
+    published, deleted = [one async for one in client.history("kvstore/topics/orders/a")]
+    assert Message.of(published).value == b"1"
+    with pytest.warns(UserWarning, match="not a message"):
+        Message.of(deleted)
+
+
+async def test_done_warns_if_it_may_have_committed_before_a_long_outage(client: Client) -> None:
+    lost = errors.Unavailable("the response was lost")
+    lost.outcome_unknown = True
+    await client.publish("orders", "1")
+    async with client.consume("mail", topic="orders") as messages:
+        message = await anext(aiter(messages))
+        with mock.patch.object(type(client.tasks), "complete", side_effect=[lost, errors.StaleAttempt("gone")] * 2):
+            assert not await messages.done(message, [txn.put("a")])
+            with mock.patch.object(consumer, "REMEMBERED_SECONDS", 0), pytest.warns(UserWarning, match="may have"):
+                assert not await messages.done(message, [txn.put("a")])

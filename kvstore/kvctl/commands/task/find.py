@@ -48,7 +48,8 @@ async def task_list(
 
     A terminal and -w table get the newest first, each with its call, start time and duration. Other output is for
     scripts: it has the API's names of the states, and is sorted by ID unless a filter other than --queue and --state is
-    given. A list that is newest first omits a subscription's messages, except for the dead letters.
+    given. A list that is newest first omits a subscription's messages, except for the dead letters, and warns if
+    --queue names one.
 
     Examples:
 
@@ -65,6 +66,8 @@ async def task_list(
         if order is Order.ID:
             raise usage("task list: --order id works only with --queue and with a --state other than suspended")
         order = Order.NEWEST
+    if order is Order.NEWEST and filters.get("queue", "").startswith(SUBSCRIPTION_QUEUE):
+        say("warning: this list has only the dead letters; for all messages, use only --queue and --state")
     rows: list[tuple[str, ...]] = []
     count = 0
     async for task in _find(session, order, limit + 1 if limit else 0, filters):
