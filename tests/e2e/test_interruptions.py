@@ -261,8 +261,9 @@ async def campaign(cell):
 def consuming(name, *methods, is_ordered):
     async def kind(cell):
         async def count(item):
-            await messages.done(item, [txn.put(f"{cell.name}/{(value := value_in(item)).decode()}", "")])
-            return value
+            # A consumer that is slow to reconnect loses its message, which `done` reports and which comes again.
+            is_done = await messages.done(item, [txn.put(f"{cell.name}/{(value := value_in(item)).decode()}", "")])
+            return value if is_done else None
 
         def value_in(item):
             return item.event.kv.value if is_ordered else item.value
@@ -273,7 +274,7 @@ def consuming(name, *methods, is_ordered):
         ) as messages:
             for value in (*VALUES, b"end"):
                 await cell.client.publish(cell.name, value, key="one")
-            assert await until_end(messages, count) == VALUES
+            assert [value for value in await until_end(messages, count) if value is not None] == VALUES
         assert await cell.versions() == [1] * 4
 
     kind.__name__ = name

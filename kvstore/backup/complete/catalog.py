@@ -15,10 +15,10 @@ from kvstore.backup.complete.archive import Header, describe, job_files
 from kvstore.backup.complete.bucket import Bucket, split_location
 from kvstore.backup.complete.codec import BackupError
 from kvstore.backup.complete.drivers import Forbidden, Transient
-from kvstore.backup.complete.identity import PREFIX
 from kvstore.backup.complete.lineage import Lineage, Position
 from kvstore.backup.complete.timeline import (
     FOLDER,
+    IDENTITY,
     Base,
     Heartbeat,
     Part,
@@ -198,7 +198,7 @@ def _catalog(root: Bucket) -> Catalog:
     for name, _ in job_files(root)[-_FILES_MAX:]:
         with _unless_transient():
             files += [File(root.url(name), header)] if (header := describe(root, name).header) else []
-    folder = min([path.name for path in root.folder.glob(f"{PREFIX}*[0-9]")], default="") if root.folder else ""
+    folder = min([path.name for path in root.folder.glob(f"{IDENTITY}*[0-9]")], default="") if root.folder else ""
     return Catalog(root.location, [summary for one in timelines if (summary := _summary(one, folder))], files)
 
 

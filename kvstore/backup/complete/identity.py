@@ -22,12 +22,12 @@ from kvstore.backup.complete import disk
 from kvstore.backup.complete.archive import job_files
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.drivers import BucketError
-from kvstore.backup.complete.timeline import has_log
+from kvstore.backup.complete.timeline import IDENTITY, has_log
 from kvstore.common.fsync import sync_directory
 
 log = structlog.get_logger(__name__)
 
-PREFIX: Final = ".kvstore-destination-"
+PREFIX: Final = IDENTITY
 _UNCONFIRMED: Final = f"{PREFIX}{0:020}"
 _TOUCH_SECONDS: Final = 3600.0
 _FRESH_SECONDS: Final = 600  # how long a new identity can replace one that is dated in the future

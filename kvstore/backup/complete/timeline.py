@@ -30,6 +30,7 @@ FOLDER: Final = "log"
 BASES: Final = "base"
 PARTS: Final = "parts"
 ALIVE: Final = "alive"
+IDENTITY: Final = ".kvstore-destination-"  # how the name of the file that identifies a folder begins (identity.py)
 KIND: Final = "log"
 ENTRY_HEAD: Final = Struct(">QBI")  # precedes each entry in a part: term, kind, bytes of data
 
