@@ -18,6 +18,8 @@ import threading
 from pathlib import Path
 from typing import Final, NoReturn, Self, final
 
+import structlog
+
 from kvstore.common.event_loop import loop_factory
 from kvstore.member import app, logs
 from kvstore.settings.config import ServerConfig, resolve
@@ -125,6 +127,8 @@ class Member:
             # Closing the event loop would run the failed member's code again. So leave the loop open, and silence the
             # warnings about its pending tasks.
             self._loop.set_exception_handler(lambda *_: None)
+            if self._changed.is_set():  # otherwise `start` raises the error
+                structlog.get_logger("kvstore").critical("embedded member has failed", reason=app.explain(error))
         finally:
             if temporary:
                 shutil.rmtree(temporary, ignore_errors=True)

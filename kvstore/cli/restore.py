@@ -144,7 +144,8 @@ def restore(
     if kind == "snapshot":
         typer.echo("kvstore: a snapshot's changes have no time, so their age counts from the next change", err=True)
     if made.loaded.lacks_policy:
-        typer.echo("kvstore: the snapshot has no retention policy; set one with `kvctl history retention`", err=True)
+        effect = "so deleted and overwritten values outlast a compaction; set one with `kvctl history retention`"
+        typer.echo(f"kvstore: the snapshot has no retention policy, {effect}", err=True)
     if kind == "snapshot" and skip_hash_check:
         typer.echo("kvstore: warning: a copy of member/snap/db lacks the writes that only etcd's log has", err=True)
     if made.repeats_tokens:

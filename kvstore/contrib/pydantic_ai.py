@@ -99,8 +99,8 @@ class _Steps(durable.JournalCallableOperationBackend[Any]):
         ctx = _context.get()
 
         async def unit() -> Any:
-            before, result = _data(ctx.deps, None), await body()
-            if _data(ctx.deps, None) != before:
+            before, result = _state(ctx.deps), await body()
+            if _state(ctx.deps) != before:
                 log_once(log, "a step has changed deps, which a replay will not do; return the data", step=name)
             return result
 
@@ -129,6 +129,13 @@ def _begin(ctx: RunContext[Any]) -> str:
     inputs = _data([ctx.agent and ctx.agent.name, ctx.prompt, ctx.messages, ctx.deps, ctx.user_id], ctx.run_id)
     key = _agent_runs.setdefault(current_run(), {})[ctx.run_id] = current_run().key("agent run", inputs)
     return key
+
+
+def _state(deps: Any) -> Any:
+    """Return the data in `deps`. An ordinary object's data is in its public attributes, unless it is a connection."""
+    if (data := _data(deps, None)) is not None or hasattr(deps, "close") or hasattr(deps, "aclose"):
+        return data
+    return _data({name: one for name, one in getattr(deps, "__dict__", {}).items() if not name.startswith("_")}, None)
 
 
 def _data(value: Any, run_id: str | None, path: tuple[int, ...] = ()) -> Any:

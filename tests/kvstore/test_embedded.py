@@ -8,6 +8,7 @@ import threading
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvstore import embedded
 from kvstore.client import SyncClient, errors
@@ -58,8 +59,8 @@ def test_port_in_use_raises_if_given_and_is_retried_if_chosen_automatically(monk
             assert second.address != first.address
 
 
-def test_member_failure_does_not_terminate_the_program() -> None:
-    with Member() as member, SyncClient(member.address, timeout=0.5) as client:
+def test_member_failure_is_logged_and_does_not_terminate_the_program() -> None:
+    with capture_logs() as lines, Member() as member, SyncClient(member.address, timeout=0.5) as client:
         client.put("a", "1", timeout=30)
         member._loop.call_soon_threadsafe(_fail, OSError("the disk is gone"))
         wait_for(lambda: member.error, "it has ended")
@@ -67,6 +68,7 @@ def test_member_failure_does_not_terminate_the_program() -> None:
         assert "the disk is gone" in str(member.error)
         with pytest.raises(errors.Unavailable):
             client.put("a", "2")
+    assert [line["reason"] for line in lines if line["log_level"] == "critical"] == ["the disk is gone"]
 
 
 @pytest.mark.slow

@@ -109,7 +109,7 @@ class SubscriptionCalls:
         topic: a topic name, or a pattern in which `*` matches any text and `?` any character.
         key, range_end, prefix: the keys whose changes to read instead, as for `get`. Without a topic or keys, the
             subscription must already exist.
-        from_revision, from_time, only_new: where to start. The default is the first message.
+        from_revision, from_time, only_new: where a new subscription starts. The default is the first message.
         retries: how many times a failed message is retried before it is dead-lettered. The default is 3.
         backoff: the seconds before the first retry, doubled for each further retry. The default is 1.
         run_timeout: the seconds that the handler may take for a message. The default is no limit.

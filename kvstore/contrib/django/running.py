@@ -20,13 +20,14 @@ from django.utils.module_loading import import_string
 from kvstore.client import txn
 from kvstore.client.blocking import loop_thread
 from kvstore.client.errors import ClientError
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, log_once
 from kvstore.client.types import GetResult
 from kvstore.contrib.django import records
 from kvstore.contrib.django.api import base, normalize_json, signals
 from kvstore.contrib.django.backend import KvstoreBackend
 from kvstore.contrib.django.options import Options
 from kvstore.contrib.django.records import Run
+from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App, Attempt, AttemptOutcome, NonRetryable, TaskFunction, current
 from kvstore.tasks.attempt.outcome import Failure
 
@@ -94,6 +95,8 @@ class _Function:
     def run(self, /, *args: Any, **keywords: Any) -> Any:
         attempt, sender = current(), type(self._backend)
         enqueued, kwargs = records.split(self._backend.alias, keywords)
+        if enqueued.time is None:  # submitted by a schedule or by kvctl, which do not read Django's settings
+            enqueued = replace(enqueued, retries=self._check_options(attempt._task))
         task = records.as_enqueued(self._task, enqueued)
         runs = _Runs(self._backend.settings, attempt)
 
@@ -118,6 +121,14 @@ class _Function:
         if not attempt.is_cancelled:
             signals.task_finished.send_robust(sender, task_result=result("SUCCESSFUL", time.time(), value))
         return {"value": value, "runs": [asdict(run) for run in runs.complete()]}
+
+    def _check_options(self, task: Task) -> int | None:
+        """Log a warning if the task lacks options that the backend has. Return the task's own `retries`."""
+        own = {field.name.removesuffix("_ms") for field, _ in task.ListFields()}
+        if lacking := ", ".join(name for name in self._backend.settings.task if name not in own):
+            event = "OPTIONS apply only to tasks that Django enqueues; repeat them in the schedule or submission"
+            log_once(log, event, name=task.name, options=lacking)
+        return task.retries if "retries" in own else None
 
 
 def _is_final(failure: Failure, attempt: Attempt, retries: float | None) -> bool:

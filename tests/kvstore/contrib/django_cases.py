@@ -16,6 +16,7 @@ from django.core.management import CommandError, call_command
 from django.db import connections
 from django.test import override_settings
 from django.utils import timezone
+from structlog.testing import capture_logs
 
 from kvstore.client import SyncClient
 from kvstore.contrib.django import KvstoreBackend
@@ -241,6 +242,18 @@ def test_worker_runs_only_declared_tasks_and_leaves_unknown_ones_queued(store, t
     assert note.get_result(known).return_value == "from kvctl"
     with pytest.raises(SuspiciousOperation):
         task_backends["default"].get_result(plain)
+
+
+@pytest.mark.parametrize(
+    ("own", "status", "lacking"),
+    [({}, "FAILED", ["retries, backoff"]), ({"retries": 1, "backoff": 0}, "SUCCESSFUL", [])],
+)
+def test_task_that_django_did_not_enqueue_has_its_own_options(store, configure, own, status, lacking):
+    configure(retries=1, backoff=0)
+    [id_] = store.tasks.submit([make_task(fail_until.module_path, [2], {}, own)]).ids
+    with capture_logs() as lines:
+        work(result := fail_until.get_result(id_), note.enqueue())
+    assert (result.status, [line["options"] for line in lines if "OPTIONS" in line["event"]]) == (status, lacking)
 
 
 @pytest.mark.parametrize("name", ["report", "billing.report", "os.mkdir", ".report"])

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
@@ -21,6 +22,7 @@ from pydantic_ai.models.test import TestModel as AnyToolModel
 from pydantic_ai.toolsets import FunctionToolset
 from structlog.testing import capture_logs
 
+from kvstore.client.logs import log_once
 from kvstore.contrib.pydantic_ai import KvstoreDurability
 from kvstore.embedded import Member
 from kvstore.tasks import App, TaskCancelled, TaskFailed, Worker, current
@@ -441,17 +443,22 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("changes", [False, True])
-async def test_tool_that_changes_deps_is_reported(changes):
-    def note(ctx: RunContext[list]) -> int:
-        ctx.deps.extend(["seen"] * changes)
+@pytest.mark.parametrize("kind", ["data", "object", "connection"])
+async def test_tool_that_changes_deps_is_reported(kind, changes):
+    log_once.cache_clear()
+    seen = []
+    deps = {"data": seen, "object": SimpleNamespace(seen=seen), "connection": SimpleNamespace(seen=seen, close=bool)}
+
+    def note() -> int:
+        seen.extend(["seen"] * changes)
         return 1
 
     agent = agent_of([("note", {})], tools=[note])
 
     @App().workflow(name="noting")
     async def noting():
-        await agent.run("go", deps=[])
+        await agent.run("go", deps=deps[kind])
 
     with capture_logs() as lines:
         await InlineRun().arun(noting)
-    assert any("changed deps" in line["event"] for line in lines) == changes
+    assert any("changed deps" in line["event"] for line in lines) == (changes and kind != "connection")

@@ -332,7 +332,7 @@ def test_bump_revision_also_skips_the_fencing_tokens_of_tasks(tmp_path: Path) ->
         assert "fencing tokens" not in done.said
     assert "set it again with `kvctl member voters 1`" in done.said
     said = restore(tmp_path, tmp_path / "snapshot", "--skip-hash-check").said
-    for note in ("only etcd's log has", "changes have no time", "has no retention policy"):
+    for note in ("only etcd's log has", "changes have no time", "has no retention policy", "outlast a compaction"):
         assert note in said
         assert note not in done.said
 
