@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 from kvstore.client import txn as ops
 from kvstore.client.durations import InvalidOption, time_ms
-from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
+from kvstore.client.errors import ClientError, NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
 from kvstore.client.logs import warn
 from kvstore.client.task_states import FINISHED, state_word
 from kvstore.client.tasks.finding import FindingCalls, TaskFilters, wire_state
@@ -50,7 +50,7 @@ class DeletingCalls(FindingCalls):
         """Delete one finished task, but not its descendants. Raises `PreconditionFailed` if it is unfinished.
 
         A completed task needs feature level 7. While the task's group is unfinished, a completed task is refused, and a
-        dead letter is marked as "cancelled" instead of being deleted.
+        dead letter is marked as "cancelled" instead of being deleted. Without `if_state`, that causes a warning.
 
         if_state: raise `PreconditionFailed` unless the task is in this state. Needs feature level 7.
         exact: as for `cancel`.
@@ -64,6 +64,10 @@ class DeletingCalls(FindingCalls):
             if if_state or not self._calls.is_at_level(levels.TASK_INDEX):
                 raise
             await self.dismiss(id_, if_state="done", exact=exact, timeout=timeout)  # the cluster wants that state named
+        else:
+            with suppress(ClientError):  # the response is the same whether or not the task was deleted
+                if not if_state and (kept := await self.get(id_, exact=exact, timeout=timeout)).state == "cancelled":
+                    warn(kept.then and f"the task {id_} stays as cancelled; first dismiss the final task {kept.then}")
 
     async def delete(
         self,

@@ -9,7 +9,7 @@ import inspect
 import math
 import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, final
@@ -274,6 +274,10 @@ class Worker:
             empty_polls = 0 if self._jobs or await self._has_backlog() else empty_polls + 1
         if empty_polls == EMPTY_POLLS and any(self._undone.values()):
             log.warning("stopping although the queues have dead letters or paused tasks", counts=self._undone)
+        for queue in self._queues if empty_polls == EMPTY_POLLS else ():
+            with suppress(ClientError):
+                for blocked in (await self._app.client.tasks.find(queue, "blocked", limit=1))[0]:
+                    log.warning("stopping although a group's final task is blocked", queue=queue, task=blocked.id)
         self.stop()
 
     async def _has_backlog(self) -> bool:

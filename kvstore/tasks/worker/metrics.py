@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Final, final
 
 from kvstore.client.durations import InvalidOption
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, log_once
 from kvstore.rpc.address import split
 from kvstore.tasks.hooks import AttemptOutcome
 
@@ -66,7 +66,11 @@ class Metrics:
 
     def _respond(self, path: str, loop: asyncio.AbstractEventLoop) -> tuple[int, bytes]:
         if path == "/metrics":
-            return 200, self._text()
+            text = self._text()
+            isolated = tuple(name for name, one in [*self._functions.items()] if getattr(one, "isolated", False))
+            if isolated and re.search(rb"(?m)^# TYPE (?!kvstore_|python_|process_)", text):
+                log_once(log, "the app's metrics omit what isolated tasks record", functions=isolated)
+            return 200, text
         if path != "/livez":
             return 404, b"a worker serves /metrics and /livez\n"
         turned = threading.Event()

@@ -1,13 +1,17 @@
 """The exceptions of workflows, and the journal entries from which they come."""
 
+import json
 from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final, final
 
+from kvstore.client.logs import Logger, log_once
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.errors import TaskCancelled
 from kvstore.tasks.workflows.error_records import restore_error
+
+log = Logger(__name__)
 
 UNDECIDED: Final = Failure("a dry run cannot tell how the function goes on")
 
@@ -78,5 +82,8 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
 def load_error(entry: JournalEntry) -> Exception:
     """Restore the exception of a failed step."""
     error = restore_error(entry.data, StepFailed)
+    raised = json.loads(entry.data)["classes"][0]
+    if all(raised != f"{one.__module__}.{one.__qualname__}" for one in type(error).__mro__):
+        log_once(log, "a step's exception arrives as another class", raised=raised, arrives=type(error).__name__)
     error.add_note(f"The step {entry.name} has failed:\n{entry.error.rstrip()}")
     return error

@@ -232,5 +232,7 @@ async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> No
     await journal.write(entry)
     if is_cancelled and (unread := journal.unread_signals()):
         log.warning("workflow was cancelled with unread signals", task=attempt.id, count=len(unread))
+    if journal.children and not is_cancelled:
+        log.warning("workflow failed, but its children go on", task=attempt.id, ids=[*journal.children.values()][:10])
     # A replay would raise the same error, so the run is not retried.
     attempt._failure = Failure(found.error, found.traceback, is_final=True, is_cancelled=is_cancelled, exception=error)

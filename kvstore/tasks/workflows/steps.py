@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from kvstore.client import tracing
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import ClientError, DuplicateKey, TooManyOperations
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, log_once
 from kvstore.common.task_rules import backoff_ms, retries
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Task
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
@@ -202,6 +202,8 @@ class _Step:
         entry.took_ms = round(1000 * (loop.time() - started))
         if wait_ms is not None:
             entry.kind, entry.data, entry.wait_ms = Kind.RETRY, b"", wait_ms
+            if "retries" not in self.options and run.function._options.get("retries") == 0:
+                log_once(log, "a step is retried despite its workflow's retries=0; use step.using", step=entry.name)
         log.warning("step failed", task=journal.store.id, step=entry.name, attempt=number, exception=failure.traceback)
         await journal.write(entry)
 

@@ -2,12 +2,17 @@
 
 from dataclasses import dataclass
 
+import prometheus_client
+import pydantic
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.tasks import App, Attempt, Worker, current
+from kvstore.client.logs import log_once
+from kvstore.tasks import App, Attempt, TaskFailed, Worker, current
 from kvstore.tasks.signature import Signature
-from kvstore.tasks.workflows import step, wait_for
+from kvstore.tasks.worker.metrics import Metrics
+from kvstore.tasks.workflows import child, step, wait_for
+from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
@@ -156,3 +161,49 @@ async def test_long_errors_and_progress_texts_are_marked_where_they_are_cut(app)
         await until(has_failed)
     for text, length in ((shown[0], 128), (await has_failed(), 4000)):
         assert (text[0], " [...] " in text, text[-1], len(text)) == ("a", True, "z", length)
+
+
+@pytest.mark.parametrize("is_odd", [False, True])
+def test_failed_run_reports_a_changed_exception_an_unexpected_retry_and_its_children(warned, is_odd):
+    app = App()
+    later = app.task(name="later", delay=10**6)(lambda: None)
+
+    def parse():
+        return pydantic.TypeAdapter(int).validate_python("x") if is_odd else int("x")
+
+    @app.workflow(retries=0)
+    async def order():
+        if is_odd:
+            await child(later)
+        await (step if is_odd else step.using(retries=1))(parse)
+
+    log_once.cache_clear()
+    with pytest.raises(TaskFailed):
+        InlineRun().run(order)
+    assert [warned(text) for text in ("another class", "retries=0", "children go on")] == [is_odd] * 3
+
+
+async def test_group_that_is_left_blocked_or_keeps_a_dismissed_task_is_reported(app, warned):
+    member = mail.task()
+    group = await app.submit_group([member], app.task(name="final")(lambda: None))
+    await Worker(app, until_empty=True).run()
+    assert warned("final task is blocked") == 1
+    await app.handle(member.id).cancel()
+    with pytest.warns(UserWarning, match=f"stays as cancelled; first dismiss the final task {group.id}"):
+        await app.handle(member.id).dismiss()
+    await group.cancel()
+    await group.dismiss()
+    await app.handle(member.id).dismiss()
+
+
+@pytest.mark.parametrize(("isolated", "has_metric"), [(True, False), (False, True), (True, True)])
+def test_worker_warns_that_metrics_of_isolated_tasks_are_missing(warned, monkeypatch, isolated, has_metric):
+    app, default, generate = App(), prometheus_client.CollectorRegistry(), prometheus_client.generate_latest
+    monkeypatch.setattr(prometheus_client, "generate_latest", lambda registry=default: generate(registry))
+    prometheus_client.PlatformCollector(default)
+    if has_metric:
+        prometheus_client.Counter("mails", "Mails.", registry=default)
+    app.task(name="send", isolated=isolated)(lambda: None)
+    log_once.cache_clear()
+    Metrics("", app.functions, {}, str)._respond("/metrics", None)
+    assert warned("isolated tasks") == (isolated and has_metric)

@@ -14,7 +14,7 @@ from kvstore.client.task_states import state_word
 from kvstore.kvctl.arguments import IdempotencyKey, json_value
 from kvstore.kvctl.commands.task.arguments import OptionalId, TaskId, dead_letter_check
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import escaped
+from kvstore.kvctl.formats import escaped, say
 from kvstore.kvctl.session import Session, SimpleOrJson
 
 RETRY_CONCURRENCY: Final = 100  # concurrent requests of `task retry --all` and `task dismiss --all`
@@ -132,8 +132,11 @@ async def _dead_letters(
         raise usage(f"task {action}: give the ID of one task, or --queue QUEUE --all")
     if not every:
         return [id_], []
-    tasks = session.client.tasks.find_all(queue=queue, state="failed")
-    found = {task.id: task.has_compensated async for task in tasks}
+    found = {}
+    async for task in session.client.tasks.find_all(queue=queue, state="failed"):
+        found[task.id] = task.has_compensated
+        if task.then and action == "dismiss":
+            say(f"warning: {escaped(task.id)} stays as cancelled while the final task {escaped(task.then)} needs it")
     return list(found), [one for one, has_compensated in found.items() if has_compensated]
 
 
