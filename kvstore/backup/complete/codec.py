@@ -30,6 +30,7 @@ _COPY_LEVEL: Final = -100_000  # a Zstandard level that hardly looks for matches
 KEYS_MAX: Final = 100  # maximum number of keys in a key file
 _SAMPLE_BYTES: Final = 16 << 10
 _SAVING_MIN: Final = 0.15  # data is compressed only if a sample of it shrinks by this fraction
+UNCHECKED_PLAINTEXT: Final = "writing plaintext without --backup-key-file, though unreadable backups may be encrypted"
 
 
 class BackupError(Exception):

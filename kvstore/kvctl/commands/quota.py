@@ -11,7 +11,7 @@ import typer
 from kvstore.client.errors import Unimplemented
 from kvstore.common.sizes import parse_bytes
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import base64_text, quote, size, write, write_json, write_table
+from kvstore.kvctl.formats import base64_text, quote, say, size, write, write_json, write_table
 from kvstore.kvctl.session import NoFields, Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -75,6 +75,13 @@ async def quota_set(
     async with _client(session) as client:
         user = await client.set_user_quota(for_user, max_requests_per_second=max_rate, max_watches=max_watches)
     _write(session, [], [user])
+    if for_user != "*":
+        await warn_without_authentication(session, "a user's own limits")
+
+
+async def warn_without_authentication(session: Session, what: str) -> None:
+    if not (await session.client.auth.status()).enabled:
+        say(f"note: {what} apply only after `kvctl auth enable`")
 
 
 async def quota_list(session: NoFields) -> None:

@@ -7,9 +7,9 @@ import typer
 
 from kvstore.client.types import prefix_end
 from kvstore.common.reserved import QUEUE_KEYS, STREAM_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
-from kvstore.kvctl.commands.quota import BYTES_MAX, COUNT_MAX, byte_limit
+from kvstore.kvctl.commands.quota import BYTES_MAX, COUNT_MAX, byte_limit, warn_without_authentication
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import escaped, quote
+from kvstore.kvctl.formats import escaped, quote, say
 from kvstore.kvctl.session import Session, SimpleOrJson
 
 _NAME: Final = re.compile(r"[\w-]{1,64}", re.ASCII)  # with a dot or a slash, one team's prefix could cover another's
@@ -70,12 +70,18 @@ async def team_set(
         for user in users if has_user_limits else ():
             own = await client.set_user_quota(user, max_requests_per_second=max_rate, max_watches=max_watches)
             if rates.get(user) != (own.max_requests_per_second, own.max_watches):
+                rates[user] = (own.max_requests_per_second, own.max_watches)
                 changes.append(f"set the quota of the user {escaped(user)}")
         await _grant(session, name, prefixes, users, changes)
     except BaseException:
         session.show({"changes": changes}, *changes)
         raise
     session.show({"changes": changes}, *changes or [f"the team {name} is up to date"])
+    await warn_without_authentication(session, "the team's permissions")
+    for other in (await client.auth.user_list()).names if changes else ():
+        differs = other not in users and any(rates.get(user) != rates.get(other) for user in users)
+        if differs and name in (await client.auth.user_get(other)).names:
+            say(f"warning: {escaped(other)} of this team has other limits; --max-rate and --max-watches are per user")
 
 
 async def _grant(session: Session, role: str, prefixes: list[bytes], users: list[str], changes: list[str]) -> None:

@@ -38,6 +38,7 @@ async def time(
         raise Failure("this member is too old for `kvctl time`: upgrade it") from None
     if corrected:
         say(f"warning: tasks that already have a start time now start {corrected:.3f}s before it")
+        say("warning: a cron schedule skips the runs that it has already made early")
     if session.is_json:
         write_json(_json(found) | ({} if corrected is None else {"corrected_seconds": corrected}))
         return

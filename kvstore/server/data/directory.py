@@ -384,6 +384,10 @@ def _check_address(config: ServerConfig, member: OpenMember) -> None:
             what_to_do=f"unless that is done already: kvctl member update {row.id:x} --peer-urls={','.join(urls)}; "
             "if most members have moved, see docs/operations/membership.md#change-a-members-address",
         )
+    known = {url for one in member.cluster.members() for url in one.peer_urls}
+    listed = first_members(config) if row is not None and config.initial_cluster_given else []
+    if unknown := [one.name for one in listed if known.isdisjoint(one.peer_urls)]:  # also normal after a removal
+        log.info("--initial-cluster adds no members once there is data; see `kvctl member add`", ignored=unknown)
 
 
 def read_identity(path: Path) -> Identity | None:

@@ -11,7 +11,7 @@ import structlog
 from kvstore.backup.complete import pruning
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.catalog import is_encrypted
-from kvstore.backup.complete.codec import BackupError, KeyNeeded, missing_key
+from kvstore.backup.complete.codec import UNCHECKED_PLAINTEXT, BackupError, KeyNeeded, missing_key
 from kvstore.backup.complete.drivers import Forbidden, is_fault_of_file
 from kvstore.backup.complete.timeline import Base, Heartbeat, Part, PartHeader, Timeline, body_of
 from kvstore.common.room import require_disk
@@ -90,6 +90,8 @@ class TimelineWriter:
                 raise missing_key(root.location)
         except Forbidden as error:
             log.warning("cannot read the shipped log back, so a new base backup is taken", reason=str(error))
+            if self._keys[0][1] is None:
+                log.warning(UNCHECKED_PLAINTEXT, to=root.location)
             self._wants_base = True
         log.info("shipping the log", to=self._bucket.location, index=self.shipped)
 

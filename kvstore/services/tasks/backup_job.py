@@ -22,7 +22,7 @@ from kvstore.backup.complete import disk
 from kvstore.backup.complete.archive import UNCOPIED, Header
 from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.catalog import is_encrypted
-from kvstore.backup.complete.codec import BackupError, missing_key
+from kvstore.backup.complete.codec import UNCHECKED_PLAINTEXT, BackupError, missing_key
 from kvstore.backup.complete.drivers import Forbidden
 from kvstore.backup.complete.pruning import prune_files
 from kvstore.common.fsync import sync_directory
@@ -79,9 +79,11 @@ class BackupJob:
     async def _refuse_if_encrypted(self, bucket: Bucket) -> None:
         """Raise BackupError if the existing backups are encrypted and this member has no encryption key."""
         if self._server.config.backup_key_file is None:
-            with suppress(Forbidden):  # with write-only credentials, a member cannot check this
+            try:
                 if await in_daemon_thread(partial(is_encrypted, bucket, self._server.cluster.timeline())):
                     raise missing_key(bucket.location)
+            except Forbidden:
+                log.warning(UNCHECKED_PLAINTEXT, to=bucket.location)
 
     async def _write(self, folder: Path, try_restore: bool) -> tuple[Header, Path]:
         """Write the backup with the name prefix UNCOPIED, which is removed once the file has been copied."""

@@ -45,7 +45,8 @@ def users(alone: Cluster) -> Iterator[Clients]:
         for name in names:
             client.auth.user_add(name, "pw")
     for team in "ab":
-        kvctl(alone, "team", "set", team, team, "--max-bytes=10MB").ok()
+        made = kvctl(alone, "team", "set", team, team, "--max-bytes=10MB")
+        assert (made.code, "only after `kvctl auth enable`" in made.error) == (0, True)
     kvctl(alone, "auth", "enable").ok()
     with ExitStack() as stack:
         yield {name: stack.enter_context(SyncClient(alone.endpoints, user=name, password="pw")) for name in names}
@@ -221,6 +222,14 @@ def test_kvctl_warns_if_it_shows_one_of_several_tasks_with_an_id(alone: Cluster,
     warning = kvctl(alone, ROOT, "task", "show", "shown").error
     assert "showing the task of the queue a.q" in warning
     assert qualified("b.q", "shown") in warning
+
+
+def test_team_set_warns_of_a_teammate_with_other_limits(alone: Cluster, users: Clients) -> None:
+    for name in ("ann", "bob"):
+        users["root"].auth.user_add(name, "pw")
+    assert kvctl(alone, ROOT, "team", "set", "shop", "ann", "--max-rate=100").error == ""
+    assert "ann of this team has other limits" in kvctl(alone, ROOT, "team", "set", "shop", "bob").error
+    assert kvctl(alone, ROOT, "team", "set", "shop", "bob", "--max-rate=100").error == ""
 
 
 def test_an_id_can_be_derived_from_a_qualified_id() -> None:

@@ -64,7 +64,9 @@ async def test_erasing_a_child_names_the_parent_that_keeps_its_result(app: App, 
 async def test_a_correction_of_the_time_warns_of_start_times(kvctl: Kvctl) -> None:
     assert not (await kvctl("time", "--correct")).err
     with mock.patch.object(Client, "correct_time", return_value=90.0):
-        assert "now start 90.000s before it" in (await kvctl("time", "--correct")).err
+        warnings = (await kvctl("time", "--correct")).err
+    assert "now start 90.000s before it" in warnings
+    assert "a cron schedule skips" in warnings
 
 
 async def test_import_warns_when_it_repeats_a_put(

@@ -101,6 +101,14 @@ async def test_initial_settings_do_not_change_a_member_that_has_data(
     close(member)
 
 
+async def test_member_that_was_only_added_to_the_initial_cluster_is_logged(config: ServerConfig) -> None:
+    close(await open_member(config))
+    with capture_logs() as logs:
+        close(await open_member(config))
+        close(await open_member(replace(config, initial_cluster=(*CLUSTER, ("z", ("http://127.0.0.1:9",))))))
+    assert [line["ignored"] for line in logs if "ignored" in line] == [["z"]]
+
+
 async def test_member_restarts_with_a_changed_initial_cluster(config: ServerConfig) -> None:
     """Helm charts and operators change --initial-cluster when a cluster grows."""
     close(await open_member(config))

@@ -124,9 +124,14 @@ def test_hanging_base_backup_upload_does_not_block_log_parts(s3: FaultyS3, monke
 def test_shipping_works_with_write_only_credentials(s3: FaultyS3, tmp_path: Path) -> None:
     s3.forbid("GET", "DELETE")
     for key in "ab":
-        with Member(tmp_path / "data", backup_url=URL) as member, SyncClient(member.address) as client:
+        with (
+            capture_logs() as logs,
+            Member(tmp_path / "data", backup_url=URL) as member,
+            SyncClient(member.address) as client,
+        ):
             put_shipped(client, URL, key)
             assert metric(member, "failures_total") == 0
+    assert any("writing plaintext" in line["event"] for line in logs)
     assert "s3:GetObject" in restore(tmp_path, URL).refusal()
     s3.forbid("PUT", "DELETE")
     assert restore(tmp_path, URL).keys() == list("ab")
