@@ -1,6 +1,6 @@
 """The client's calls that read, write and watch keys."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Final, Unpack, cast
 
@@ -12,6 +12,7 @@ from kvstore.client.durations import Duration
 from kvstore.client.errors import ClientError, Compacted, Unavailable, Unimplemented
 from kvstore.client.former_names import client_alias
 from kvstore.client.lease import LeaseCalls
+from kvstore.client.logs import warn
 from kvstore.client.txn import DeleteOptions, GetOptions, PutOptions
 from kvstore.client.types import (
     Bytes,
@@ -162,10 +163,17 @@ class KeyCalls:
         request = ops.increment(key, by, minimum=minimum, maximum=maximum, ttl=ttl)
         return (await self._increment(request, idempotency_key, timeout)).value
 
-    def _increment(
+    async def _increment(
         self, request: keys_pb2.IncrementRequest, key: str | None, timeout: float | None = None
-    ) -> Awaitable[keys_pb2.IncrementResponse]:
-        return of_keys_service(self._calls.mutate(lambda e: e.keys.Increment, request, timeout, key))
+    ) -> keys_pb2.IncrementResponse:
+        response = await of_keys_service(self._calls.mutate(lambda e: e.keys.Increment, request, timeout, key))
+        # Only the last increment that fits checks the TTL, so a rate limit pays at most one read per window.
+        if request.ttl_ms and request.by < response.value <= request.maximum < response.value + request.by:
+            with suppress(ClientError):  # the increment has succeeded
+                found = await self._calls.read_small(lambda e: e.keys.TimeToLive, ops.ttl(request.key), timeout)
+                if found.exists and not found.ttl_ms:
+                    warn("the counter is at its maximum and has no TTL, because it existed without one; call `expire`")
+        return response
 
     async def ttl(self, key: Bytes, *, timeout: float | None = None) -> float | None:
         """Return the seconds until a key expires, or None if it has no TTL or does not exist.

@@ -13,7 +13,7 @@ from kvstore.client.calls.idempotency import NO_LIMITS, Limits
 from kvstore.client.client import Client
 from kvstore.client.durations import Duration, InvalidOption
 from kvstore.client.errors import ClientError, NotANumber, RequestTooLarge
-from kvstore.client.logs import Logger, caller, log_once
+from kvstore.client.logs import Logger, caller, log_once, warn
 from kvstore.client.task_ids import is_generated
 from kvstore.client.types import Bytes, TxnResult, to_bytes
 from kvstore.common.task_rules import PROGRESS_LENGTH_MAX, shorten
@@ -232,6 +232,9 @@ class Change:
 
     async def attl(self, key: Bytes) -> float | None:
         """Like `ttl`, for coroutines."""
+        steps = [one for one in self.operations if isinstance(one, AnyPut | DeleteRangeRequest | ExpireRequest)]
+        if any(_uses(one, to_bytes(key)) and not getattr(one, "keep_ttl", False) for one in steps):
+            warn("`ttl` returns the stored TTL, which an earlier step of the transaction replaces; read it before that")
         return await self._read(lambda client: client.ttl(key))
 
     async def _read(self, call: Callable[[Client], Awaitable[T]]) -> T:

@@ -11,6 +11,7 @@ from typing import final
 
 from kvstore.client.calls import Calls
 from kvstore.client.former_names import client_alias
+from kvstore.client.logs import warn
 from kvstore.client.types import Bytes, key_range
 from kvstore.pb import history_pb2 as pb
 
@@ -101,6 +102,8 @@ class ErasureCalls:
         # A request with a fixed revision is idempotent, so it is safe to retry.
         send = self._calls.read if dry_run else self._calls.repeat if revision else self._calls.mutate
         found = await send(lambda e: e.history.Erase, request, timeout)
+        if found.kept and not (dry_run or found.values or found.more):
+            warn("the erasure found no past values, and keeps current ones; to erase those, delete their keys first")
         return EraseResult(
             Erasure.of(found.erasure),
             found.values,

@@ -18,10 +18,13 @@ from typing import Self
 
 from kvstore.client.errors import ClientError, NotLeader
 from kvstore.client.kv import KeysAndLeases
+from kvstore.client.logs import Logger
 from kvstore.client.recipes import lock_queue
 from kvstore.client.recipes.lock_queue import Contender, LockBase
 from kvstore.client.recipes.session import SESSION_TTL, Session
 from kvstore.client.types import Bytes, KeyValue
+
+log = Logger(__name__)
 
 
 class Election(LockBase):
@@ -34,7 +37,7 @@ class Election(LockBase):
         self._client = client
 
     async def __aenter__(self) -> Self:
-        self._is_left = False
+        self._is_left = self._has_told_loss = False
         if self._own_session:
             await self._session.__aenter__()
         return self
@@ -67,6 +70,8 @@ class Election(LockBase):
         """Give up leadership to the next candidate. Does nothing if this candidate is not the leader."""
         if self._contender is not None:
             contender, self._contender = self._contender, None
+            if contender.header is not None and self._session.is_lost and not self._has_told_loss:
+                log.warning("the leadership was lost before resigning; another client may lead", election=self._name)
             await contender.delete()
 
     async def leader(self) -> KeyValue | None:

@@ -81,6 +81,8 @@ class Import:
             and (done.size, done.stamp) == (item.size, item.stamp)
             and self.revisions.get(item.key, 0) >= done.revision
         ):
+            if self.revisions[item.key] > done.revision:
+                self.warn("keys written since an earlier run put them are kept; --no-resume replaces them", item.name)
             self.resumed += 1
             self._acknowledge(item, done.revision)
             return

@@ -102,6 +102,8 @@ class HistoryPruner:
             await self._features.require(PREFIX_RETENTION)
         command = HistoryCommand(budget=budget)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision)
+        if (budget.HasField("age_seconds") or budget.prefixes) and not self._replica.config.auto_compaction_retention:
+            log.warning("the policy's ages prune only compacted revisions, and --auto-compaction-retention is off")
 
     async def run(self) -> None:
         compacted = self._replica.store.compacted_revision

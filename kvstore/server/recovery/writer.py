@@ -295,6 +295,7 @@ class TimelineWriter:
             async with self._shipping:
                 index = self._coverage.base.last if self._coverage.base else self.shipped
                 await in_daemon_thread(lambda: pruning.drop_before(self._timeline, index))
+        log.warning("an erasure has replaced the shipped log, so earlier points in time cannot be restored from it")
 
     async def prune(self) -> None:
         since = self._now() - int(self._replica.config.backup_log_retention * 1e9)

@@ -271,7 +271,7 @@ async def test_retention_policy_is_set_shown_and_enforced(kvctl: Kvctl, member: 
     assert (
         "retention: 10 GB and 30 days\n" in (await kvctl("history", "retention", "--size", "10GB", "--age", "30d")).out
     )
-    await kvctl("history", "retention", "--size", "0")
+    assert "Only compacted revisions" in (await kvctl("history", "retention", "--size", "0")).err
     await member.server.history.prune()
     [found] = (await kvctl("history", "retention", "-w", "json")).documents
     assert (found["size"], found["age_seconds"], found["first_revision"]) == (0, None, 4)

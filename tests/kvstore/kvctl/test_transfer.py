@@ -170,11 +170,13 @@ def test_import_resumes_after_being_killed(cluster: Cluster, many: Path, tmp_pat
         file.write(b'{"name": "tor')
     kvctl(cluster, "del", f"k/{before[0]['name']}").ok()
     (many / before[1]["name"]).write_bytes(b"changed")
+    kvctl(cluster, "put", f"k/{before[2]['name']}", (many / before[2]["name"]).read_text()).ok()
     done = len(journal.read_bytes().splitlines()) - 2
     process = import_process(cluster, many, "k/", tmp_path)
     out, error = process.communicate(timeout=60)
     assert process.returncode == 0, error
     assert f"{done - 2} of them by an earlier run" in out.decode()
+    assert f"--no-resume replaces them (first at {before[2]['name']})" in error.decode()
     assert not journal.exists()
     kvctl(cluster, "export", "--prefix=k/", str(tmp_path / "out")).ok()
     assert tree(tmp_path / "out") == tree(many)

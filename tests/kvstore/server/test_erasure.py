@@ -164,3 +164,14 @@ async def test_invalid_requests_erase_nothing(tmp_path: Path) -> None:
         with pytest.raises(ValueError, match="must not be empty"):
             await client.erase_history("", prefix=True)
         assert (await client.erasures()).erasures == ()
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+async def test_an_erasure_that_finds_only_a_current_value_warns(tmp_path: Path) -> None:
+    async with Live(tmp_path, 1) as live, Client(live.running[0].url) as client:
+        for key in ("replaced", "replaced", "current"):
+            await client.put(key, SECRET)
+        await client.erase_history("replaced")
+        await client.erase_history("current", dry_run=True)
+        with pytest.warns(UserWarning, match="delete their keys first"):
+            await client.erase_history("current")

@@ -92,6 +92,7 @@ class FakeServer:
             lease_checkpoint=False,
             hold_feature_level=False,
             backup_dir=None,
+            auto_compaction_retention=0.0,
             data_dir=path,
             enable_grpc_reflection=False,
             quota_backend_bytes=quota_backend_bytes,

@@ -324,3 +324,44 @@ async def test_done_warns_if_it_may_have_committed_before_a_long_outage(client: 
             assert not await messages.done(message, [txn.put("a")])
             with mock.patch.object(consumer, "REMEMBERED_SECONDS", 0), pytest.warns(UserWarning, match="may have"):
                 assert not await messages.done(message, [txn.put("a")])
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+async def test_leaving_a_lost_election_is_logged_unless_the_program_knows(client: Client, is_known: bool) -> None:
+    with capture_logs() as logs:
+        async with client.election("kept") as election:
+            await election.campaign("a")
+        async with client.session(ttl=1) as session, client.election("lost", session=session) as election:
+            await election.campaign("a")
+            await client.lease_revoke(session.lease)
+            await (election if is_known else session).lost()
+    assert [one["election"] for one in logs if "leadership was lost" in one["event"]] == ([] if is_known else ["lost"])
+
+
+async def test_a_full_counter_that_ignored_its_ttl_warns(client: Client) -> None:
+    await client.put("permanent", "0")
+    for key in ("expiring", "expiring", "permanent"):
+        await client.increment(key, maximum=2, ttl=60)
+    with pytest.warns(UserWarning, match="has no TTL"):
+        assert await client.increment("permanent", maximum=2, ttl=60) == 2
+
+
+async def test_reading_a_ttl_that_an_earlier_step_replaces_warns(member: RunningMember, client: Client) -> None:
+    await client.put("a", ttl=60)
+    app = App(member.url)
+    async with app.transaction() as change:
+        change.put("a", keep_ttl=True)
+        change.put("b", ttl=5)
+        assert await change.attl("a")
+        change.expire("a", None)
+        for key in "ab":
+            with pytest.warns(UserWarning, match="stored TTL"):
+                await change.attl(key)
+    await app.client.close()
+
+
+async def test_a_retention_age_without_automatic_compaction_is_logged(client: Client) -> None:
+    for age in (None, timedelta(days=1)):
+        with capture_logs() as logs:
+            await client.set_history_retention(10**9, age)
+        assert any("auto-compaction-retention is off" in one["event"] for one in logs) == bool(age)
