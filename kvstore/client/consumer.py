@@ -84,7 +84,8 @@ async def dead_letters(
         is_empty, found = False, None
         with suppress(RevisionError):
             async for change in client.history(one.payload, from_revision=int(revision), to_revision=int(revision)):
-                found = Message.of(change) if change.sub == int(sub) and not change.event.kv.erased else found
+                if change.sub == int(sub) and not (kv := change.event.kv).erased:
+                    found = Message._of_key(change, kv.key, kv.value, 1, "", 0)  # a deletion can be a dead letter
         yield DeadLetter(one.id, one.payload, one.attempt, one.error, found)
     with suppress(PermissionDenied):  # a user may read dead letters without being allowed to list subscriptions
         if is_empty and all(known.name != name for known in await tasks.subscriptions()):

@@ -424,7 +424,8 @@ async def history_retention(
         await session.client.set_unread_retention(parse_size(unread_size, "--unread-size"))
     if size or age or prefix or none:
         found = await session.client.set_history_retention(*limits, prefixes=prefixes or None)
-        say("Only compacted revisions are pruned; see `kvctl compact` and --auto-compaction-retention.")
+        if not none:
+            say("Only compacted revisions are pruned; see `kvctl compact` and --auto-compaction-retention.")
     else:
         found = await session.client.history_retention()
     _write_retention(session, found)

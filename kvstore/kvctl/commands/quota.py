@@ -2,13 +2,13 @@
 
 import os
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
-from kvstore.client.errors import Unimplemented
+from kvstore.client.errors import ClientError, Unimplemented
 from kvstore.common.sizes import parse_bytes
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import base64_text, quote, say, size, write, write_json, write_table
@@ -80,8 +80,9 @@ async def quota_set(
 
 
 async def warn_without_authentication(session: Session, what: str) -> None:
-    if not (await session.client.auth.status()).enabled:
-        say(f"note: {what} apply only after `kvctl auth enable`")
+    with suppress(ClientError):  # the command has succeeded
+        if not (await session.client.auth.status()).enabled:
+            say(f"note: {what} apply only after `kvctl auth enable`")
 
 
 async def quota_list(session: NoFields) -> None:

@@ -1,10 +1,12 @@
 """`kvctl team`: a role that owns all that begins with a team's name, and its quotas."""
 
 import re
+from contextlib import suppress
 from typing import Annotated, Final
 
 import typer
 
+from kvstore.client.errors import ClientError
 from kvstore.client.types import prefix_end
 from kvstore.common.reserved import QUEUE_KEYS, STREAM_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.kvctl.commands.quota import BYTES_MAX, COUNT_MAX, byte_limit, warn_without_authentication
@@ -78,10 +80,11 @@ async def team_set(
         raise
     session.show({"changes": changes}, *changes or [f"the team {name} is up to date"])
     await warn_without_authentication(session, "the team's permissions")
-    for other in (await client.auth.user_list()).names if changes else ():
-        differs = other not in users and any(rates.get(user) != rates.get(other) for user in users)
-        if differs and name in (await client.auth.user_get(other)).names:
-            say(f"warning: {escaped(other)} of this team has other limits; --max-rate and --max-watches are per user")
+    with suppress(ClientError):  # the team is set, whether or not this advice can be given
+        for other in (await client.auth.user_list()).names if changes else ():
+            differs = other not in users and any(rates.get(user) != rates.get(other) for user in users)
+            if differs and name in (await client.auth.user_get(other)).names:
+                say(f"warning: {escaped(other)} of this team has other limits, since rates and watches are per user")
 
 
 async def _grant(session: Session, role: str, prefixes: list[bytes], users: list[str], changes: list[str]) -> None:

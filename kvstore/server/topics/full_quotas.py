@@ -37,19 +37,24 @@ async def keep_freeing(replica: Replica, subscriptions: SubscriptionRetention) -
 
 async def free_full_quotas(replica: Replica, subscriptions: SubscriptionRetention) -> None:
     """Raises KvError."""
-    quotas = replica.store.quotas
-    for prefix in list(quotas.refused_topics):
-        if (quota := quotas.prefixes.get(prefix)) is not None:
-            lacks_keys = 0 < FULL_SHARE * quota.max_keys < quota.used_keys
-            if lacks_keys or 0 < FULL_SHARE * quota.max_bytes < quota.used_bytes:
-                for topic, _ in (await TopicKeys(replica, prefix=prefix).by_topic(count=lacks_keys)).most_common(1):
-                    if topic in quotas.refused_topics.get(prefix, ()):
-                        await _free(replica, max(topic, prefix), await subscriptions.first_pending(topic))
-        quotas.refused_topics.pop(prefix, None)  # only now, since refusals during the round are outdated
+    refused = replica.store.quotas.refused_topics
+    for prefix, topics in list(refused.items()):
+        try:
+            await _free(replica, subscriptions, prefix, sorted(topics))
+        finally:
+            refused.pop(prefix, None)  # only now, since refusals during the round are outdated
 
 
-async def _free(replica: Replica, prefix: bytes, first_pending: int) -> None:
-    keys = TopicKeys(replica, prefix=prefix, revision=first_pending - 1)
-    if first_pending and (count := await keys.delete_oldest(int(FREED_SHARE * await keys.measure()))):
-        name = prefix.decode(errors="replace")
-        log.warning("deleted the oldest keys of a topic because its quota is full", prefix=name, keys=count)
+async def _free(replica: Replica, subscriptions: SubscriptionRetention, prefix: bytes, topics: list[bytes]) -> None:
+    if (quota := replica.store.quotas.prefixes.get(prefix)) is None:
+        return
+    lacks_keys = 0 < FULL_SHARE * quota.max_keys < quota.used_keys
+    if not lacks_keys and not 0 < FULL_SHARE * quota.max_bytes < quota.used_bytes:
+        return
+    pending = {topic: first for topic in topics if topic and (first := await subscriptions.first_pending(topic))}
+    sizes = await TopicKeys(replica, prefix=prefix).by_topic(count=lacks_keys) if pending else None
+    if sizes and (topic := sizes.most_common(1)[0][0]) in pending:
+        keys = TopicKeys(replica, prefix=max(topic, prefix), revision=pending[topic] - 1)
+        if count := await keys.delete_oldest(int(FREED_SHARE * await keys.measure())):
+            name = topic.decode(errors="replace")
+            log.warning("deleted the oldest keys of a topic because its quota is full", topic=name, keys=count)

@@ -132,11 +132,12 @@ async def _dead_letters(
         raise usage(f"task {action}: give the ID of one task, or --queue QUEUE --all")
     if not every:
         return [id_], []
-    found = {}
+    found, grouped = {}, 0
     async for task in session.client.tasks.find_all(queue=queue, state="failed"):
         found[task.id] = task.has_compensated
-        if task.then and action == "dismiss":
-            say(f"warning: {escaped(task.id)} stays as cancelled while the final task {escaped(task.then)} needs it")
+        grouped += bool(task.then)
+    if grouped and action == "dismiss":
+        say(f"warning: {grouped} of these tasks stay as cancelled while the final tasks of their groups need them")
     return list(found), [one for one, has_compensated in found.items() if has_compensated]
 
 
