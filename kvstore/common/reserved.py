@@ -13,6 +13,7 @@ QUEUE_KEYS: Final = b"kvstore/tasks/"  # followed by a queue name; this key's pe
 SUBSCRIPTION_QUEUE: Final = "kvstore/subscription/"  # followed by a consumer group's name
 MEMBER_QUEUE: Final = "kvstore/member/"  # followed by a member ID; for jobs that only that member runs
 BACKUP_QUEUE: Final = "kvstore/backup"
+BACKUPS_KEPT: Final = 7
 
 # Task ids
 QUALIFIED_ID: Final = "kvstore/id/"  # used after an ID clash, as kvstore/id/QUEUE_HASH/ID (task_rules.py)

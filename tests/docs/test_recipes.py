@@ -71,7 +71,11 @@ wait(lambda: client.get("barriers/test/here/", prefix=True).count == 1)
 assert not came
 come()
 wait(lambda: len(came) == 2)
-meet("barriers/test", 2)  # a late arrival does not wait
+try:
+    meet("barriers/test", 2)
+except RuntimeError as error:
+    came.append(error)
+assert "has opened already" in str(came[-1])
 """,
     "Service discovery": """
 lease = client.get("services/web/10.0.0.1:80").kvs[0].lease

@@ -10,7 +10,7 @@ import typer
 
 from kvstore.client.errors import DeadlineExceeded
 from kvstore.client.task_states import FINISHED
-from kvstore.common.reserved import BACKUP_QUEUE
+from kvstore.common.reserved import BACKUP_QUEUE, BACKUPS_KEPT
 from kvstore.kvctl.commands.check import check, write_labelled
 from kvstore.kvctl.commands.task.output import note
 from kvstore.kvctl.failures import Failure
@@ -34,7 +34,10 @@ class Job(StrEnum):
 async def job_run(
     session: NoFields,
     job: Annotated[Job, typer.Argument(help="The job to run.")],
-    keep: Annotated[int, typer.Option(min=0, help="Number of backups to keep; 0 keeps all.")] = 7,
+    keep: Annotated[
+        int | None,
+        typer.Option(min=0, help="Number of backups to keep; 0 keeps all. Default: 7, or more if a schedule does."),
+    ] = None,
     try_restore: Annotated[bool, typer.Option("--try-restore", help="Verify the backup with a trial restore.")] = False,
 ) -> None:
     """Make one member write a complete backup to its --backup-dir and --backup-url, and print the result.
@@ -48,12 +51,24 @@ async def job_run(
     if job is Job.CHECK:
         await check(session)
         return
+    keep = await _default_keep(session.client) if keep is None else keep
     # `try_restore` is sent only if it is set, because older members reject it.
     arguments = {"keep": keep} | ({"try_restore": True} if try_restore else {})
     row = _result(await _run(session.client, BACKUP_QUEUE, "backup", arguments))
     write_labelled(session, [row], [{title: escaped(str(value)) for title, value in row.items()}], row)
     if "error" in row:
         raise Failure(f"{job}: no member completed the job")
+
+
+async def _default_keep(client: "Client") -> int:
+    """A backup that is taken by hand must not delete those that a schedule keeps."""
+    counts = [BACKUPS_KEPT]
+    for schedule in await client.tasks.schedules():
+        if schedule.queue == BACKUP_QUEUE:
+            with suppress(ValueError, TypeError, AttributeError):  # such a schedule takes no backups
+                args, kwargs = json.loads(schedule.payload or b"[[], {}]")
+                counts.append(int(args[0] if args else kwargs.get("keep", BACKUPS_KEPT)))
+    return 0 if 0 in counts else max(counts)
 
 
 async def _run(client: "Client", queue: str, name: str, arguments: dict[str, Any]) -> "TaskInfo":

@@ -26,12 +26,12 @@ from kvstore.backup.complete.codec import UNCHECKED_PLAINTEXT, BackupError, miss
 from kvstore.backup.complete.drivers import Forbidden
 from kvstore.backup.complete.pruning import prune_files
 from kvstore.common.fsync import sync_directory
+from kvstore.common.reserved import BACKUPS_KEPT
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.server import KvServer
 
 log = structlog.get_logger(__name__)
 
-BACKUPS_KEPT: Final = 7
 # The name prefix of a trial restore's folder. A member removes such folders at startup, and an erasure waits until they
 # are gone.
 TRIAL_PREFIX: Final = "snapshot-file-trial"

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from kvstore.client import Client, errors, txn
-from kvstore.kvctl.commands import history
+from kvstore.kvctl.commands import history, job
 from kvstore.kvctl.commands.task import watch
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App
@@ -102,3 +102,10 @@ async def test_a_filtered_list_of_a_subscription_says_that_it_has_only_dead_lett
     command = ("task", "list", "--queue", "kvstore/subscription/mail")
     assert "dead letters" not in (await kvctl(*command)).err
     assert "only the dead letters" in (await kvctl(*command, "--since", "1h ago")).err
+
+
+async def test_a_backup_by_hand_keeps_as_many_as_the_schedules_do(app: App, kvctl: Kvctl) -> None:
+    assert await job._default_keep(app.client) == 7
+    for name, keep, expected in (("hourly", 3, 7), ("nightly", 30, 30), ("yearly", 0, 0)):
+        await kvctl("task", "schedule", name, "backup", f'{{"keep": {keep}}}', "--queue=kvstore/backup", "--every=1h")
+        assert await job._default_keep(app.client) == expected
