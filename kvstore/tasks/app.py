@@ -267,7 +267,7 @@ class App:
 
     def _handle(self, id_: str, task: Task, function: TaskFunction[..., R]) -> Handle[R]:
         # If the unique key was already taken, `id_` refers to the existing task, whose result type may differ.
-        handle = Handle[R](self, id_, function.decode_result if id_.endswith(task.id) else None)
+        handle: Handle[R] = Handle(self, id_, function.decode_result if id_.endswith(task.id) else None)
         handle._is_exact = True
         return handle
 

@@ -352,5 +352,7 @@ def check_delete_schedule(request: TaskDeleteScheduleRequest) -> None:
 
 def txns_of(request: Any) -> list[AnyTxn]:
     """Return the transactions on keys that a task request carries."""
-    is_batch = isinstance(request, TaskCompleteManyRequest) and not request.is_ack
-    return [txn for txn in map(txn_of, request.attempts if is_batch else [request]) if txn is not None]
+    requests = [request]
+    if isinstance(request, TaskCompleteManyRequest) and not request.is_ack:
+        requests = [one for one in request.attempts[:] if one.HasField("txn") or one.HasField("keys_txn")]
+    return [txn for txn in map(txn_of, requests) if txn is not None]

@@ -10,6 +10,7 @@ once is written to the index only when it finishes. A subscription's message is 
 A task's *listing* has all that is needed to move its rows without reading its definition.
 """
 
+from functools import lru_cache
 from struct import Struct
 from typing import Final
 from zlib import crc32
@@ -67,7 +68,11 @@ def is_run(listing: bytes) -> bool:
 
 
 def selections(listing: bytes) -> list[bytes]:
-    return [listing[at : at + _SELECTION_BYTES] for at in range(_HEAD.size, len(listing), _SELECTION_BYTES)]
+    return _split(listing[_HEAD.size :])
+
+
+def _split(selected: bytes) -> list[bytes]:
+    return [selected[at : at + _SELECTION_BYTES] for at in range(0, len(selected), _SELECTION_BYTES)]
 
 
 def prunable_definition_bytes(listing: bytes) -> int:
@@ -83,6 +88,9 @@ def position(listing: bytes, id_: str) -> bytes:
 def write_rows(rows: Rows, listing: bytes, queue: str, id_: str, state: int, value: bytes | None) -> None:
     """Add a task's rows in a state (`value` is empty), or remove them (None). A task without a listing has none."""
     if listing:
-        head, tail = _STATES[state], b"%b\0%b%b" % (queue.encode(), listing[:8], id_.encode())
-        for at in range(_HEAD.size, len(listing), _SELECTION_BYTES):
-            rows.put(head + listing[at : at + _SELECTION_BYTES] + tail, value)
+        rows.put_indexes(_all_series(state, listing[_HEAD.size :], queue), listing[:8] + id_.encode(), value)
+
+
+@lru_cache(maxsize=1024)  # most tasks have the queue and the name of a recent one
+def _all_series(state: int, selected: bytes, queue: str) -> tuple[bytes, ...]:
+    return tuple([series(state, one, queue) for one in _split(selected)])

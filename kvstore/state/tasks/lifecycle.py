@@ -252,13 +252,14 @@ class Lifecycle:
         error: str = "",
         unread_signals: int = 0,
     ) -> "TaskState.ValueType":
-        note, id_ = delivery.task, delivery.item
-        keep = KEEP_MESSAGE_MS if state != FAILED and is_subscription(delivery.queue) else keep_ms(note, state)
+        # Reading a field of a protobuf is slow, and most tasks have no `note`.
+        note, has_note, id_, queue = delivery.task, delivery.HasField("task"), delivery.item, delivery.queue
+        keep = KEEP_MESSAGE_MS if state != FAILED and is_subscription(queue) else keep_ms(note, state)
         if delivery.order:
             self.gone.append(delivery)
-        if note.unique_key:
-            self.rows.put(unique_row(delivery.queue, note.unique_key), None)
-        if note.deadline:
+        if has_note and note.unique_key:
+            self.rows.put(unique_row(queue, note.unique_key), None)
+        if has_note and note.deadline:
             self.rows.drop(note.deadline)
         timer = self.set_timer(now + keep * MILLISECOND, DELETE, id_)
         end = TaskEnd(
@@ -273,24 +274,25 @@ class Lifecycle:
             end.error_size = len(error.encode()) if self.counts_errors else 0
             self.ledger.totals.bytes += len(result) + end.error_size - delivery.error_bytes
         if self.has_index:
-            self._index_finished(delivery, end)
+            self._set_listing(queue, id_, delivery, end)
+            self.index_end(queue, id_, end, is_kept=has_note and bool(note.keep_ms))
         self.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         if state == FAILED:
-            self.ledger.touch(delivery.queue).dead += 1
+            self.ledger.touch(queue).dead += 1
         if state != DONE:
             self.rows.put(UNSUCCESSFUL + id_.encode(), b"")
         self.ended.append(id_)
-        if note.HasField("parent"):
+        if has_note and note.HasField("parent"):
             self._tell_parent(id_, note.parent, end)
-        if note.then and self._is_same_group(id_, note.then):
+        if has_note and note.then and self._is_same_group(id_, note.then):
             self._one_ended(id_, note.then, state, now)
-        if state == FAILED and self.has_transactions and not is_subscription(delivery.queue):
+        if state == FAILED and self.has_transactions and not is_subscription(queue):
             self._submit_handler(read_options(self.rows, id_), end)
         return state
 
-    def _index_finished(self, delivery: Delivery, end: TaskEnd) -> None:
-        queue, id_, listing = delivery.queue, delivery.item, delivery.listing
-        if listing:
+    def _set_listing(self, queue: str, id_: str, delivery: Delivery, end: TaskEnd) -> None:
+        """Pass a finished task's listing from its delivery to `end`."""
+        if listing := delivery.listing:
             if not delivery.number:  # the task was never enqueued
                 write_rows(self.rows, listing, queue, id_, BLOCKED, None)
             if delivery.holder or is_run(listing):
@@ -300,7 +302,6 @@ class Lifecycle:
             end.listing = listing
         elif end.state == FAILED and is_subscription(queue):
             end.listing = listing_of(read_options(self.rows, id_), 0, end.time)
-        self.index_end(queue, id_, end, is_kept=bool(delivery.task.keep_ms))
 
     def index_end(self, queue: str, id_: str, end: TaskEnd, *, is_kept: bool = True) -> None:
         """Add a finished task to the index, and its outcome to the usage. The caller then writes `end`.
@@ -310,15 +311,15 @@ class Lifecycle:
         listing = end.listing
         if not listing:
             return
-        size, prunable = _outcome_bytes(queue, end), 0
-        if end.state != FAILED and not is_kept:
+        state, size, prunable = end.state, _outcome_bytes(queue, end), 0
+        if state != FAILED and not is_kept:
             head = self.journals.head(id_) if is_run(listing) else None
             prunable = size + prunable_definition_bytes(listing) + (0 if head is None else journal_bytes(head))
             if prunable < TASK_BYTES:
                 # A result is not given up for less space than its task would go on using. A cancelled task goes whole.
-                prunable = 0 if end.state == DONE else TASK_BYTES
+                prunable = 0 if state == DONE else TASK_BYTES
             end.prunable_bytes = prunable
-        write_rows(self.rows, listing, queue, id_, end.state + (PRUNABLE if prunable else 0), b"")
+        write_rows(self.rows, listing, queue, id_, state + (PRUNABLE if prunable else 0), b"")
         self.ledger.usage.add(queue, size, prunable)
 
     def unindex_end(self, queue: str, id_: str, end: TaskEnd) -> None:

@@ -45,7 +45,13 @@ class TaskRows:
         self.changes[row] = value
         if row in self._cached:
             del self._cached[row]
-        self.size_bytes += len(row) + len(value or b"")
+        self.size_bytes += len(row) + len(value) if value else len(row)
+
+    def put_indexes(self, heads: tuple[bytes, ...], tail: bytes, value: bytes | None) -> None:
+        """Write or delete the empty row `head + tail` for each head. Such rows are never cached."""
+        for head in heads:
+            self.changes[head + tail] = value
+        self.size_bytes += len(heads) * len(tail)
 
     def drop(self, row: bytes) -> None:
         """Delete a row that was never overwritten. If the current write group created it, no tombstone is written."""
@@ -58,12 +64,12 @@ class TaskRows:
         changed = {row: value for row, value in self.changes.items() if low <= row < high}
         wanted = count + sum([value is None for value in changed.values()])
         scan = self._store.scan(schema.TASK + low, schema.TASK + high)
-        found: dict[bytes, bytes | None] = {}
+        found: list[tuple[bytes, bytes]] = []
         while len(found) < wanted and (rows := scan.rows(wanted - len(found))):
-            found.update([(row[1:], value) for row, value in rows])
+            found += [(row[1:], value) for row, value in rows]
         if not changed:
-            return [(row, value) for row, value in found.items() if value is not None]
-        merged = sorted((found | changed).items())
+            return found
+        merged = sorted({**dict(found), **changed}.items())
         return [(row, value) for row, value in merged if value is not None][:count]
 
     # Values that may be large are stored in pieces.

@@ -38,7 +38,7 @@ class Call:
                 self.context = copy_context() if hooks else None
                 args, kwargs = self._decode()
                 result = self.function.function(*args, **kwargs)
-                if asyncio.iscoroutine(result):  # a decorator has hidden that the function is asynchronous
+                if result is not None and asyncio.iscoroutine(result):  # a decorator has hidden the `async def`
                     result = asyncio.run(result)
                 encoded = self.function.encode_result(result)
             return Success(encoded, self.attempt.request(), self.attempt.tasks)

@@ -113,7 +113,7 @@ class Worker:
         children = Children(app, max_tasks_per_child, max_memory_per_child, child_initializer)
         self._keeper = Keeper(app, self._queues)
         self._runner = Runner(app, concurrency, children, self._keeper, task_log, self._stopping)
-        self._reporter = Reporter(app, task_log)
+        self._reporter = Reporter(task_log)
         self._outcome_hooks: list[Hook] = []
         self._metrics = self._new_metrics(metrics_address) if metrics_address else None
 
@@ -294,14 +294,14 @@ class Worker:
 
     def _dispatch(self, session: Session, stream: WorkStream, message: TaskWorkResponse) -> None:
         create_task, stopped = asyncio.get_running_loop().create_task, GIVEN_BACK if self.is_stopping else None
-        linger = ReportLinger()
+        linger, client = ReportLinger(), self._app.client
         # A program may set a tracer provider or add a hook at any time. Looking once per batch keeps short tasks cheap.
         self._runner.is_tracing = tracing.tracer() is not None
         self._outcome_hooks = [*self._app.hooks.outcome, *([self._metrics.observe] if self._metrics else [])]
         for assigned in message.attempts:
             token = assigned.token
             if token not in self._jobs:  # assignments are resent after a reconnect
-                job = self._jobs[token] = Job(assigned, assigned.task, must_confirm(assigned), stopped=stopped)
+                job = self._jobs[token] = Job(client, assigned, assigned.task, must_confirm(assigned), stopped=stopped)
                 # Batching delays the report. If the start is recorded, a crash in that delay would use up a retry.
                 if not job.must_confirm:
                     job.linger = linger

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, final
 
+from kvstore.client import Client
 from kvstore.client.tracing import Span
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
 from kvstore.tasks.attempt.call import Call
@@ -43,6 +44,7 @@ class ReportLinger:
 
 @dataclass(slots=True, eq=False)
 class Job:
+    client: Client
     assigned: TaskAttempt
     task: Task  # `assigned.task`, cached because protobuf makes a new object on each access
     must_confirm: bool  # the attempt may start only after the cluster has recorded its start

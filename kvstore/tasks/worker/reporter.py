@@ -24,7 +24,6 @@ from kvstore.client.recipes.session import Session
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, PROGRESS_LENGTH_MAX, shorten
 from kvstore.common.transactions import TASKS_MAX, AnyTxn
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.tasks.app import App
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure, Outcome, Success
 from kvstore.tasks.worker.job import Job
 from kvstore.tasks.worker.task_log import TaskLog
@@ -47,8 +46,7 @@ def put_back(job: Job, reason: str) -> Failure:
 
 @final
 class Reporter:
-    def __init__(self, app: App, log: TaskLog) -> None:
-        self._app = app
+    def __init__(self, log: TaskLog) -> None:
         self._log = log
         self._conflicts: dict[str, tuple[int, int]] = {}  # by task id: the conflict count and a hash of the conditions
         self._ignores_delays = False  # True if the cluster has an older member, which ignores retry delays
@@ -66,12 +64,12 @@ class Reporter:
             pass
         except PreconditionFailed:  # the cluster has ended the attempt itself, as it usually does at a timeout
             with suppress(ClientError):
-                job.state = (await self._app.client.tasks.get(job.task.id, timeout=RETRY_SECONDS)).state
+                job.state = (await job.client.tasks.get(job.task.id, timeout=RETRY_SECONDS)).state
         if job.state == "failed":
             self._log.dead_lettered(job)
 
     async def _complete(self, session: Session, job: Job, success: Success) -> Failure | None:
-        id_, tasks = job.task.id, self._app.client.tasks
+        id_, tasks = job.task.id, job.client.tasks
         call = partial(
             tasks.complete,
             id_,
@@ -128,7 +126,7 @@ class Reporter:
         job.state = await self._retry(
             session,
             job,
-            lambda: self._app.client.tasks.fail(
+            lambda: job.client.tasks.fail(
                 job.task.id,
                 job.assigned.token,
                 failure.error,

@@ -97,7 +97,7 @@ class Runner:
         attempt = Attempt(
             task.id, assigned.number, job.set_progress, token=assigned.token, app=self._app, on_outage=job.note_outage
         )
-        attempt._limits = self._app.client._calls.limits
+        attempt._limits = job.client._calls.limits
         attempt.name, attempt._on_append = function.name, job.on_append
         attempt._is_stopping, attempt._run_cache = self._stopping.is_set, self._run_cache
         attempt._task, attempt.failure = task, FailedTask.of(task)
@@ -106,7 +106,7 @@ class Runner:
         call = job.call = Call(self._app, function, attempt, task.payload, ())
         if task.waits_for:
             try:
-                call.results = await session.retry(lambda: group_results(self._app.client.tasks, task))
+                call.results = await session.retry(lambda: group_results(job.client.tasks, task))
             except (ClientError, PermissionError) as error:
                 return Failure.of(error)
         child = await self._children.take(function) if function.isolated else None
@@ -167,7 +167,7 @@ class Runner:
         loop, attempt, context = asyncio.get_running_loop(), call.attempt, copy_context()
         outcome: asyncio.Future[Outcome] = loop.create_future()
 
-        def run() -> Callable[[], None]:
+        def run() -> "Callable[[], None]":  # without the quotes, it would be evaluated for each task
             found = NOT_STARTED if attempt.is_cancelled else context.run(call.run)
             self.in_threads.discard(attempt)
             return partial(_call_on_loop, loop, finish, found)

@@ -23,6 +23,10 @@ class Rows(dict[bytes, bytes]):
         else:
             self[row] = value
 
+    def put_indexes(self, heads: tuple[bytes, ...], tail: bytes, value: bytes | None) -> None:
+        for head in heads:
+            self.put(head + tail, value)
+
     def drop(self, row: bytes) -> None:
         del self[row]  # fails if the row does not exist
 

@@ -422,7 +422,7 @@ class Ledger:
         delivery = self.read(self._rows, item)
         assert delivery is not None, f"a waiting item has no delivery: {item}"
         self._touched[queue.name] = queue
-        self._index(delivery, WAITING, None)
+        write_rows(self._rows, delivery.listing, queue.name, item, WAITING, None)
         self._assign(delivery, queue, worker, now)
 
     def _next_queue(self, worker: Worker, now: int) -> Queue | None:

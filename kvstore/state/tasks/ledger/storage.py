@@ -11,6 +11,9 @@ class Rows(Protocol):
     def put(self, row: bytes, value: bytes | None) -> None:
         """Write a row, or delete it if `value` is None."""
 
+    def put_indexes(self, heads: tuple[bytes, ...], tail: bytes, value: bytes | None) -> None:
+        """Write or delete the empty row `head + tail` for each head."""
+
     def drop(self, row: bytes) -> None:
         """Delete a row that was written only once."""
 
