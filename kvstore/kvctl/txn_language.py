@@ -16,7 +16,10 @@ kvctl's own increment, ttl, expire or signal. Words may be quoted: "..." may hav
 import argparse
 import os
 import re
+import sys
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
+from itertools import islice
 from typing import Final, NoReturn
 
 from kvstore.client import txn
@@ -25,6 +28,8 @@ from kvstore.kvctl.commands.ttl import new_ttl, parse_ttl
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.pb import rpc_pb2
 
+_PROMPTS: Final = ("compares:", "success requests (get, put, del):", "failure requests (get, put, del):")
+_REST_LINES_MAX: Final = 100
 _QUOTED: Final = r'"(?:[^"\\]|\\.)*"'
 _COMPARE: Final = re.compile(rf"(\w+)\((?P<key>{_QUOTED})\)\s*(?P<op>!=|=|<|>)\s*(?P<value>{_QUOTED})")
 _WORD: Final = re.compile(rf"\s*(?:(?P<double>{_QUOTED})|'(?P<single>[^']*)'|(?P<plain>[^\s\"']\S*))(?=\s|$)")
@@ -46,7 +51,33 @@ def parse(lines: Iterable[str]) -> tuple[list[rpc_pb2.Compare], list[txn.AnyRequ
     """Return the comparisons, success operations and failure operations for Client.txn."""
     source = iter(lines)
     compares = [compare(line) for line in part(source)]
-    return compares, [operation(line) for line in part(source)], [operation(line) for line in part(source)]
+    then, otherwise = [operation(line) for line in part(source)], [operation(line) for line in part(source)]
+    if rest := next(filter(None, map(str.strip, source)), ""):
+        raise Failure(f"the transaction ends at its third blank line, but more follows: {rest}; nothing was sent")
+    return compares, then, otherwise
+
+
+def stdin_lines(*, prompt: bool) -> Iterator[str]:
+    """Yield the lines of stdin. With `prompt`, print the name of each part before reading it."""
+    sys.stdin.reconfigure(errors="surrogateescape")  # type: ignore[union-attr]
+    for name in _PROMPTS:
+        if prompt:
+            print(name, flush=True)
+        for line in sys.stdin:
+            yield line
+            if not line.strip():
+                break
+        else:
+            return
+    rest: list[str] = []
+    # Take only what has arrived, since a program may keep the pipe open until it has the result.
+    with suppress(OSError, AttributeError), ExitStack() as restore:
+        if not sys.stdin.isatty():
+            restore.callback(os.set_blocking, sys.stdin.fileno(), os.get_blocking(sys.stdin.fileno()))
+            os.set_blocking(sys.stdin.fileno(), False)
+            for line in islice(sys.stdin, _REST_LINES_MAX):
+                rest.append(line)
+    yield from rest
 
 
 def part(lines: Iterator[str]) -> Iterator[str]:

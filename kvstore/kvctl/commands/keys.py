@@ -39,8 +39,6 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 
-PROMPTS = ("compares:", "success requests (get, put, del):", "failure requests (get, put, del):")
-
 PRINTERS: Final[dict[WriteOut, Callable[[WatchResponse], None]]] = {
     WriteOut.SIMPLE: printers.watch_simple,
     WriteOut.JSON: printers.watch_json,
@@ -265,27 +263,15 @@ async def txn(
     A comparison is value, version, create, mod or lease, then ("KEY"), then =, !=, < or >, then "VALUE".
     An operation is put, get, del, increment, ttl or expire with its options, or signal ID NAME [JSON].
     """
-    from kvstore.kvctl.txn_language import parse
+    from kvstore.kvctl.txn_language import parse, stdin_lines
 
     if file is not None and str(file) != "-":
         lines: Iterator[str] = iter(file.read_text(errors="surrogateescape").splitlines())
     else:
-        lines = _stdin(prompt=interactive or sys.stdin.isatty())
+        lines = stdin_lines(prompt=interactive or sys.stdin.isatty())
     when, then, otherwise = parse(lines)
     result = await session.client.txn(when, then, otherwise, idempotency_key=idempotency_key)
     write_result(result, session.write_out)
-
-
-def _stdin(prompt: bool) -> Iterator[str]:
-    """Yield lines from stdin. With `prompt`, print the name of each part before reading it."""
-    sys.stdin.reconfigure(errors="surrogateescape")  # type: ignore[union-attr]
-    prompts = list(PROMPTS) if prompt else []
-    if prompts:
-        print(prompts.pop(0), flush=True)
-    for line in sys.stdin:
-        yield line
-        if prompts and not line.strip():
-            print(prompts.pop(0), flush=True)
 
 
 async def watch(

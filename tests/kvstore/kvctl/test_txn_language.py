@@ -1,10 +1,12 @@
 """`kvctl txn` parses compares and operations in etcdctl's syntax."""
 
+import os
+
 import pytest
 
 from kvstore.client import txn
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.txn_language import compare, operation, parse, unquote, words
+from kvstore.kvctl.txn_language import compare, operation, parse, stdin_lines, unquote, words
 
 
 def test_blank_lines_separate_compares_success_and_failure_operations() -> None:
@@ -51,3 +53,19 @@ def test_quoted_words_and_escape_sequences_are_parsed() -> None:
     assert unquote(r'"\x41\u20ac\U0001F600\101\\\""') == 'A€😀A\\"'.encode()
     with pytest.raises(Failure, match="not an escape"):
         unquote(r'"\q"')
+
+
+def test_input_after_the_third_part_is_refused() -> None:
+    assert parse(["", "put a 1", "", "", "", " "])[1] == [txn.put("a", "1")]
+    with pytest.raises(Failure, match="put a 3"):
+        parse(['value("a") = "1"', "", "", "put a 2", "", "put a 3"])
+
+
+@pytest.mark.parametrize("rest", ["", "put b 2\n"])
+def test_a_pipe_that_stays_open_is_read_without_waiting(rest: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    reading, writing = os.pipe()
+    with open(reading) as stdin, open(writing, "w") as pipe:
+        print(f"\nput a 1\n\n\n{rest}", end="", file=pipe, flush=True)
+        monkeypatch.setattr("sys.stdin", stdin)
+        assert "".join(stdin_lines(prompt=False)) == f"\nput a 1\n\n\n{rest}"
+        assert os.get_blocking(reading)

@@ -234,3 +234,11 @@ async def order(number):
         f"astray\to7\torder\tthe replay went astray at {tmp_path}/other.py:6: it calls the step echo"
     )
     assert (outcomes[1].code, total) == (1, "2 runs: 1 ok, 1 astray, 0 undecided")
+
+
+async def test_cancelling_a_run_without_a_worker_says_that_it_waits_for_one(app, kvctl):
+    workflow = app.workflow(name="inner")(order)
+    async with working(app):
+        await suspended(await app.submit(workflow.using(id="p"), 7), "signal approved")
+    output = (await kvctl("task", "cancel", "p")).ok()
+    assert output.startswith(b"running; it is cancelled once a worker of the queue default has resumed it")

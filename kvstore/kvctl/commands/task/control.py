@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 import typer
 
-from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
+from kvstore.client.errors import ClientError, NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
 from kvstore.client.task_states import state_word
 from kvstore.kvctl.arguments import IdempotencyKey, json_value
 from kvstore.kvctl.commands.task.arguments import OptionalId, TaskId, dead_letter_check
@@ -52,7 +52,22 @@ async def task_cancel(session: SimpleOrJson, id_: TaskId, force: Force = False) 
     """
     state = await session.client.tasks.cancel(id_, force=force, exact=False)
     word = state_word(state) if session.is_for_people else state
-    session.show({"id": id_, "state": state}, "running; its worker has been told" if state == "running" else word)
+    session.show(
+        {"id": id_, "state": state}, f"running; {await _awaited(session, id_)}" if state == "running" else word
+    )
+
+
+async def _awaited(session: Session, id_: str) -> str:
+    """Say what a stored cancellation waits for. A workflow run may have no worker."""
+    with suppress(ClientError):
+        task = await session.client.tasks.get(id_, exact=False)
+        if task.state in ("waiting", "delayed"):
+            return (
+                f"it is cancelled once a worker of the queue {escaped(task.queue)} has resumed it; "
+                "--force cancels it now, without its compensation"
+            )
+        return "its worker has been told"
+    return "the cancellation is stored"
 
 
 async def task_retry(
