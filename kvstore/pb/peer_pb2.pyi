@@ -536,7 +536,7 @@ class MemberView(_message.Message):
     is_stopping: _builtins.bool
     """This member is shutting down, and should not become the leader."""
     chosen_term: _builtins.int
-    """The term begun by the last MoveLeader that this member served. 0: none since startup."""
+    """The term of the last MoveLeader that this member knows of. 0: none since startup."""
     member: _builtins.int
     """This member's id. Older members send 0."""
     lacks_majority: _builtins.bool

@@ -353,6 +353,7 @@ class KvServer:
         if not self.leads:
             raise NOT_LEADER.fresh()
         if to == self.member_id:
+            self.peers.chosen_term = self.node.term
             return
         if to not in [voter.id for voter in self.peers.voters()]:
             raise BAD_LEADER_TRANSFEREE.fresh()
@@ -361,6 +362,7 @@ class KvServer:
         if self.leader_id != to:
             raise LEADER_CHANGED.fresh()
         self.peers.chosen_term = self.node.term
+        await self.peers.exchange(to)  # the operator may stop this member next
 
     # Starting and stopping
 

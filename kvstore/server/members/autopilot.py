@@ -48,7 +48,7 @@ class Seen:
     forwards: bool = False  # whether the member would still serve its clients as a learner
     priority: int = 0  # its --leader-priority
     unfit: str = ""  # why it should not become the leader now, or ""
-    chosen_term: int = 0  # the term of the last manual leadership transfer requested through this member
+    chosen_term: int = 0  # the last term whose leader an operator has chosen, as far as this member knows
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -92,7 +92,7 @@ class AutopilotLoop:
                 forwards=one.id in views and views[one.id].learner_forwards,
                 priority=views[one.id].leader_priority if one.id in views else self._peers.priority_of(one.id),
                 unfit=self._unfit(one.id, views.get(one.id)),
-                chosen_term=views[one.id].chosen_term if one.id in views else 0,
+                chosen_term=views[one.id].chosen_term if one.id in views else self._peers.chosen_term,
             )
             for one in members
             if one.id in status.progress

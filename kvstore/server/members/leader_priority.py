@@ -22,7 +22,7 @@ class LeaderPriority:
         self._own = own
         self._handovers: list[tuple[int, float]] = []  # the target and the time of each recent handover
         self._ready_since: dict[int, float] = {}  # keyed by voter
-        self._term, self._leads_since, self._held_until = 0, 0.0, float("-inf")
+        self._held_term, self._held_until = 0, float("-inf")
         self.preferred: list[int] = []  # other eligible voters that have a priority, highest priority first
 
     def look(self, now: float, term: int, members: list[Seen], keeps_up: dict[int, float]) -> list[Plan]:
@@ -30,10 +30,9 @@ class LeaderPriority:
 
         `keeps_up` maps each member to the time when it began to keep up with this leader.
         """
-        if term != self._term:
-            self._term, self._leads_since, self._held_until = term, now, float("-inf")
-        if any(one.chosen_term == term for one in members):
-            self._held_until = self._leads_since + CHOSEN_SECONDS
+        if term != self._held_term:
+            is_chosen = any(one.chosen_term == term for one in members)
+            self._held_term, self._held_until = (term, now + CHOSEN_SECONDS) if is_chosen else (0, float("-inf"))
         self._handovers = [(to, at) for to, at in self._handovers if now - at < RECENT_SECONDS]
         voters = [one for one in members if one.priority and one.answers and not (one.is_learner or one.leads)]
         voters.sort(key=lambda one: (-one.priority, one.id))

@@ -145,7 +145,7 @@ class Peers:
         self._zones: dict[NodeId, str] = {}  # the zone that each peer reported when it last connected
         self._priorities: dict[NodeId, int] = {}  # the leader priority that each peer last reported
         self.is_stopping = False  # whether this member is shutting down
-        self.chosen_term = 0  # the term of the last manual leadership transfer requested through this member
+        self.chosen_term = 0  # the last term whose leader an operator has chosen, as far as this member knows
         self._changed: dict[NodeId, float] = {}  # when each peer last connected or disconnected, or became known
         self._table: dict[NodeId, Member] = {}
         self._members: dict[NodeId, Member] = {}
@@ -373,11 +373,12 @@ class Peers:
             await self._wanted.wait()
             self._wanted.clear()
             asked, self._to_ask = sorted(self._to_ask - {self._replica.member_id}), set()
-            await asyncio.gather(*[self._exchange(node_id) for node_id in asked])
+            await asyncio.gather(*[self.exchange(node_id) for node_id in asked])
             self._exit_if_rejected()
             await asyncio.sleep(LOOK_UP_SECONDS)
 
-    async def _exchange(self, node_id: NodeId) -> None:
+    async def exchange(self, node_id: NodeId) -> None:
+        """Send this member's view to a peer, and learn that of the peer."""
         request = MembersRequest(view=self.view()).SerializeToString()
         view = await query(self._calls.ask, node_id, MEMBERS, request, LOOK_UP_SECONDS, MemberView)
         if isinstance(view, KvError):
@@ -409,6 +410,8 @@ class Peers:
             # Update the peer's priority here too, because it may have restarted without a noticeable disconnect.
             if asked.view.member in self._members:
                 self._priorities[asked.view.member] = asked.view.leader_priority
+                if asked.view.chosen_term == self._replica.node.term:
+                    self.chosen_term = asked.view.chosen_term
         return self.view().SerializeToString()
 
     def view(self) -> MemberView:

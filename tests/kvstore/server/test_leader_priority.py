@@ -91,3 +91,11 @@ async def test_follower_that_restarts_with_a_priority_becomes_the_leader(
         preferred.config = replace(preferred.config, leader_priority=1)
         await preferred.start()
         await until(lambda: preferred.leads, "the preferred member leads")
+
+
+async def test_chosen_leader_knows_of_the_choice_when_the_transfer_returns(tmp_path: Path) -> None:
+    async with Live(tmp_path, 3) as live:
+        leader = await live.leader(healthy=False)
+        for chosen in (leader, next(one for one in live.running if one is not leader)):
+            await leader.server.move_leader(chosen.server.member_id)
+            assert chosen.server.peers.chosen_term == chosen.server.node.term
