@@ -46,7 +46,7 @@ class Signature:
         self._is_plain = all(map(codec.is_plain, self._hints.values()))
         self._is_result_plain = codec.is_plain(self._result)
         self.returns_none = self._result is NoneType
-        self._checked_shape: tuple[int | str, ...] = ()  # of the last call that fitted; checking a call is slow
+        self._checked_shape: tuple[object, ...] = ()  # of the last call that fitted; checking a call is slow
 
     def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Return the payload of a call. Raises `InvalidOption` if a worker could not make that call."""
