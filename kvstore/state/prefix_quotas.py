@@ -26,6 +26,7 @@ from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.state.draining import OFFSET_BYTES_MAX, drains, is_progress
 
 PROGRESS_BYTES_MIN: Final = 256 << 10  # the progress of subscribers may exceed even a tiny quota by this much
+FULL_SHARE: Final = 0.75  # a quota of topics is not freed below this fraction
 _CHUNK: Final = 256
 
 
@@ -46,6 +47,11 @@ class _Growth:
         if self.size > 0 and 0 < quota.max_bytes < quota.used_bytes + self.size:
             return f"{quota.max_bytes} bytes"
         return ""
+
+    def is_small(self) -> bool:
+        """Whether this growth would fit once the usage is down to FULL_SHARE."""
+        quota, free = self._quota, 1 - FULL_SHARE
+        return not (0 < free * quota.max_bytes < self.size or 0 < free * quota.max_keys <= self.keys - 1)
 
 
 def is_backlog_full(quota: PrefixQuota) -> bool:
@@ -91,16 +97,16 @@ async def check_txn(
     for prefix, growth in growths.items():
         if growth.exceeded():
             await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)
-            if growth.exceeded() and prefix.startswith(TOPIC_KEYS):
-                _note_refusal(group, prefix, puts, quotas.quota(prefix).max_bytes)
+            if growth.exceeded() and growth.is_small() and prefix.startswith(TOPIC_KEYS):
+                _note_refusal(group, prefix, puts)
             _check(quotas, prefix, growth.exceeded())
 
 
-def _note_refusal(group: WriteGroup, prefix: bytes, puts: dict[bytes, int], max_bytes: int) -> None:
-    """Tell server/topics/full_quotas.py which topics were refused new keys that an emptier quota would take."""
+def _note_refusal(group: WriteGroup, prefix: bytes, puts: dict[bytes, int]) -> None:
+    """Tell server/topics/full_quotas.py which topics were refused new keys."""
     topics = group.store.quotas.refused_topics.setdefault(prefix, set())
-    for key, size in [one for one in puts.items() if one[0].startswith(prefix)][:_CHUNK]:
-        if len(topics) < _CHUNK and not 0 < max_bytes < len(key) + size and group.get_latest(key) is None:
+    for key in [one for one in puts if one.startswith(prefix)][:_CHUNK]:
+        if len(topics) < _CHUNK and group.get_latest(key) is None:
             topics.add(topic_prefix(key))
 
 

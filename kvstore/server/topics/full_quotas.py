@@ -1,7 +1,7 @@
 """Frees a quota that topic keys have filled. Otherwise a topic whose keys do not repeat would stay full for ever.
 
 A program may also use a topic's keys as its current state, so the leader deletes as little as it can: only after the
-quota has refused a new key of its largest topic, and only the oldest keys that the topic's subscriptions have finished.
+quota has refused a new key of the topic that fills it, and only the oldest keys that its subscriptions have finished.
 """
 
 import asyncio
@@ -10,13 +10,14 @@ from typing import Final
 import structlog
 
 from kvstore.errors import KvError
+from kvstore.mvcc import schema
 from kvstore.server.replica import Replica
 from kvstore.server.topics.message_keys import TopicKeys
 from kvstore.server.topics.retention import SubscriptionRetention
+from kvstore.state.prefix_quotas import FULL_SHARE
 
 log = structlog.get_logger(__name__)
 
-FULL_SHARE: Final = 0.75  # below this fraction of a quota, a refusal only means that the request was too large
 FREED_SHARE: Final = 0.25  # the fraction of a topic's finished keys that one round deletes
 CHECK_SECONDS: Final = 1.0
 REST: Final = 10  # minimum pause after a round, as a multiple of the round's duration
@@ -46,14 +47,17 @@ async def free_full_quotas(replica: Replica, subscriptions: SubscriptionRetentio
 
 
 async def _free(replica: Replica, subscriptions: SubscriptionRetention, prefix: bytes, topics: list[bytes]) -> None:
-    if (quota := replica.store.quotas.prefixes.get(prefix)) is None:
+    if (
+        quota := replica.store.quotas.prefixes.get(prefix)
+    ) is None or replica.store.feature_level < schema.LEVEL_TASK_INDEX:
         return
     lacks_keys = 0 < FULL_SHARE * quota.max_keys < quota.used_keys
     if not lacks_keys and not 0 < FULL_SHARE * quota.max_bytes < quota.used_bytes:
         return
     pending = {topic: first for topic in topics if topic and (first := await subscriptions.first_pending(topic))}
     sizes = await TopicKeys(replica, prefix=prefix).by_topic(count=lacks_keys) if pending else None
-    if sizes and (topic := sizes.most_common(1)[0][0]) in pending:
+    used = quota.used_keys if lacks_keys else quota.used_bytes  # unlike `sizes`, this includes the ids of messages
+    if sizes and (topic := sizes.most_common(1)[0][0]) in pending and 2 * sizes[topic] >= used:
         keys = TopicKeys(replica, prefix=max(topic, prefix), revision=pending[topic] - 1)
         if count := await keys.delete_oldest(int(FREED_SHARE * await keys.measure())):
             name = topic.decode(errors="replace")

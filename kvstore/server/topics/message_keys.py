@@ -35,6 +35,7 @@ class _Key(NamedTuple):
     revision: int
     age: int  # in revisions, rounded
     size: int
+    data_bytes: int = 0  # of the key and its value alone
 
 
 @final
@@ -63,10 +64,10 @@ class TopicKeys:
         return self._sizes.total()
 
     async def by_topic(self, *, count: bool) -> Counter[bytes]:
-        """Return the size or the number of the keys, by the prefix of their topic."""
+        """Return the number of the keys, or their size as a prefix's quota counts it, by the prefix of their topic."""
         found: Counter[bytes] = Counter()
         async for one in self._keys():
-            found[topic_prefix(one.key)] += 1 if count else one.size
+            found[topic_prefix(one.key)] += 1 if count else one.data_bytes
         return found
 
     async def delete_all(self, since: int) -> None:
@@ -112,7 +113,7 @@ class TopicKeys:
                 kv = KeyValue.FromString(value)
                 if kv.mod_revision <= self._revision and split_key(kv.key) is not None:
                     age = _rounded(self._revision - kv.mod_revision)
-                    yield _Key(kv.key, kv.mod_revision, age, len(value) + KEY_BYTES)
+                    yield _Key(kv.key, kv.mod_revision, age, len(value) + KEY_BYTES, len(kv.key) + len(kv.value))
             first = rows[-1][0] + b"\0"
             await budget.pause_if_spent()
             if self._between is not None:

@@ -165,7 +165,8 @@ class SubscriptionRetention:
         found = await self._examine(queues, _NOTHING, 0) if any(one.pattern for one in queues.values()) else []
         budget = self._replica.store.budget()
         held = [at for one in found for at, _ in await self._messages(one.source.name, budget)]  # not in `pending`
-        return min([one.pending for one in found] + held, default=0)
+        strangers = await unregistered(self._replica.store, self._ledger) if found else []  # they may read any key
+        return min([one.pending for one in found] + held + [next_revision(one.place) for one in strangers], default=0)
 
     def is_behind(self, source: Subscription) -> bool:
         """Whether the revision at which the subscription would resume has been pruned."""

@@ -13,6 +13,7 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client, MessagesPruned, TopicLimits, errors, txn
 from kvstore.client.errors import InvalidRequest, PreconditionFailed, RevisionError
+from kvstore.common.offsets import offset_key
 from kvstore.kvctl.commands.history_replay import new_replica, row_of
 from kvstore.kvctl.failures import Failure
 from kvstore.mvcc import schema
@@ -390,3 +391,26 @@ async def test_a_full_quota_frees_only_the_oldest_finished_keys_of_the_refused_t
     await client.publish("orders", "9", key="9")
     assert sorted(await read(client, kind, 7)) == list(range(3, 10))
     assert len(await keys()) == 10
+
+
+@pytest.mark.parametrize(
+    "reason", ["message ids", "a large message", "an unregistered subscriber", "an unfinished upgrade"]
+)
+async def test_a_full_quota_keeps_its_keys_if_deleting_them_is_useless_or_unsafe(
+    member: RunningMember, client: Client, reason: str
+) -> None:
+    if reason == "an unregistered subscriber":
+        await client.put(offset_key("old"), "1 0")
+    for number in range(8):
+        await client.publish("orders", f"{number:1000}", key=str(number))
+    await read(client, "consume", 8)
+    for number in range(12 if reason == "message ids" else 0):
+        await client.publish("clicks", "", id=str(number))
+    limit = {"max_bytes": 10_000} if reason == "a large message" else {"max_keys": 8}
+    await client.set_prefix_quota("kvstore/topics/", **limit)
+    with pytest.raises(errors.QuotaExceeded):
+        await client.publish("orders", "x" * 6000, key="new")
+    if reason == "an unfinished upgrade":
+        member.server.store.feature_level = schema.LEVEL_TASK_INDEX - 1
+    await free_full_quotas(member.server, member.server.history.subscriptions)
+    assert (await client.get(ORDERS, prefix=True)).count == 8
