@@ -38,7 +38,7 @@ class Attributes:
         defaults = [(name, value) for kind in type(state).__mro__[:-1] for name, value in vars(kind).items()]
         names = {name for name, value in defaults if not (callable(value) or hasattr(value, "__get__"))}
         self._declared = self._initial | {name for name in names if not (name.isupper() or name.startswith("__"))}
-        self._dropped: Hashes = {}  # with their hashes in the restored dump
+        self._dropped: Hashes = {}  # with their hashes in the restored dump, or UNUSED if the state lacks them
         self._added: dict[str, str | None] = {}  # the attributes that an upgrade has added, with their first hashes
 
     def layout(self) -> dict[str, Any]:
@@ -75,7 +75,9 @@ class Attributes:
             logger.warning("if %s were renamed to %s, `restore` must move their values", sorted(old), unset)
         earlier = {*self._dropped, *layout["declared"], *layout.get("dropped", ())} if layout else {*self._dropped}
         names = values.keys() & dump.keys() & earlier - self._declared if isinstance(dump, dict) else ()
-        self._dropped = {name: hashed(encode(dump[name])) for name in names}
+        self._dropped = {
+            name: hashed(encode(dump[name])) if name in names else UNUSED for name in earlier - self._declared
+        }
 
     def _renames(self, dump: Any, layout: dict[str, Any] | None) -> tuple[set[str], set[str]]:
         """Return the names in the dump that the class no longer declares, and the attributes that may replace them."""
@@ -94,7 +96,7 @@ class Attributes:
         return b"j{%b}" % b",".join(parts.values()), parts
 
     def hashes(self, parts: dict[str, bytes]) -> Hashes:
-        found = {VERSION: " ".join(sorted(self._declared))}
+        found = {VERSION: " ".join(sorted(self._declared))} | dict.fromkeys(sorted(self._dropped), UNUSED)
         for name, part in parts.items():
             one = hashed(b"j" + part[len(encode(name)) :])
             is_new = self._added.get(name, one) != one
@@ -104,7 +106,9 @@ class Attributes:
 
 def differences(own: Hashes, other: Hashes) -> str:
     """Return why two members' attributes contradict each other, or an empty string if they do not."""
-    if early := [name for name in own if own[name].startswith(ADDED) and name not in other]:
+    # A later version may lack an added attribute too, but it declares a new name for it or reports it as UNUSED.
+    may_be_earlier = {*other[VERSION].split()} <= {*own[VERSION].split()}
+    if may_be_earlier and (early := [name for name in own if own[name].startswith(ADDED) and name not in other]):
         return f"commands change the new attributes {early}, which must wait until every member has them"
     names = own.keys() | other.keys() if own[VERSION] == other[VERSION] else own.keys() & other.keys()
     pairs = {name: {one.get(name, "absent").removeprefix(ADDED) for one in (own, other)} for name in names - {VERSION}}

@@ -10,7 +10,7 @@ from time import monotonic
 import pytest
 
 from raft import ConfigError, Diverged, State
-from raft.member.attributes import Attributes
+from raft.member.attributes import Attributes, differences
 from raft.testing.members import SimulatedCluster
 
 A, B, C = (f"node{number}:7000" for number in (1, 2, 3))
@@ -131,6 +131,35 @@ def test_renamed_attribute_is_refused_unless_restore_moves_it(deploy):
     with pytest.raises(ConfigError, match=r"drops the saved attributes \['seats'\] and adds \['places'\]"):
         deploy(Renamed, [A])
     assert deploy(Migrated).read(A, lambda state: len(state.places)) == 6
+
+
+class Queued(Seats):
+    def __init__(self):
+        self.seats, self.queued = [], []
+
+    def restore(self, dump):
+        self.seats, self.queued = dump["seats"], dump.get("queued", dump.get("waiting"))
+
+
+class Trimmed(Seats):
+    def restore(self, dump):
+        self.seats = dump["seats"]
+
+
+@pytest.mark.parametrize("kind", [Queued, Trimmed])
+def test_restore_renames_or_discards_an_attribute_that_an_earlier_upgrade_added(deploy, kind, caplog):
+    deploy(Seats)
+    deploy(Waiting).execute(A, "wait")
+    deploy(Waiting)
+    assert deploy(kind, [A, A, C, B]).read(A, lambda state: len(state.seats)) == 13
+    assert "differs" not in caplog.text
+
+
+def test_new_member_with_a_renamed_attribute_is_not_taken_for_an_earlier_version():
+    upgraded, joined = Attributes(state := Waiting()), Attributes(Queued())
+    upgraded.restore({"seats": []}, Attributes(Seats()).layout())
+    state.apply("wait")
+    assert not differences(*[one.hashes(one.dump()[1]) for one in (upgraded, joined)])
 
 
 class Lenient(Renamed):
