@@ -14,6 +14,7 @@ from kvstore.client.errors import (
     NotFound,
     PermissionDenied,
     PreconditionFailed,
+    QuotaExceeded,
     TooManyOperations,
     Unimplemented,
 )
@@ -130,6 +131,11 @@ class TopicCalls:
                 return TxnResult.of(await self._calls.repeat(lambda e: e.kv.Txn, request, timeout))
             except NotFound:  # the lease expired while this process was suspended
                 self._ids = (0, 0.0)
+            except QuotaExceeded as error:
+                if not error.message.endswith(" keys"):
+                    raise
+                # A member's own text can become part of the state, so it must be the same in all releases.
+                raise QuotaExceeded(f"{error.message}; each message id counts as a key for 10 to 20 minutes") from None
 
     async def _id_lease(self) -> int:
         """Return the lease for message ID markers. A new lease with a 20-minute TTL is granted every 10 minutes."""

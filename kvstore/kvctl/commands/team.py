@@ -26,7 +26,10 @@ async def team_set(
     max_bytes: Annotated[
         str | None, typer.Option(help="Size of its keys, of its tasks, of its topics and of its subscriptions, each.")
     ] = None,
-    max_keys: Annotated[int | None, typer.Option(min=0, max=BYTES_MAX, help="Keys under each of its prefixes.")] = None,
+    max_keys: Annotated[
+        int | None,
+        typer.Option(min=0, max=BYTES_MAX, help="Keys under each prefix. A message id is one for 10 to 20 minutes."),
+    ] = None,
     max_rate: Annotated[
         int | None, typer.Option(min=0, max=COUNT_MAX, help="Requests a second of each of USERS, on each member.")
     ] = None,

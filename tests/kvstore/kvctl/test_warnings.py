@@ -61,6 +61,13 @@ async def test_erasing_a_child_names_the_parent_that_keeps_its_result(app: App, 
     assert ("the run top stays" in said, "the run middle" in said) == (True, False)
 
 
+async def test_a_key_quota_that_refuses_a_message_says_that_ids_count(app: App, kvctl: Kvctl) -> None:
+    await kvctl("team", "set", "shop", "--max-keys=2")
+    await app.client.publish("shop.orders", "a cat", id="1")
+    with pytest.raises(errors.QuotaExceeded, match=r"may hold 2 keys.*message id counts as a key"):
+        await app.client.publish("shop.orders", "a dog", id="2")
+
+
 async def test_a_correction_of_the_time_warns_of_start_times(kvctl: Kvctl) -> None:
     assert not (await kvctl("time", "--correct")).err
     with mock.patch.object(Client, "correct_time", return_value=90.0):
