@@ -9,7 +9,7 @@ time.
 import shutil
 import time
 from collections import Counter
-from collections.abc import Container
+from collections.abc import Callable, Container
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -35,7 +35,9 @@ def reserve_bytes(folder: Path, store_bytes: int) -> int:
     return store_bytes + min(total // 10, RESERVE_BYTES_MAX)
 
 
-def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool = False) -> None:
+def prune_files(
+    bucket: Bucket, newest: Header, keep: int, *, has_failed: bool = False, on_delete: Callable[[str], object] = bool
+) -> None:
     """Delete this cluster's backup files, except for those of the last `keep` jobs. Raises BackupError.
 
     A job that fails to copy its backup to the destination leaves a file with the prefix UNCOPIED. These files are
@@ -63,6 +65,7 @@ def prune_files(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool =
         is_repeated = bool(header.job) and header.job == later.job and header.attempt < later.attempt
         if is_repeated or is_surplus:
             bucket.delete(name)
+            on_delete(name)
         else:
             kept[is_uncopied] += 1
             later = later if is_uncopied and not has_failed else header

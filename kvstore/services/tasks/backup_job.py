@@ -72,9 +72,12 @@ class BackupJob:
                 raise
             made["url"] = bucket.url(name)
         await in_daemon_thread(partial(_move, path, path.with_name(name)))
-        for bucket in buckets:
-            made |= await _prune(bucket, header, keep, has_failed=False)
-        return made | ({"warning": problem} if (problem := self._server.shipper.job_warning) else {})
+        reports = [await _prune(bucket, header, keep, has_failed=False) for bucket in buckets]
+        reports.append({"warning": self._server.shipper.job_warning})
+        for field in ("deleted", "warning"):
+            if texts := [report[field] for report in reports if report.get(field)]:
+                made[field] = "; ".join(dict.fromkeys(texts))
+        return made
 
     async def _refuse_if_encrypted(self, bucket: Bucket) -> None:
         """Raise BackupError if the existing backups are encrypted and this member has no encryption key."""
@@ -118,13 +121,19 @@ def _move(source: Path, target: Path) -> None:
 
 async def _prune(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool) -> dict[str, str]:
     """Delete old backups. A failure is only a warning, since retrying the job would add yet another backup."""
+    report, deleted = dict[str, str](), list[str]()
     try:
         if keep:
-            await in_daemon_thread(partial(prune_files, bucket, newest, keep, has_failed=has_failed))
+            await in_daemon_thread(
+                partial(prune_files, bucket, newest, keep, has_failed=has_failed, on_delete=deleted.append)
+            )
     except BackupError as error:
         log.warning("could not delete old backups", reason=str(error))
-        return {"warning": f"could not delete old backups: {error}"}
-    return {}
+        report["warning"] = f"could not delete old backups: {error}"
+    if deleted:
+        span = " to ".join(dict.fromkeys([deleted[-1], deleted[0]]))  # the oldest file is deleted last
+        report["deleted"] = f"{len(deleted)} in {bucket.location} ({span})"
+    return report
 
 
 async def _try_restore(file: Path, key_file: Path | None, scratch: Path) -> None:

@@ -87,6 +87,24 @@ async def test_job_with_a_url_only_warns_of_a_lost_local_folder(member: LiveMemb
     assert (len(names(tmp_path / "remote")), member.server.shipper.folder_problem) == (2, "")
 
 
+async def test_job_reports_all_its_warnings(
+    member: LiveMember, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await back_up(member)
+    (tmp_path / "local").rename(tmp_path / "gone")
+    monkeypatch.setattr(Bucket, "delete", failing(BackupError("locked")))
+    assert "old backups: locked; the backup folder has vanished" in (await back_up(member, keep=1))["warning"]
+
+
+async def test_job_reports_what_it_has_deleted(member: LiveMember, tmp_path: Path) -> None:
+    results = [await back_up(member) for _ in range(3)]
+    assert not any("deleted" in one for one in results)
+    first, second, _ = [Path(one["file"]).name for one in results]
+    (tmp_path / "remote" / first).write_text("unreadable")
+    expected = f"2 in {tmp_path}/local ({first} to {second}); 1 in {tmp_path}/remote ({second})"
+    assert (await back_up(member, keep=2))["deleted"] == expected
+
+
 async def test_retry_of_a_job_goes_to_another_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run(job: backup_job.BackupJob) -> dict:
         tried.append(job._server.config.name)
