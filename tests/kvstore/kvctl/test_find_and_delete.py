@@ -186,6 +186,37 @@ async def test_run_is_deleted_with_its_finished_descendants_and_erased_from_the_
         await app.handle("top").delete()
 
 
+@pytest.mark.parametrize("error", [asyncio.CancelledError(), PermissionDenied("no longer root")])
+@pytest.mark.parametrize(
+    ("django_ids", "calls", "remaining"),
+    [
+        ("abc", 1, ["kvstore/tasks/", "django/tasks/ --prefix"]),
+        ("abc", 3, ["django/tasks/b/ --prefix", "django/tasks/c/ --prefix"]),
+        ("", 2, ["kvstore/tasks/"]),
+    ],
+)
+async def test_unfinished_erasure_prints_the_commands_that_finish_it(
+    app: App, kvctl: Kvctl, error: BaseException, django_ids: str, calls: int, remaining: list[str]
+) -> None:
+    async def erase(*args: Any, **options: Any) -> Any:
+        if patched.call_count > calls:
+            raise error
+        return await original(*args, **options)
+
+    original = Client.erase_history
+    await cancelled(app.client, *"abcd")
+    for id_ in django_ids:
+        await app.client.put(f"django/tasks/{id_}/{1:016x}", "secret")
+    await app.client.delete("django/", prefix=True)
+    with patch.object(Client, "erase_history", autospec=True, side_effect=erase) as patched:
+        done = await kvctl("task", "delete", "--all", "--erase", "--yes")
+    commands = [line.partition("#")[0].split() for line in done.err.splitlines() if line.startswith("  kvctl")]
+    assert (bool(done.code), [" ".join(words[3:-1]) for words in commands]) == (True, remaining)
+    for words in commands:
+        assert (await kvctl(*words[1:])).code == 0
+    assert not [one async for one in app.client.history("django/", prefix=True) if one.event.kv.value]
+
+
 async def test_deletion_by_filter_is_explicit_and_takes_only_what_was_confirmed(
     app: App, kvctl: Kvctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,8 +1,8 @@
 """`kvctl task delete`."""
 
 import sys
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -27,6 +27,11 @@ _COPIES: Final = "Keys, messages and other tasks may hold copies, such as a chil
 _NOT_ERASED: Final = (
     "no task was deleted, so nothing was erased; "
     f"to erase tasks that were deleted earlier, run `kvctl history erase {QUEUE_KEYS.decode()}`"
+)
+_ERASE_TASKS: Final = f"kvctl history erase {QUEUE_KEYS.decode()} --yes"
+_ERASE_ALL: Final = (
+    _ERASE_TASKS,
+    f"kvctl history erase {DJANGO_KEYS} --prefix --yes  # for Django tasks; erases the past errors of all of them",
 )
 
 
@@ -95,7 +100,8 @@ async def task_delete(
         return
     if plan is not None:
         _confirm(plan, erase)
-    result = await _delete(session, ids, filters, among=None if plan is None else plan.ids)
+    with _advising(_ERASE_ALL) if erase else nullcontext():
+        result = await _delete(session, ids, filters, among=None if plan is None else plan.ids)
     await _finish(session, result, wait_seconds if erase else None)
 
 
@@ -152,7 +158,7 @@ async def _finish(session: Session, result: "Deleted", erasure_seconds: float | 
     else:
         say(f"Deleted {counted(result.deleted, 'task')}.")
         for parent in sorted(result.parents - {*result.ids}):
-            with suppress(NotFound):
+            with _advising(_ERASE_ALL), suppress(NotFound):
                 await session.client.tasks.get(parent)
                 say(f"warning: the run {escaped(parent)} stays, and its journal keeps the results of its children")
         number = await _erase(session.client, result.ids)
@@ -166,22 +172,45 @@ async def _finish(session: Session, result: "Deleted", erasure_seconds: float | 
 
 async def _erase(client: "Client", ids: Collection[str]) -> int:
     """Commit the erasures for these deleted tasks, and return the number of the last one."""
+    # An erasure rewrites all files, whatever its keys. Only Django's tasks have past values in the history.
+    with _advising(_ERASE_ALL):
+        past = await client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)
+        number, has_django = 0, past.values or past.more
+        attempts = await _django_attempts(client, ids) if has_django else {}
+    remaining = {prefix: f"kvctl history erase {prefix} --prefix --yes" for prefix in attempts}
+    with _advising(remaining.values() or [_ERASE_TASKS]):
+        for prefix, keys in attempts.items():
+            number = (await client.erase_history(min(keys), max(keys) + b"\0")).erasure.number
+            del remaining[prefix]
+        number = number or (await client.erase_history(QUEUE_KEYS)).erasure.number
+    if has_django:
+        say(f"Past errors of other Django tasks are kept; `kvctl history erase {DJANGO_KEYS} --prefix` erases them.")
+    return number
+
+
+async def _django_attempts(client: "Client", ids: Collection[str]) -> dict[str, set[bytes]]:
+    """Return the keys in the history that have held the errors of these tasks, by each task's prefix."""
     from kvstore.client.tasks.deleting import django_prefix, is_django_attempt
 
-    # An erasure rewrites all files, whatever its keys. Only Django's tasks have past values in the history.
-    past = await client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)
-    number, has_django = 0, past.values or past.more
-    if has_django:
-        attempts = {django_prefix(id_): set[bytes]() for id_ in ids}
-        async for change in client.history(DJANGO_KEYS, prefix=True):
-            key = change.event.kv.key
-            prefix = key[: key.rfind(b"/") + 1].decode(errors="replace")
-            if prefix in attempts and is_django_attempt(key, prefix):
-                attempts[prefix].add(key)
-        for keys in filter(None, attempts.values()):
-            number = (await client.erase_history(min(keys), max(keys) + b"\0")).erasure.number
-        say(f"Past errors of other Django tasks are kept; `kvctl history erase {DJANGO_KEYS} --prefix` erases them.")
-    return number or (await client.erase_history(QUEUE_KEYS)).erasure.number
+    prefixes, attempts = set(map(django_prefix, ids)), dict[str, set[bytes]]()
+    async for change in client.history(DJANGO_KEYS, prefix=True):
+        key = change.event.kv.key
+        prefix = key[: key.rfind(b"/") + 1].decode(errors="replace")
+        if prefix in prefixes and is_django_attempt(key, prefix):
+            attempts.setdefault(prefix, set()).add(key)
+    return dict(sorted(attempts.items()))
+
+
+@contextmanager
+def _advising(commands: Iterable[str]) -> Iterator[None]:
+    """If the block fails or is interrupted, print the commands that finish the erasure."""
+    try:
+        yield
+    except BaseException:
+        say("The erasure is NOT complete. A second run will not find the tasks deleted so far; to erase those, run:")
+        for command in commands:
+            say(f"  {command}")
+        raise
 
 
 def _say_refusals(result: "Deleted") -> None:
