@@ -929,9 +929,12 @@ class TaskWorkResponse(_message.Message):
     CANCELLED_FIELD_NUMBER: _builtins.int
     STARTED_FIELD_NUMBER: _builtins.int
     IS_DELETED_FIELD_NUMBER: _builtins.int
+    IS_MISSING_FIELD_NUMBER: _builtins.int
     IS_PAUSED_FIELD_NUMBER: _builtins.int
     is_deleted: _builtins.bool
     """One of the worker's consumer groups was deleted. The stream stays open."""
+    is_missing: _builtins.bool
+    """Set in the first response if the worker holds no attempts, and one of its consumer groups does not exist."""
     is_paused: _builtins.bool
     """Whether the worker's ordered subscription is paused. Sent once at the start, and then on each change."""
     @_builtins.property
@@ -956,11 +959,12 @@ class TaskWorkResponse(_message.Message):
         cancelled: _abc.Iterable[_builtins.int] | None = ...,
         started: _abc.Iterable[_builtins.int] | None = ...,
         is_deleted: _builtins.bool = ...,
+        is_missing: _builtins.bool = ...,
         is_paused: _builtins.bool | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_is_paused", b"_is_paused", "header", b"header", "is_paused", b"is_paused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_paused", b"_is_paused", "attempts", b"attempts", "cancelled", b"cancelled", "header", b"header", "is_deleted", b"is_deleted", "is_paused", b"is_paused", "started", b"started"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_is_paused", b"_is_paused", "attempts", b"attempts", "cancelled", b"cancelled", "header", b"header", "is_deleted", b"is_deleted", "is_missing", b"is_missing", "is_paused", b"is_paused", "started", b"started"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__is_paused: _TypeAlias = _typing.Literal["is_paused"]  # noqa: Y015
     _WhichOneofArgType__is_paused: _TypeAlias = _typing.Literal["_is_paused", b"_is_paused"]  # noqa: Y015

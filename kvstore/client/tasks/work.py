@@ -1,7 +1,7 @@
 """A worker's stream: it registers the worker, receives its attempts, and reports their starts and heartbeats."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
 from typing import Final, final
 
@@ -37,7 +37,6 @@ class WorkStream:
         self._starts: dict[int, asyncio.Future[bool]] = {}  # starts that await confirmation, by fencing token
         self._has_ended = False
         self.reconnects = True  # if False, iteration stops when the first connection closes
-        self.on_connect: Callable[[], object] = bool
 
     def set_capacity(self, capacity: int) -> None:
         """Set how many attempts the worker may hold. With 0, it is assigned no more."""
@@ -88,7 +87,6 @@ class WorkStream:
                 endpoint = self.resumption.pick()
                 try:
                     await endpoint.connect(CONNECT_SECONDS)
-                    self.on_connect()
                     async for message in self._follow(endpoint):
                         self._resolve(message.cancelled, False)
                         self._resolve(message.started, True)

@@ -12,7 +12,7 @@ from functools import partial
 from math import inf
 from typing import Final, final
 
-from kvstore.client.errors import ClientError, NotFound, PreconditionFailed, SessionExpired, Unavailable
+from kvstore.client.errors import NotFound, PreconditionFailed, SessionExpired, Unavailable
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import Logger
 from kvstore.client.tasks import TaskCalls
@@ -22,7 +22,6 @@ from kvstore.client.topics.gaps import OnGap, PendingGap, gap_in
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.throttling import T, until_admitted
 from kvstore.client.types import Message
-from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskWorkResponse
 
 log = Logger(__name__)
@@ -47,7 +46,6 @@ class Inbox:
         self._is_closed = False
         self._stream: WorkStream | None = None
         self._reading: asyncio.Task[None] | None = None
-        self._checking: asyncio.Task[None] | None = None
         self._has_connected = False
         # Maps fencing token to task ID, for each message that is not yet acknowledged or failed.
         self._assigned: dict[int, str] = {}
@@ -82,10 +80,9 @@ class Inbox:
         self._changed.set()
         async with AsyncExitStack() as stack:
             stack.push_async_callback(lambda: self._session.__aexit__(None, None, None))
-            if background := [*filter(None, (self._reading, self._checking))]:
-                for task in background:
-                    task.cancel()
-                await asyncio.wait(background)
+            if self._reading is not None:
+                self._reading.cancel()
+                await asyncio.wait([self._reading])
             assigned, self._assigned = self._assigned, {}
             errors, leave = {self._current: failure}, partial(self._tasks.fail, is_leaving=True)
             returns = [
@@ -237,23 +234,14 @@ class Inbox:
     async def _read(self) -> None:
         capacity = 0 if self._is_stalled else self._prefetch
         stream = self._stream = self._tasks.work(self._session.lease, [self._queue], capacity, reports_starts=True)
-        stream.on_connect = self._on_connect
         async for response in stream:
             await self._receive(stream, response)
             self._changed.set()
 
-    def _on_connect(self) -> None:
-        if self._has_connected and (self._checking is None or self._checking.done()):
-            self._checking = asyncio.create_task(self._warn_if_missing())
-        self._has_connected = True
-
-    async def _warn_if_missing(self) -> None:
-        """A member reports only the deletions that happen while the stream is connected."""
-        with suppress(ClientError):
-            if not any(self._queue == SUBSCRIPTION_QUEUE + one.name for one in await self._tasks.subscriptions()):
-                log.warning("the consumer's group does not exist; waiting until it is created", queue=self._queue)
-
     async def _receive(self, stream: WorkStream, response: TaskWorkResponse) -> None:
+        if response.is_missing and self._has_connected:  # the group may have been deleted between two connections
+            log.warning("the consumer's group does not exist; waiting until it is created", queue=self._queue)
+        self._has_connected = True
         if response.is_deleted:
             self.interrupt(NotFound("the subscription has been deleted"))
         for attempt in response.attempts:

@@ -33,6 +33,7 @@ from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import TaskEvents
+from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.permissions import refuse_task, refuse_work_isolated
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.rows import TaskRows
@@ -246,8 +247,13 @@ class WorkerStream:
             if self._held():
                 self.send_attempts(self._held())
             else:  # the first response confirms the registration
-                self.stream.send([self._server.header(self._server.store.current_revision)])
+                body = pb.TaskWorkResponse(is_missing=self._lacks_group()).SerializeToString()
+                self.stream.send([self._server.header(self._server.store.current_revision) + body])
                 self._send_unsent()
+
+    def _lacks_group(self) -> bool:
+        holder = self._workers.cleanup.holder(self._worker, self._number)
+        return holder is not None and any(is_subscription(one) and one not in self._groups for one in holder.queues)
 
     def _held(self) -> list[Delivery]:
         return list(self._held_by_token().values())
