@@ -145,6 +145,7 @@ SCENARIOS = {
     "a prefix is nearly full": Scenario("PrefixQuotaNear", {"prefix_quota_used.*keys": 9}),
     "a client keeps exceeding its rate": Scenario("ClientRateLimited", {"rate_limited": lambda second: 10 * second}),
     "the log is not shipped": Scenario("LogShippingLags", {"shipping_lag.*m1": lambda second: second}),
+    "the heartbeat is refused": Scenario("LogShippingLags", {"heartbeat_refused.*m1": 1}),
     "a backup is corrupt": Scenario("BackupCorrupt", {"shipping_corrupt_files.*m1": 1}),
     "the audit stream is blocked": Scenario("AuditFailing", {"audit_failing.*m1": 1}),
     "audit events are dropped": Scenario("AuditEventsDropped", {"audit_events_dropped.*m1": lambda second: second}),

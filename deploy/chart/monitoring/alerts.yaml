@@ -200,11 +200,13 @@ groups:
           runbook: docs/operations/quotas.md#when-an-alert-fires
 
       - alert: KvstoreLogShippingLags
-        expr: kvstore_log_shipping_lag_seconds{job=~"kvstore.*"} > 60
+        expr: >-
+          kvstore_log_shipping_lag_seconds{job=~"kvstore.*"} > 60
+          or kvstore_log_shipping_heartbeat_refused{job=~"kvstore.*"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The log that {{ $labels.instance }} of {{ $labels.job }} ships lacks the writes of the last {{ $value | humanizeDuration }}, so a restore would lose them"
+          summary: "The log that {{ $labels.instance }} of {{ $labels.job }} ships lacks {{ if gt $value 1.0 }}the writes of the last {{ $value | humanizeDuration }}, so a restore would lose them{{ else }}its heartbeat, so a restore may prefer a copy of the cluster{{ end }}"
           action: "Find the cause in the members' logs under `could not ship the log`. Check the backup store, its credentials and its free space."
           runbook: docs/operations/disaster-recovery.md#ship-the-log
 

@@ -29,6 +29,7 @@ log = structlog.get_logger(__name__)
 
 PREFIX: Final = IDENTITY
 _UNCONFIRMED: Final = f"{PREFIX}{0:020}"
+_NOTE: Final = "destination-"
 _TOUCH_SECONDS: Final = 3600.0
 _FRESH_SECONDS: Final = 600  # how long a new identity can replace one that is dated in the future
 
@@ -55,6 +56,11 @@ def _has_backups(folder: Path) -> bool:
     return has_log(Bucket(folder)) or bool(job_files(Bucket(folder)))
 
 
+def has_notes(data_dir: Path) -> bool:
+    """Whether the member has noted any folder's identity, which earlier releases do not."""
+    return any(data_dir.glob(f"{_NOTE}*"))
+
+
 def note_source(source: Path, data_dir: Path) -> None:
     """Tell a restored member that the folder from which it was restored is in use."""
     for folder in [source, *source.parents][:3]:  # the source may be a backup file or a timeline
@@ -74,7 +80,7 @@ class Identity:
         self._folder = folder
         self._may_be_used = may_be_used
         self._lock = threading.Lock()
-        self._note = data_dir / f"destination-{hashlib.sha256(os.fsencode(folder.absolute())).hexdigest()[:16]}"
+        self._note = data_dir / f"{_NOTE}{hashlib.sha256(os.fsencode(folder.absolute())).hexdigest()[:16]}"
 
     def expect(self) -> None:
         """Note that the folder is in use already, so that this member never takes an empty folder for it."""

@@ -118,6 +118,11 @@ class Metrics(Collector):
             shipper.restorable_time / 1e9,
         )
         yield gauge(
+            "kvstore_log_shipping_heartbeat_refused",
+            "1 while the destination refuses the heartbeat, by which a restore tells the cluster from its copies.",
+            int(shipper.is_heartbeat_refused),
+        )
+        yield gauge(
             "kvstore_log_shipping_corrupt_files",
             "Backups and files of the shipped log that the last `kvctl backup verify` has found corrupt.",
             shipper.corrupt_files,

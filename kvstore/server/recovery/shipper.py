@@ -27,7 +27,7 @@ from kvstore.backup.complete.bucket import Bucket
 from kvstore.backup.complete.catalog import read_catalog
 from kvstore.backup.complete.codec import BackupError
 from kvstore.backup.complete.drivers import BucketError, Forbidden, Transient
-from kvstore.backup.complete.identity import Identity
+from kvstore.backup.complete.identity import Identity, has_notes
 from kvstore.backup.complete.timeline import ALIVE, FOLDER, new_name, started_at
 from kvstore.common.times import shown_ns
 from kvstore.errors import Code, KvError
@@ -89,7 +89,8 @@ class LogShipper:
         # At the first start after an upgrade or a restore, the folder is in use unless the setting is new. But a
         # restored member's --backup-dir is often on a new machine.
         timeline = replica.cluster.timeline()
-        is_upgraded = timeline and config.backup_log_retention and replica.store.feature_level < schema.LEVEL_TASK_INDEX
+        is_old = replica.store.feature_level < schema.LEVEL_TASK_INDEX
+        is_upgraded = timeline and config.backup_log_retention and is_old and not has_notes(config.data_dir)
         may_be_used = bool(is_upgraded or (config.backup_url and not timeline and replica.cluster.lineage()))
         # The backup job shares these, so that it does not write to a folder that has vanished either.
         self.destination = self._checked(location, config.data_dir, may_be_used) if location else None
@@ -130,6 +131,10 @@ class LogShipper:
     @property
     def job_warning(self) -> str:
         return self.folder_problem or (self._local_identity.problem if self._local_identity else "")
+
+    @property
+    def is_heartbeat_refused(self) -> bool:
+        return bool(self._beat_problem)
 
     @property
     def corrupt_files(self) -> int:

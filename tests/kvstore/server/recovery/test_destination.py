@@ -97,6 +97,16 @@ def test_empty_folder_that_the_cluster_may_have_used_is_reported(folder: Path, t
     assert restore(tmp_path, folder).keys() == list("ab")
 
 
+def test_folder_can_change_at_a_low_feature_level(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shipper, "schema", SimpleNamespace(LEVEL_DELIVERY=2, LEVEL_TASK_INDEX=99))
+    for name in "ab":
+        with Member(tmp_path / "data", backup_dir=str(folder / name)) as member, SyncClient(member.address) as client:
+            put_shipped(client, folder / name, name)
+            assert status(member)[0] == 0
+
+
 def test_refuse_mode_logs_that_it_found_no_destination(folder: Path, tmp_path: Path) -> None:
     for name, is_logged in (("first", True), ("prepared", False)):
         if not is_logged:
@@ -109,8 +119,10 @@ def test_heartbeat_that_cannot_be_overwritten_is_reported(folder: Path, monkeypa
     with faulty_s3(monkeypatch) as s3, Member(backup_url=URL) as member:
         s3.fault = lambda one: one.verb == "PUT" and one.key in s3.files and one.refuse(403, "AccessDenied")
         wait_for(lambda: "cannot overwrite `alive`" in status(member)[1], "the problem")
+        assert metric(member, "heartbeat_refused") == 1
         s3.fault = lambda _: None
         wait_for(lambda: status(member)[0] == 0, "the end of the problem")
+        assert metric(member, "heartbeat_refused") == 0
 
 
 def test_members_can_write_the_same_file_at_once(folder: Path) -> None:
