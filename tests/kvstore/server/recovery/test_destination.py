@@ -169,7 +169,7 @@ def test_new_member_accepts_the_log_of_an_earlier_release_but_no_empty_folder(fo
 def test_copy_does_not_replace_an_idle_cluster_that_went_on_running(folder: Path, tmp_path: Path, source: str) -> None:
     with running(tmp_path / "data", backup_dir=str(folder)) as production:
         put_shipped(production, folder, "a")
-        shutil.copytree(tmp_path / "data", tmp_path / "clone")
+        shutil.copytree(tmp_path / "data", tmp_path / "clone", ignore=shutil.ignore_patterns("snapshot-*"))
         with running(restore(tmp_path, tmp_path / source).data_dir, backup_dir=str(folder)) as staging:
             put_shipped(staging, folder, "staging", 2)
         wait_for_heartbeat(folder)
