@@ -246,7 +246,7 @@ windows: build/windows/.ready ## suite: the client on a Windows build of Python 
 	WINDOWS_PYTHON="env WINEDEBUG=-all WINEPREFIX=$(CURDIR)/build/windows/wine WINEPATH=$(CURDIR)/build/windows/Library/bin \
 		PYTHONPATH=$(CURDIR) wine $(CURDIR)/build/windows/python.exe" $(PYTEST) -rA tests/compat/platforms -m long $(ARGS)
 
-# -- make bench WHAT=name (docs/reference/benchmarks.md)
+# -- make bench WHAT=name (bench/README.md)
 
 bench-rows: $(DEV_READY) ## bench: (default) the manual's rows for the plain build, beside etcd (ETCD=PROGRAM; ROW=put-50,...; ARGS=--quick)
 	ETCD="$(ETCD)" $(BIN)/python -m bench --row "$(ROW)" $(ARGS)
@@ -254,9 +254,8 @@ bench-compiled: $(DEV_READY) ## bench: the same rows for the compiled build, whi
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build compiled --row "$(ROW)" $(ARGS)
 bench-both: $(DEV_READY) ## bench: the same rows for both builds, in turns
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build both --row "$(ROW)" $(ARGS)
-bench-publish: MINUTES = 37
-bench-publish: $(DEV_READY) ## bench: measure both builds at this commit, and write the manual's tables; resumes (MINUTES=37)
-	ETCD="$(ETCD)" $(BIN)/python -m bench --publish --minutes $(MINUTES) --row "$(ROW)" $(ARGS)
+bench-publish: $(DEV_READY) ## bench: measure both builds at this commit, and write the manual's tables; half an hour; resumes
+	ETCD="$(ETCD)" $(BIN)/python -m bench --publish --row "$(ROW)" $(ARGS)
 bench-objects: $(DEV_READY) ## bench: 150,000 pods on one compiled member, beside etcd; 45 minutes (ARGS=--no-history)
 	ETCD="$(ETCD)" $(BIN)/python -m bench --build compiled --row objects- $(ARGS)
 bench-growth: $(DEV_READY) ## bench: puts/s and p99 by the number of keys, members and connections, beside etcd (ARGS=--quick)

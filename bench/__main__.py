@@ -6,7 +6,6 @@ Results and plots go to build/bench. Only --publish changes files in the tree.
 import argparse
 import asyncio
 import contextlib
-import math
 import os
 import platform
 import signal
@@ -18,30 +17,28 @@ from typing import Any
 from bench import plots, report
 from bench.builds import BUILDS, OWN_BUILD, update_compiled
 from bench.clusters import etcd_release
-from bench.measure import QUICK, Effort
+from bench.measure import QUICK
 from bench.progress import Progress
-from bench.publish import UnpublishableError, check_commits, publish
+from bench.publish import FULL, UnpublishableError, check_commits, publish
 from bench.report import Result
 from bench.rows import ROWS, Row, chosen
-from bench.runner import OTHER_APIS, Runner, finished, is_disturbed, wanted
+from bench.runner import Runner, finished, is_disturbed, wanted
 
-FULL = Effort(seconds=2.0)
+PEERS = sorted({peer for row in ROWS for peer in row.peers})
 MACHINE = f"{platform.machine()}, {os.cpu_count()} cores, Python {platform.python_version()}"
 
 
 def arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="bench", description="Compare a kvstore cluster with an etcd cluster.")
+    parser = argparse.ArgumentParser(prog="bench", description="Compare kvstore with etcd and other systems.")
     parser.add_argument("--row", default="", metavar="NAMES", help="comma-separated row names or name prefixes")
     parser.add_argument("--build", choices=[*BUILDS, "both"], default=OWN_BUILD, help="the build to measure")
     parser.add_argument("--quick", action="store_true", help="run one short round as a smoke test")
-    parser.add_argument("--rounds", type=int, help="by default 1, 3 or 5, depending on the row")
+    parser.add_argument("--rounds", type=int, help="by default 3, or 1 for the rows that take minutes")
     parser.add_argument("--seconds", type=float, help=f"length of each window; default {FULL.seconds:g}")
-    parser.add_argument("--minutes", type=float, default=math.inf, help="after this time, start only first rounds")
     parser.add_argument("--no-history", action="store_true", help="in the objects rows, keep no history, like etcd")
-    parser.add_argument("--only", choices=["kvstore", "etcd", *OTHER_APIS], help="measure this system only")
+    parser.add_argument("--only", choices=["kvstore", *PEERS], help="measure this system only")
     parser.add_argument(
         "--publish",
-        "--readme",
         action="store_true",
         help="measure what this commit lacks for both builds; then, unless --row is given, write the results to "
         "bench/results, docs/reference/benchmarks.md and README.md",
@@ -49,8 +46,8 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--show", type=Path, metavar="FILE", help="report on a results file without measuring")
     parser.add_argument("--list", action="store_true", help="list the rows")
     options = parser.parse_args()
-    if options.publish and (options.quick or options.only or options.seconds):
-        parser.error("--publish needs a full run, so it cannot be combined with --quick, --only or --seconds")
+    if options.publish and (options.quick or options.only or options.seconds or options.no_history):
+        parser.error("--publish cannot be combined with --quick, --only, --seconds or --no-history")
     options.builds = list(BUILDS) if options.publish or options.build == "both" else [options.build]
     return options
 
@@ -63,7 +60,7 @@ def main() -> int:
         print(error, file=sys.stderr)
         return 2
     if options.list:
-        print("\n".join(f"{row.name:16} {row.what}" for row in rows))
+        print("\n".join(f"{row.name:26} {row.what}" for row in rows))
         return 0
     try:
         results, is_complete = (report.read(options.show), True) if options.show else _run(options, rows)
@@ -107,7 +104,7 @@ def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bo
         assert task is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
         rounds = options.rounds or (1 if options.quick else None)
-        await Runner(effort, keep, progress).run(needed, rounds, done, options.minutes)
+        await Runner(effort, keep, progress).run(needed, rounds, done)
 
     try:
         event_loop()(measure())
@@ -134,16 +131,14 @@ def conclude(results: list[Result], rows: list[Row]) -> None:
     if not shown:
         return
     print(f"\n{report.table(results, shown)}\n")
-    found = {build: [report.line(results, row, build) for row in shown] for build in report.builds(results)}
-    for build, lines in found.items():
-        print(f"{build} build: {report.summary(lines)}")
+    lines = [report.line(results, row, build) for row in shown for build in report.builds(results)]
     if (effort := results[-1]["effort"]) != vars(FULL):
         print(f"Not of the published size ({', '.join(f'{name} {value:g}' for name, value in effort.items())}).")
     if disturbed := sorted({one["measure"] for one in results if is_disturbed(one)}):
         print(f"The hypervisor took over a tenth of the CPU time in rounds of: {', '.join(disturbed)}.")
     for text in report.refused(results):
         print(f"refused: {text}", file=sys.stderr)
-    for path in [*plots.ratios([line for lines in found.values() for line in lines]), *plots.latencies(results, shown)]:
+    for path in [*plots.ratios(lines), *plots.latencies(results, shown)]:
         print(f"plot: {path}")
 
 

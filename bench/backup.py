@@ -113,7 +113,7 @@ def compare(systems: dict[str, Members], folder: Path, rounds: int, key_file: Pa
             sizes[system] = file.stat().st_size
             file.unlink()
             shutil.rmtree(restored)
-    print(f"| | etcd {etcd_release()} | kvstore | ratio |\n|---|--:|--:|--:|")
+    print(f"| | etcd {etcd_release()} | kvstore | etcd / kvstore |\n|---|--:|--:|--:|")
     for step in ("backup", "restore"):
         row(f"{step}, s", *[statistics.median(one.seconds for one in runs[step, system]) for system in systems])
         row(f"{step}, memory of the command, MB", *[max(r.peak_bytes for r in runs[step, s]) / 1e6 for s in systems])
@@ -123,7 +123,7 @@ def compare(systems: dict[str, Members], folder: Path, rounds: int, key_file: Pa
 
 
 def row(name: str, theirs: float, ours: float) -> None:
-    print(f"| {name} | {theirs:.2f} | {ours:.2f} | {f'{ours / theirs:.2f}' if theirs else ''} |")
+    print(f"| {name} | {theirs:.2f} | {ours:.2f} | {f'{theirs / ours:.2f}' if ours else ''} |")
 
 
 async def measure(options: argparse.Namespace, folder: Path) -> None:

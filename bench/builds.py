@@ -19,7 +19,7 @@ def update_compiled() -> None:
         return
     if not is_current(BUILDS["compiled"], CHECKOUT):
         subprocess.run(["make", "build"], cwd=CHECKOUT, check=True)
-    # The clients of the task and topic rows run there too.
+    # The clients of the task, topic and workflow rows run there too.
     shutil.copytree(CHECKOUT / "bench", BUILDS["compiled"] / "bench", dirs_exist_ok=True)
 
 

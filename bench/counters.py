@@ -20,8 +20,6 @@ KEYS_PER_SECOND: Final = 1_000_000 / 60  # the rate at which keys expire
 TXN_KEYS: Final = 100
 LOAD_KEYS_PER_SECOND: Final = 7_500  # a low estimate, so that no key expires before all are loaded
 SLACK_SECONDS: Final = 5.0
-P99_RATIO_MAX: Final = 2.0
-RSS_RATIO_MAX: Final = 1.25
 
 
 async def contended(scene: Scene) -> Numbers:
@@ -86,7 +84,6 @@ async def expiry(scene: Scene) -> Numbers:
         await disconnect(connections)
     p99_ratio, rss_ratio = busy["p99_ms"] / quiet["p99_ms"], busy["rss_mb"] / quiet["rss_mb"]
     return busy | {
-        "passed": p99_ratio <= P99_RATIO_MAX and rss_ratio <= RSS_RATIO_MAX,
         "quiet_p99_ms": quiet["p99_ms"],
         "p99_ratio": p99_ratio,
         "rss_ratio": rss_ratio,

@@ -25,7 +25,7 @@ from bench.messages import Keys
 def table(rows: list[dict[str, Any]]) -> str:
     """Return a table of the median and the longest write outage of both systems."""
     lines = [
-        "| no write goes through for, ms | kvstore median | longest | etcd median | longest | ratio of medians |",
+        "| no write goes through for, ms | kvstore median | longest | etcd median | longest | etcd / kvstore |",
         "|---|---|---|---|---|---|",
     ]
     for event in EVENTS:
@@ -35,7 +35,7 @@ def table(rows: list[dict[str, Any]]) -> str:
             gaps = [row["gap_ms"] for row in rows if row["system"] == system and row["event"] == event]
             cells += [f"{statistics.median(gaps):.0f}", f"{max(gaps):.0f}"] if gaps else ["-", "-"]
             medians += [statistics.median(gaps)] if gaps else []
-        cells.append(f"{medians[0] / medians[1]:.2f}" if len(medians) == 2 else "-")
+        cells.append(f"{medians[1] / medians[0]:.2f}" if len(medians) == 2 else "-")
         lines.append("| " + " | ".join(cells) + " |")
     return "\n".join(lines)
 

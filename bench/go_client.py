@@ -44,6 +44,14 @@ async def load(
     return numbers
 
 
+async def filled_store(scene: Scene, share: float) -> Numbers:
+    """Create a fraction of `effort.keys` in transactions, and then measure memory, disk space and a restart."""
+    await measure.seed(scene, 100)  # the restart measurement reads one of these keys
+    numbers = await load(scene, "fill", 1, share)
+    sizes = await measure.sizes(scene)
+    return {**numbers, **await measure.restart(scene), **sizes}
+
+
 async def large_store(scene: Scene) -> Numbers:
     """Updates and lists 150,000 pods, and then measures the member's memory, disk space and restart."""
     await measure.seed(scene, 100)  # the restart measurement reads one of these keys

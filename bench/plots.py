@@ -40,27 +40,23 @@ def save(made: "Figure", name: str, folder: Path | None = None) -> list[Path]:
 
 def ratios(lines: list[Line]) -> list[Path]:
     """Plot our figures divided by the other system's, or the inverse where less is better."""
-    drawn = [line for line in lines if line.ratio and line.must is not None]
+    drawn = [line for line in lines if line.ratio]
     if not drawn:
         return []
     made, [axes] = figure(9, 1.2 + 0.28 * len(drawn))
     for place, line in enumerate(drawn):
         assert line.ratio is not None
-        bar = _better(line.ratio, line.row)
+        bar = line.ratio
         axes.barh(place, bar - 1, left=1, color=COLORS[line.build if bar >= 1 else "etcd"], height=0.7)
         axes.annotate(f"{bar:.2f}", (1.01, place), xycoords=("axes fraction", "data"), va="center", fontsize=8)
     axes.axvline(1.0, color="k", lw=0.8)
-    labels = [f"{line.row.name}, {line.build}{' (inverse)' if line.row.lower else ''}" for line in drawn]
+    labels = [f"{line.row.name}, {line.build}" for line in drawn]
     axes.set_yticks(range(len(drawn)), labels)
     axes.set_ylim(len(drawn) - 0.4, -0.6)
     axes.set_xscale("log")
     axes.set_xticks([0.25, 0.5, 1, 2, 4, 8, 16], ["1/4", "1/2", "1", "2", "4", "8", "16"])
     axes.set_xlabel("kvstore relative to the other system (log scale; further right is better)")
     return save(made, "ratios")
-
-
-def _better(ratio: float, row: Row) -> float:
-    return 1 / ratio if row.lower else ratio
 
 
 def latencies(results: list[Result], rows: list[Row]) -> list[Path]:

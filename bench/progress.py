@@ -19,7 +19,9 @@ NUMBERS: Final = [  # field, format
     ("submit_1", "submit {:,.0f}/s"),
     ("complete_20", "done {:,.0f}/s"),
     ("start_p50_20", "begun after {:.1f} ms"),
-    ("group", "consumer group {:,.0f}/s"),
+    ("fan_1000", "fan-out to 1,000 {:,.0f}/s"),
+    ("runs_1", "1 at a time {:,.1f}/s"),
+    ("runs_50", "50 at a time {:,.1f}/s"),
     ("slowest_ms", "slowest {:.0f} ms"),
     ("generator_share", "generator {:.0%} of a core"),
 ]

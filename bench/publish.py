@@ -1,27 +1,21 @@
 """Publishes a run: it replaces the last run in bench/results, and in the tables of the manual and the README."""
 
+from dataclasses import asdict
 from typing import Final
 
 from bench import report
 from bench.builds import BUILDS, CHECKOUT
+from bench.measure import Effort
 from bench.report import Line, Result
-from bench.rows import PUBLISHED, TABLES
-from bench.runner import wanted
+from bench.rows import HEADLINES, PUBLISHED, ROUNDS, Row
 from tools.pages import filled
 
 FOLDER: Final = CHECKOUT / "bench/results"
 RUN: Final = FOLDER / "published.jsonl"
 README: Final = CHECKOUT / "README.md"
 PAGE: Final = CHECKOUT / "docs/reference/benchmarks.md"
-HEADLINES: Final = {  # the rows of the README
-    "go-put-1": "puts, 1 client",
-    "go-put-50": "puts, 50 connections",
-    "go-get-50": "linearizable gets, 50 connections",
-    "go-kubernetes": "updates, watches and lists as Kubernetes makes them",
-    "rtt30-leader-put": "median put with 30 ms between the members",
-    "go-big-reads": "p99 of a put beside big reads",
-    "go-big-delete": "longest put during a delete of 300,000 keys",
-}
+FULL: Final = Effort(seconds=5.0, seed=5000)
+HEAD: Final = ["", "compared with", *[f"{build} build" for build in BUILDS]]
 
 
 class UnpublishableError(Exception):
@@ -37,42 +31,43 @@ def check_commits(commits: set[str]) -> None:
 
 def publish(results: list[Result]) -> None:
     check_commits({one["commit"] for one in results})
-    needed = wanted(PUBLISHED, list(BUILDS))
-    if missing := needed - {(one["system"], one["measure"]) for one in results}:
-        raise UnpublishableError(f"there are no results for {', '.join(sorted({name for _, name in missing}))}")
+    if any(one["effort"] != asdict(FULL) for one in results):
+        raise UnpublishableError("some results were measured with other windows or sizes than the published ones")
+    if lacking := [row.name for row in PUBLISHED if _rounds(results, row) < ROUNDS]:
+        raise UnpublishableError(f"fewer than {ROUNDS} valid rounds of {', '.join(lacking)}; the same command resumes")
     report.write(RUN, results)
-    PAGE.write_text(filled(PAGE, "bench", tables(results)))
+    PAGE.write_text(filled(PAGE, "bench", table(results)))
     README.write_text(filled(README, "bench", headline(results)))
 
 
-def tables(results: list[Result]) -> str:
-    """Return the generated part of the manual's page."""
-    sections = [f"### {title}\n\n{report.table(results, rows, targets=False)}" for title, rows in TABLES.items()]
-    return "\n\n".join([_measured(results), *sections])
+def table(results: list[Result]) -> str:
+    """Return the table of the manual's page, with its caption."""
+    cells = [[*_cells(results, row), f"{_spread(results, row):.0%}", f"`{row.name}`"] for row in PUBLISHED]
+    return f"{report.markdown([*HEAD, 'spread', 'row'], cells)}\n\n{_caption(results)}"
 
 
 def headline(results: list[Result]) -> str:
     """Return the table of the README, with its caption."""
-    rows = {row.name: row for row in PUBLISHED}
-    cells = [
-        [label, *[_cell(report.line(results, rows[name], build)) for build in BUILDS]]
-        for name, label in HEADLINES.items()
-    ]
-    head = ["", "plain build (`pip install .`)", "compiled build (`make build`)"]
-    return (
-        f"{report.markdown(head, cells)}\n\n"
-        "Each cell is the ratio of kvstore to etcd, followed by both figures. Three members and etcd's own Go client\n"
-        f"share one machine. {_measured(results)}"
-    )
+    return f"{report.markdown(HEAD, [_cells(results, row) for row in HEADLINES])}\n\n{_caption(results)}"
+
+
+def _rounds(results: list[Result], row: Row) -> int:
+    return min(report.side(results, system, row).rounds for system in (*row.peers, *BUILDS))
+
+
+def _spread(results: list[Result], row: Row) -> float:
+    return max(report.best_peer(results, row).spread, *[report.side(results, build, row).spread for build in BUILDS])
+
+
+def _cells(results: list[Result], row: Row) -> list[str]:
+    peer = report.peer_value(report.best_peer(results, row), row.unit)
+    return [row.what, peer, *[_cell(report.line(results, row, build)) for build in BUILDS]]
 
 
 def _cell(line: Line) -> str:
-    if line.ratio is None:
-        return "not measured"
-    ours, other = (report.value(side, line.row.unit) for side in (line.ours, line.other))
-    return f"**{line.ratio:.2f}\N{MULTIPLICATION SIGN}** ({ours} vs. {other})"
+    ratio = report.number(line.ratio, "**{:.2f}\N{MULTIPLICATION SIGN}**")
+    return f"{ratio} ({report.value(line.ours, line.row.unit)})"
 
 
-def _measured(results: list[Result]) -> str:
-    etcd = next(one for one in results if one["system"] == "etcd")
-    return f"Measured at {etcd['commit']} beside etcd {etcd['release']}, on {etcd['machine']}."
+def _caption(results: list[Result]) -> str:
+    return "Measured by `make bench WHAT=publish` at {commit} with etcd {release}, on {machine}.".format_map(results[0])

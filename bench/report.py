@@ -1,6 +1,7 @@
 """Stores results as JSON lines in build/bench, and formats them as tables."""
 
 import json
+import math
 import statistics
 import subprocess
 from collections.abc import Iterable
@@ -13,6 +14,7 @@ from bench.rows import Row
 
 RESULTS: Final = CHECKOUT / "build/bench"
 FAILURES: Final = {"refused": "refused", "not_served": "not served", "not_installed": "not installed"}
+PEER_TITLES: Final = {"celery": "Celery", "rq": "RQ", "nats": "NATS", "dbos-in-process": "DBOS", "absurd": "Absurd"}
 
 Result = dict[str, Any]
 
@@ -50,6 +52,7 @@ def read(path: Path) -> list[Result]:
 class Side:
     """The figures of one system for a row; medians of all rounds."""
 
+    system: str = ""
     value: float | None = None
     spread: float = 0.0  # of the value: (largest - smallest) / median
     p99_ms: float | None = None
@@ -71,40 +74,10 @@ class Line:
 
     @property
     def ratio(self) -> float | None:
-        if self.ours.value is None or not self.other.value:
+        """How many times better kvstore is: above 1, it has the higher rate, or the lower cost."""
+        if not self.ours.value or not self.other.value:
             return None
-        return self.ours.value / self.other.value
-
-    @property
-    def must(self) -> float | None:
-        return self.row.must if self.build == "compiled" or self.row.binds_plain else None
-
-    @property
-    def p99_ratio(self) -> float | None:
-        if self.row.p99 is None or self.ours.p99_ms is None or not self.other.p99_ms:
-            return None
-        return self.ours.p99_ms / self.other.p99_ms
-
-    @property
-    def met(self) -> str:
-        """Whether the row meets its target: "aim", "yes", "no" or "no (p99)".
-
-        A row without figures has the reason instead, and a row without a target has the external tools' verdicts.
-        """
-        failure = self.ours.failure or self.other.failure
-        if failure:
-            return failure
-        ratio = self.ratio
-        if self.must is None or ratio is None:
-            return f"{self.other.said} / {self.ours.said}" if self.ours.said else ""
-        if not self._reaches(ratio, self.must):
-            return "no"
-        if self.row.p99 is not None and self.p99_ratio is not None and self.p99_ratio > self.row.p99:
-            return f"no (p99 {self.p99_ratio:.2f})"
-        return "aim" if self.row.aim is not None and self._reaches(ratio, self.row.aim) else "yes"
-
-    def _reaches(self, ratio: float, asked: float) -> bool:
-        return ratio <= asked if self.row.lower else ratio >= asked
+        return self.ours.value / self.other.value if self.row.is_rate else self.other.value / self.ours.value
 
 
 def side(results: list[Result], system: str, row: Row) -> Side:
@@ -112,11 +85,12 @@ def side(results: list[Result], system: str, row: Row) -> Side:
     found = [one for one in results if one["system"] == system and one["measure"] == row.measure]
     failures = [label for one in found for kind, label in FAILURES.items() if kind in one]
     if failures:
-        return Side(failure=failures[0])
+        return Side(system, failure=failures[0])
     values = [one[row.metric] for one in found if row.metric in one]
     if not values:
-        return Side()
+        return Side(system)
     return Side(
+        system,
         value=statistics.median(values),
         spread=spread(values),
         p99_ms=_median(found, "p99_ms"),
@@ -138,34 +112,38 @@ def spread(values: list[float]) -> float:
     return (max(values) - min(values)) / middle if middle else 0.0
 
 
+def best_peer(results: list[Result], row: Row) -> Side:
+    """Return the figures of the row's best peer. A peer without figures is returned first, as it may be the best."""
+    sides = [side(results, peer, row) for peer in row.peers]
+    sign = 1 if row.is_rate else -1
+    return max(sides, key=lambda one: math.inf if one.value is None else sign * one.value, default=Side())
+
+
 def line(results: list[Result], row: Row, build: str) -> Line:
-    return Line(row, build, side(results, row.other, row), side(results, build, row))
+    return Line(row, build, best_peer(results, row), side(results, build, row))
 
 
 def builds(results: list[Result]) -> list[str]:
     return [build for build in BUILDS if any(one["system"] == build for one in results)]
 
 
-def table(results: list[Result], rows: list[Row], *, targets: bool = True) -> str:
-    """Return a Markdown table without its empty columns. The developers' targets are not shown in the manual."""
-    found = [_cells(results, row, targets) for row in rows]
+def table(results: list[Result], rows: list[Row]) -> str:
+    """Return the detailed Markdown table that a run prints, without its empty columns."""
+    found = [_cells(results, row) for row in rows]
     head = [title for title in found[0] if any(cells[title] for cells in found)]
     return markdown(head, [[cells[title] for title in head] for cells in found])
 
 
-def _cells(results: list[Result], row: Row, targets: bool) -> dict[str, str]:
+def _cells(results: list[Result], row: Row) -> dict[str, str]:
     """Return the cells of a row by column title."""
     lines = [line(results, row, build) for build in builds(results)]
-    other = side(results, row.other, row)
+    other = best_peer(results, row)
     sides = [other, *[one.ours for one in lines]]
-    name = "" if row.other == "etcd" else f" ({row.other})"
-    cells = {"row": row.name, "what": row.what, "other": value(other, row.unit) + name}
+    cells = {"row": row.name, "what": row.what, "peer": peer_value(other, row.unit)}
     cells |= {one.build: value(one.ours, row.unit) for one in lines}
     cells |= {f"{one.build} ratio": number(one.ratio, "{:.2f}") for one in lines}
-    if targets:
-        cells |= {"must": number(row.must, "{:.3g}"), "aim": number(row.aim, "{:.3g}")}
-        cells |= {f"{one.build} met": one.met for one in lines}
     return cells | {
+        "verdict": " / ".join(one.said for one in sides if one.said),
         "p99, ms": _joined([one.p99_ms for one in sides], "{:.1f}"),
         "CPU, us/op": _joined([one.cpu_us for one in sides], "{:.0f}"),
         "puts per entry": _joined([one.ours.batch for one in lines], "{:.1f}"),
@@ -181,7 +159,13 @@ def markdown(head: list[str], rows: list[list[str]]) -> str:
 def value(side_: Side, unit: str) -> str:
     if side_.value is None:
         return side_.failure or "-"
-    return f"{side_.value:,.{0 if side_.value >= 100 else 2}f} {unit}".replace(" /s", "/s").strip()
+    return f"{side_.value:,.{0 if side_.value >= 100 else 1 if side_.value >= 10 else 2}f} {unit}".replace(
+        " /s", "/s"
+    ).strip()
+
+
+def peer_value(peer: Side, unit: str) -> str:
+    return f"{PEER_TITLES.get(peer.system, peer.system)} {value(peer, unit)}".strip()
 
 
 def number(found: float | None, form: str) -> str:
@@ -190,16 +174,6 @@ def number(found: float | None, form: str) -> str:
 
 def _joined(found: list[float | None], form: str) -> str:
     return "" if all(one is None for one in found) else " / ".join(number(one, form) or "-" for one in found)
-
-
-def summary(found: list[Line]) -> str:
-    """Say how many rows meet their targets, and which do not."""
-    targeted = [line for line in found if line.must is not None]
-    met = [line for line in targeted if line.met in {"yes", "aim"}]
-    aims = [line for line in targeted if line.met == "aim"]
-    text = f"{len(met)} of {len(targeted)} rows are met, {len(aims)} reach the aim."
-    missed = [f"{line.row.name} ({line.met or 'not measured'})" for line in targeted if line not in met]
-    return text + (f" Not met: {', '.join(missed)}." if missed else "")
 
 
 def refused(results: list[Result]) -> list[str]:

@@ -1,21 +1,22 @@
-"""The rows of the benchmark, their measurements, and the ratio to the other system that each must reach.
+"""The rows of the benchmark, and their measurements.
 
 Measurements of the same stage run one after another on the same new cluster. Several rows may show different numbers of
 one measurement, such as puts/s and CPU for a put.
 """
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 from bench import counters, external, fsyncs, go_client, leader_change, measure, streams
 from bench.load import Operation
-from bench.measure import Numbers, Scene
+from bench.measure import Effort, Numbers, Scene
 from bench.messages import Keys
-from bench.tasks import race
+from bench.tasks import race as tasks
 from bench.topics import race as topics
-from bench.topics.load import FANS
+from bench.topics.load import FANS, PARTS
+from bench.workflows import race as workflows
 
 MIB: Final = 1 << 20
 OPEN_LOOP_RATE: Final = 2000.0  # puts/s, well below what etcd can do on two cores
@@ -29,7 +30,6 @@ class Stage:
     """How the cluster is prepared, and how often."""
 
     rounds: int = ROUNDS
-    is_main: bool = False  # the stage has the most important rows, so it is measured first
     size: int = 3
     tls: bool = False
     has_user: bool = False  # authentication is on, and the Go client logs in as a user who is not root
@@ -38,51 +38,35 @@ class Stage:
     delays_ms: tuple[float, ...] = ()  # by member; the round trip between two members is the sum of theirs
 
 
-@dataclass(frozen=True)
-class Network:
-    """The delays between the members, and the targets of the rows with these delays."""
-
-    what: str
-    delays_ms: tuple[float, ...]
-    paced_put: float | None = None  # like `paced_get`, the least ratio of etcd's median to ours
-    paced_get: float | None = None
-    put_50: tuple[float | None, float | None] = (None, None)  # must and aim
-    kubernetes: tuple[float | None, float | None] = (None, None)
-    binds_plain_puts: bool = False  # whether `paced_put` holds for the plain build too
-
-
-NETWORKS: Final = {
-    "rtt0": Network("no delay", ()),
-    "rtt2": Network("2 ms", (1, 1, 1), 0.97, 0.97, (1.6, 2.5), (1.4, 2.0)),
-    "rtt30": Network("30 ms", (15, 15, 15), 0.97, 1.25, (1.05, 1.3), (1.3, 1.7), binds_plain_puts=True),
-    "far": Network("2 ms, one member at 30 ms", (1, 1, 29), 0.97, 0.97),
+NETWORKS: Final[dict[str, tuple[str, tuple[float, ...]]]] = {  # the description, and the delays by member
+    "rtt0": ("no delay", ()),
+    "rtt2": ("2 ms between members", (1, 1, 1)),
+    "rtt30": ("30 ms between members", (15, 15, 15)),
+    "far": ("2 ms between members, 30 ms to one", (1, 1, 29)),
 }
-DELAYED: Final = {name: network for name, network in NETWORKS.items() if network.delays_ms}
+DELAYED: Final = {name: delays for name, (_, delays) in NETWORKS.items() if delays}
 PACED: Final = [(call, where) for call in ("put", "get") for where in ("leader", "follower")]
 
-STAGES: Final = {  # in this order; a stage that takes long or whose result does not vary has one round
-    "go": Stage(rounds=5, is_main=True, seeded=True),
-    "go-kubernetes": Stage(rounds=5, is_main=True),
-    "user": Stage(rounds=5, is_main=True, tls=True, has_user=True, seeded=True),
-    "user-kubernetes": Stage(rounds=5, is_main=True, tls=True, has_user=True),
-    **{name: Stage(is_main=True, seeded=True, delays_ms=one.delays_ms) for name, one in DELAYED.items()},
-    **{
-        f"{name}-kubernetes": Stage(rounds=ROUNDS if one.kubernetes[0] else 1, is_main=True, delays_ms=one.delays_ms)
-        for name, one in DELAYED.items()
-    },
-    **{f"{name}-values": Stage(rounds=1, is_main=True, delays_ms=one.delays_ms) for name, one in DELAYED.items()},
-    "topics": Stage(is_main=True),
+STAGES: Final = {  # in this order; a stage that takes long and has no published row has one round
+    "memory": Stage(),
+    "small": Stage(seeded=True),
+    "go-kubernetes": Stage(),
+    "user": Stage(tls=True, has_user=True, seeded=True),
+    "user-kubernetes": Stage(tls=True, has_user=True),
+    **{name: Stage(seeded=True, delays_ms=delays) for name, (_, delays) in NETWORKS.items()},
+    **{f"{name}-kubernetes": Stage(delays_ms=delays) for name, delays in DELAYED.items()},
+    **{f"{name}-values": Stage(delays_ms=delays) for name, delays in DELAYED.items()},
+    "failover": Stage(),
+    "tasks": Stage(),
+    "tasks-start": Stage(),
+    "topics": Stage(),
+    "workflows": Stage(),
     "go-reads": Stage(),
     "go-delete": Stage(rounds=1),
-    "rtt0": Stage(rounds=1, seeded=True),
-    "idle": Stage(rounds=1),
-    "small": Stage(seeded=True),
     "tls": Stage(tls=True, seeded=True),
     "values": Stage(),
     "million": Stage(rounds=1, first="put-1m"),
-    "failover": Stage(rounds=1),
     "outside": Stage(rounds=1),
-    "tasks": Stage(rounds=1),
     "counter": Stage(),
     "expiry": Stage(rounds=1),
     "objects": Stage(rounds=1, size=1),
@@ -95,27 +79,25 @@ class Measure:
 
     name: str
     stage: str
-    run: Run
+    run: Run  # on a cluster of kvstore or etcd
+    run_peer: Callable[[str, Effort], Awaitable[Numbers]] | None = None  # on a new server of any other system
 
 
 @dataclass(frozen=True)
 class Row:
-    """A line of the table.
-
-    `must` and `aim` are targets for the ratio of kvstore to the other system: minimums, or maximums if `lower` is set.
-    """
+    """A line of the table."""
 
     name: str
     what: str
     measure: str
-    must: float | None = None
-    aim: float | None = None
     metric: str = "rate"
     unit: str = "/s"
-    lower: bool = False
-    p99: float | None = None  # the maximum ratio of our p99 to the other's
-    other: str = "etcd"
-    binds_plain: bool = True  # whether the plain build must reach the targets too
+    peers: tuple[str, ...] = ("etcd",)  # the row shows the best of these systems
+
+    @property
+    def is_rate(self) -> bool:
+        """Whether a higher figure is better. All figures but rates are costs, such as time or memory."""
+        return self.unit == "/s"
 
 
 def one(operation: Callable[[Keys], Operation]) -> Callable[[Keys], Callable[[], Operation]]:
@@ -147,12 +129,12 @@ def go(workload: str, clients: int, share: float = 0.0, *, follower: bool = Fals
     return partial(go_client.load, workload=workload, clients=clients, share=share, follower=follower, **task)
 
 
-def _go_measures(stage: str) -> list[Measure]:
+def _go_measures(prefix: str, stage: str) -> list[Measure]:
     return [
-        Measure(f"{stage}-put-1", stage, go("put", 1)),
-        Measure(f"{stage}-put-50", stage, go("put", 50)),
-        Measure(f"{stage}-get-50", stage, go("get", 50, 0.01)),
-        Measure(f"{stage}-kubernetes", f"{stage}-kubernetes", go("kubernetes", go_client.CALLERS, 0.01)),
+        Measure(f"{prefix}-put-1", stage, go("put", 1)),
+        Measure(f"{prefix}-put-50", stage, go("put", 50)),
+        Measure(f"{prefix}-get-50", stage, go("get", 50, 0.01)),
+        Measure(f"{prefix}-kubernetes", f"{prefix}-kubernetes", go("kubernetes", go_client.CALLERS, 0.01)),
     ]
 
 
@@ -171,14 +153,15 @@ def _network_measures(name: str) -> list[Measure]:
 
 
 _MEASURES: Final = [
-    *_go_measures("go"),
-    *_go_measures("user"),
+    *_go_measures("go", "small"),
+    *_go_measures("user", "user"),
     Measure("go-big-reads", "go-reads", go("big-reads", 1, 0.02)),
     Measure("go-big-delete", "go-delete", go("big-delete", 1, 0.3)),
     *[one for name in NETWORKS for one in _network_measures(name)],
     Measure("objects", "objects", go_client.large_store),
-    Measure("rss-idle", "idle", measure.idle),
-    Measure("fsync", "idle", fsyncs.count),
+    Measure("rss-idle", "memory", measure.idle),
+    Measure("fsync", "memory", fsyncs.count),
+    Measure("filled", "memory", partial(go_client.filled_store, share=0.2)),
     Measure("put-1", "small", closed(PUT, 1)),
     Measure("put-50", "small", closed(PUT, 50)),
     Measure("put-1000", "small", closed(PUT, 100, 10)),
@@ -213,173 +196,160 @@ _MEASURES: Final = [
     Measure("check-perf-m", "outside", partial(external.check_perf, load="m")),
     Measure("check-perf-l", "outside", partial(external.check_perf, load="l")),
     Measure("check-perf-xl", "outside", partial(external.check_perf, load="xl")),
-    Measure("tasks", "tasks", race.ours),
-    Measure("topics", "topics", topics.ours),
+    *[
+        Measure(name, name, partial(tasks.ours, part), partial(tasks.peer, part))
+        for name, part in [("tasks", tasks.rates), ("tasks-start", tasks.latencies)]
+    ],
+    Measure("tasks-prefetch", "tasks", partial(tasks.ours, tasks.prefetching), partial(tasks.peer, tasks.prefetching)),
+    *[Measure(f"topics-{part}", "topics", partial(topics.ours, part), partial(topics.peer, part)) for part in PARTS],
+    Measure("workflows", "workflows", workflows.ours, workflows.peer),
 ]
 MEASURES: Final = {one.name: one for one in _MEASURES}
 
-# Each is compared with Celery and with RQ. kvstore must not be slower than Celery.
-_TASKS: Final = [
-    ("submit-1", "submit, 1 client", "submit_1"),
-    ("submit-20", "submit, 20 clients", "submit_20"),
-    ("complete-1", "completed, concurrency 1", "complete_1"),
-    ("complete-20", "completed, concurrency 20", "complete_20"),
-    ("start-1", "p50 from submit to start, concurrency 1", "start_p50_1"),
-    ("start-p99-1", "p99 from submit to start, concurrency 1", "start_p99_1"),
-    ("start-20", "p50 from submit to start, concurrency 20", "start_p50_20"),
-    ("start-p99-20", "p99 from submit to start, concurrency 20", "start_p99_20"),
-    ("prefetch", "completed, concurrency 1, prefetch 3", "complete_ahead"),
-]
+
+def _go_rows(prefix: str, suffix: str = "") -> list[Row]:
+    titles = {
+        "put-1": "puts, 1 client",
+        "put-50": "puts, 50 clients",
+        "get-50": "linearizable gets, 50 clients",
+        "kubernetes": "updates as Kubernetes makes them",
+    }
+    return [Row(f"{prefix}-{name}", what + suffix, f"{prefix}-{name}") for name, what in titles.items()]
 
 
-def _tasks(other: str) -> list[Row]:
-    found = []
-    for name, what, metric in _TASKS:
-        if (other, name) == ("rq", "prefetch"):  # RQ cannot prefetch
-            continue
-        lower = name.startswith("start")
-        must, aim = (None, None) if other == "rq" else (1.0, 0.33 if lower else 3.0)
-        unit = "ms" if lower else "/s"
-        title = f"tasks: {what}"
-        found.append(Row(f"tasks-{other}-{name}", title, "tasks", must, aim, metric, unit, lower, other=other))
-    return found
+def _network_rows(network: str) -> list[Row]:
+    def row(name: str, what: str, metric: str = "rate", unit: str = "/s") -> Row:
+        return Row(f"{network}-{name}", f"{what}, {NETWORKS[network][0]}", f"{network}-{name}", metric, unit)
 
-
-def _topics(name: str, other: str, must: float | None, mode: str = "") -> list[Row]:
-    row = partial(Row, measure="topics", other=other)
-    title = "consumer group" if mode else "topics"
-    wait = partial(row, must=must, unit="ms", lower=True)
-    return [
-        row(f"{name}-publish", f"{title}: publish, 100 x 10", must=must, aim=must and 1.5, metric=f"{mode}publish"),
-        wait(f"{name}-wait", f"{title}: p50 delivery latency", metric=f"{mode}wait_p50"),
-        wait(f"{name}-wait-p99", f"{title}: p99 delivery latency", metric=f"{mode}wait_p99"),
-        *[
-            row(f"{name}-fan-{count}", f"topics: fan-out to {count:,}", metric=f"fan_{count}")
-            for count in FANS
-            if not mode
-        ],
-    ]
-
-
-def _network_rows(name: str, network: Network) -> list[Row]:
-    def row(suffix: str, what: str, must: float | None = None, aim: float | None = None) -> Row:
-        return Row(f"{name}-{suffix}", f"{network.what}: {what}", f"{name}-{suffix}", must, aim, binds_plain=False)
-
-    found = []
-    for call, where in PACED:
-        least = network.paced_put if call == "put" else network.paced_get
-        paced = row(f"{where}-{call}", f"p50 of a {call} at the {where}, {PACED_RATE}/s", least and 1 / least)
-        paced = replace(paced, metric="p50_ms", unit="ms", lower=True)
-        found.append(replace(paced, p99=1.1, binds_plain=network.binds_plain_puts) if call == "put" else paced)
-    if name in DELAYED:
+    found = [row(f"{where}-{call}", f"median {call} at the {where}", "p50_ms", "ms") for call, where in PACED]
+    if network in DELAYED:
         found += [
-            row("put-50", "put, 50 connections", *network.put_50),
-            row("kubernetes", "updates as Kubernetes makes them", *network.kubernetes),
-            row("value-1m", "put of 1 MiB, 10 connections"),
+            row("put-50", "puts, 50 clients"),
+            row("kubernetes", "updates as Kubernetes makes them"),
+            row("value-1m", "puts of 1 MiB, 10 clients"),
         ]
     return found
 
 
-_GO: Final = [
-    Row("go-put-1", "put, 1 client", "go-put-1", 1.1, 1.4, binds_plain=False),
-    Row("go-put-50", "put, 50 connections", "go-put-50", 2.2, 3.0, binds_plain=False),
-    Row("go-get-50", "get linearizable, 50 connections", "go-get-50", 1.9, 2.7, binds_plain=False),
-    Row("go-kubernetes", "updates as Kubernetes makes them", "go-kubernetes", 1.5, 2.5, binds_plain=False),
-    Row("go-big-reads", "p99 of a put beside big reads", "go-big-reads", 1.0, 0.5, "p99_ms", "ms", True),
-    Row("go-big-delete", "longest put in a big delete", "go-big-delete", 0.5, 0.05, "slowest_ms", "ms", True),
-]
-_GENERATOR: Final = [
-    Row("put-1", "put, 1 client", "put-1", 1.0, 1.3, p99=1.0),
-    Row("put-50", "put, 50 clients", "put-50", 2.0, 3.0, p99=1.0),
-    Row("put-1000", "put, 100 connections x 10", "put-1000", 3.0, 4.0, p99=1.0),
-    Row("put-1m", "put, 1,000,000 new keys, 100 x 10", "put-1m", 2.0, 3.0, p99=0.5),
-    Row("get-lin-50", "get linearizable, 50 clients", "get-lin-50", 2.5, 4.0, p99=1.0),
-    Row("get-lin-1000", "get linearizable, 100 x 10", "get-lin-1000", 3.0, 4.0, p99=1.0),
-    Row("get-ser-50", "get serializable, 50 clients", "get-ser-50", 2.5, 4.0, p99=1.0),
-    Row("get-ser-1000", "get serializable, 100 x 10", "get-ser-1000", 1.3, 2.0, p99=1.0),
-    Row("mix-50", "mix, 20 % puts, 50 clients", "mix-50", 2.0, 3.0, p99=1.0),
-    Row("txn-50", "txn (compare, put), 50 clients", "txn-50", 1.5, 2.0, p99=1.0),
-    Row("range-1000", "range of 1,000 keys, 10 clients", "range-1000", 0.8, 1.5, p99=1.0),
-    Row("count-1m", "count of a prefix of 1,000,000, 1 client", "count-1m", 1.0, 10.0, p99=1.0),
-    Row("follower-put-50", "put through a follower, 50 clients", "follower-put-50", 1.2, 1.6, p99=1.0),
-    Row("follower-get-50", "get linearizable through a follower", "follower-get-50", 1.2, 1.6, p99=1.0),
-    Row("watch-fanout", "events to 1,000 watchers", "watch-fanout", 1.2, 2.0),
-    Row("watch-full", "events to 1 watcher at full put rate", "watch-full", 1.2, 2.0),
-    Row("watch-catchup", "events from 500,000 revisions back, for up to 10 s", "watch-catchup", 1.2, 2.0),
-    Row("lease-keepalive", "lease keep-alives, 50 streams", "lease-keepalive", 1.0, 1.5, p99=1.0),
-    Row("tls-put-50", "TLS: put, 50 clients", "tls-put-50", 1.2, 1.6, p99=1.0),
-    Row("tls-get-50", "TLS: get linearizable, 50 clients", "tls-get-50", 1.0, 1.3, p99=1.0),
-    Row("value-64k", "put of 64 KiB, 10 clients", "value-64k", 0.8, 1.2, p99=1.0),
-    Row("value-1m", "put of 1 MiB, 10 clients", "value-1m", 0.8, 1.2, p99=1.0),
-    Row("cpu-put-1000", "CPU per put, 100 x 10, all members", "put-1000", 0.6, 0.4, "cpu_us", "us", lower=True),
-    Row("put-latency", "p99 of puts at a fixed 2,000/s", "put-latency", 1.0, None, "p99_ms", "ms", lower=True),
+def _task_rows(peer: str) -> list[Row]:
+    row, prefix = partial(Row, peers=(peer,)), f"tasks-{peer}"
+    found = []
+    for count in tasks.CONCURRENCIES:
+        start = f"from submit to start, concurrency {count}"
+        found += [
+            row(f"{prefix}-submit-{count}", f"tasks submitted, {count} at a time", "tasks", f"submit_{count}"),
+            row(f"{prefix}-complete-{count}", f"tasks run, {count} at a time", "tasks", f"complete_{count}"),
+            row(f"{prefix}-start-{count}", f"median {start}", "tasks-start", f"start_p50_{count}", "ms"),
+            row(f"{prefix}-start-p99-{count}", f"p99 {start}", "tasks-start", f"start_p99_{count}", "ms"),
+        ]
+    return found
+
+
+def _delivery_rows(prefix: str, consumer: str, part: str, peer: str = "nats") -> list[Row]:
+    row = partial(Row, measure=f"topics-{part}", unit="ms", peers=(peer,))
+    return [
+        row(f"{prefix}-wait", f"median delivery to {consumer}", metric="p50_ms"),
+        row(f"{prefix}-wait-p99", f"p99 of delivery to {consumer}", metric="p99_ms"),
+    ]
+
+
+def _topic_rows(prefix: str, peer: str) -> list[Row]:
+    row = partial(Row, peers=(peer,))
+    return [
+        row(f"{prefix}-publish", "messages published", "topics-publish"),
+        *_delivery_rows(prefix, "an ordered subscription", "ordered", peer),
+        *[row(f"{prefix}-fan-{count}", f"fan-out to {count:,}", "topics-fan", f"fan_{count}") for count in FANS],
+    ]
+
+
+def _workflow_row(at_once: int) -> Row:
+    what = f"workflows of {workflows.ROW_STEPS} steps, {at_once} at a time"
+    return Row(f"workflows-{at_once}", what, "workflows", f"runs_{at_once}", peers=workflows.FASTEST_PEERS)
+
+
+ROWS: Final = [
+    *_go_rows("go"),
+    *_go_rows("user", ", with TLS and users"),
+    Row("go-big-reads", "p99 of a put beside big reads", "go-big-reads", "p99_ms", "ms"),
+    Row("go-big-delete", "longest put in a big delete", "go-big-delete", "slowest_ms", "ms"),
+    *[row for network in NETWORKS for row in _network_rows(network)],
+    Row("put-1", "put, 1 client", "put-1"),
+    Row("put-50", "put, 50 clients", "put-50"),
+    Row("put-1000", "put, 100 connections x 10", "put-1000"),
+    Row("put-1m", "put, 1,000,000 new keys, 100 x 10", "put-1m"),
+    Row("get-lin-50", "get linearizable, 50 clients", "get-lin-50"),
+    Row("get-lin-1000", "get linearizable, 100 x 10", "get-lin-1000"),
+    Row("get-ser-50", "get serializable, 50 clients", "get-ser-50"),
+    Row("get-ser-1000", "get serializable, 100 x 10", "get-ser-1000"),
+    Row("mix-50", "mix, 20 % puts, 50 clients", "mix-50"),
+    Row("txn-50", "txn (compare, put), 50 clients", "txn-50"),
+    Row("range-1000", "ranges of 1,000 keys, 10 clients", "range-1000"),
+    Row("count-1m", "count of a prefix of 1,000,000, 1 client", "count-1m"),
+    Row("follower-put-50", "put through a follower, 50 clients", "follower-put-50"),
+    Row("follower-get-50", "get linearizable through a follower", "follower-get-50"),
+    Row("watch-fanout", "events to 1,000 watchers", "watch-fanout"),
+    Row("watch-full", "events to 1 watcher at full put rate", "watch-full"),
+    Row("watch-catchup", "events from 500,000 revisions back, for up to 10 s", "watch-catchup"),
+    Row("lease-keepalive", "lease keep-alives, 50 clients", "lease-keepalive"),
+    Row("tls-put-50", "TLS: put, 50 clients", "tls-put-50"),
+    Row("tls-get-50", "TLS: get linearizable, 50 clients", "tls-get-50"),
+    Row("value-64k", "put of 64 KiB, 10 clients", "value-64k"),
+    Row("value-1m", "put of 1 MiB, 10 clients", "value-1m"),
+    Row("cpu-put-1000", "CPU per put, 100 x 10, all members", "put-1000", "cpu_us", "us"),
+    Row("put-latency", "p99 of puts at a fixed 2,000/s", "put-latency", "p99_ms", "ms"),
     Row("fsync", "syncs per put, 1 client, all members", "fsync", metric="syncs_per_put", unit=""),
     Row("h2load-put", "h2load: put of one key, 100 x 10", "h2load-put"),
     Row("h2load-get", "h2load: get of one key, 100 x 10", "h2load-get"),
-]
-_SIZES: Final = [
-    Row("rss-idle", "RSS per member, idle", "rss-idle", 2.5, 1.5, "rss_mb", "MB", lower=True),
-    Row("rss-1m", "RSS per member at 1,000,000 keys", "size-1m", 0.5, 0.33, "rss_mb", "MB", lower=True),
-    Row(
-        "rss-restart",
-        "RSS per member after a restart with 1,000,000 keys",
-        "restart-1m",
-        0.33,
-        0.25,
-        "rss_mb",
-        "MB",
-        lower=True,
-    ),
-    Row("disk-1m", "disk per member at 1,000,000 keys", "size-1m", 0.9, 0.5, "disk_mb", "MB", lower=True),
-    Row(
-        "restart-1m",
-        "restart with 1,000,000 keys, to the first read",
-        "restart-1m",
-        0.5,
-        0.25,
-        "restart_s",
-        "s",
-        lower=True,
-    ),
-    Row("failover", "kill -9 of the leader: write outage", "failover", 0.75, 0.3, "gap_ms", "ms", lower=True),
-]
-TABLES: Final = {  # the tables of the manual, by title
-    "On loopback, with etcd's Go client": _GO,
-    "With a delay between members": [row for name, network in NETWORKS.items() for row in _network_rows(name, network)],
-    "On loopback, with the project's generator": _GENERATOR,
-    "Memory, disk, restart and failover": _SIZES,
-    "Task queues beside Celery": _tasks("celery"),
-    "Topics beside NATS JetStream and etcd": [
-        *_topics("topics", "nats", 1.0),
-        *_topics("topics-shared", "nats", 1.0, "shared_"),
-        Row("topics-group-10", "consumer group of 10", "topics", 1.0, 1.5, "group", other="nats", binds_plain=False),
-        *_topics("topics-etcd", "etcd", None),
-    ],
-}
-PUBLISHED: Final = [row for rows in TABLES.values() for row in rows]
-ROWS: Final = [  # the rows that are not published run only if they are named
-    *PUBLISHED,
-    *[  # the first four rows, with 0.9 of their targets
-        Row(name, f"{row.what}; TLS and a user", name, row.must and round(0.9 * row.must, 2), binds_plain=False)
-        for row in _GO[:4]
-        for name in [row.name.replace("go-", "user-")]
-    ],
-    Row("objects-update", "150,000 pods on one member: updates", "objects", 1.5),
-    Row("objects-list", "150,000 pods: a full list", "objects", 1.0, None, "list_s", "s", lower=True),
-    Row("objects-memory", "150,000 pods: RSS", "objects", 1 / 3, None, "rss_mb", "MB", lower=True),
-    Row("objects-disk", "150,000 pods: disk", "objects", 1 / 3, None, "disk_mb", "MB", lower=True),
-    Row("objects-restart", "150,000 pods: restart", "objects", metric="restart_s", unit="s", lower=True),
-    Row("increment-50", "increments of one key, 50 clients; etcd: compare-and-swap", "increment-50", 20.0),
-    Row(
-        "expiry-p99", "1,000,000 keys expire: p99 of puts / before", "expiry", metric="p99_ratio", unit="", other="none"
-    ),
-    Row("expiry-rss", "1,000,000 keys expire: RSS / before", "expiry", metric="rss_ratio", unit="", other="none"),
-    Row("check-perf-s", "check perf s: slowest put", "check-perf-s", metric="slowest_ms", unit="ms", lower=True),
-    Row("check-perf-m", "check perf m: slowest put", "check-perf-m", metric="slowest_ms", unit="ms", lower=True),
+    Row("failover", "write outage after `kill -9` of the leader", "failover", "gap_ms", "ms"),
+    Row("rss-idle", "memory of an empty member", "rss-idle", "rss_mb", "MiB"),
+    Row("rss-200k", "memory of a member with 200,000 keys", "filled", "rss_mb", "MiB"),
+    Row("restart-200k", "restart with 200,000 keys", "filled", "restart_s", "s"),
+    Row("rss-1m", "memory of a member with 1,000,000 keys", "size-1m", "rss_mb", "MiB"),
+    Row("rss-restart", "memory after a restart with 1,000,000 keys", "restart-1m", "rss_mb", "MiB"),
+    Row("disk-1m", "disk of a member with 1,000,000 keys", "size-1m", "disk_mb", "MiB"),
+    Row("restart-1m", "restart with 1,000,000 keys", "restart-1m", "restart_s", "s"),
+    *_task_rows("celery"),
+    Row("tasks-celery-prefetch", "tasks run, 1 at a time, prefetch 3", "tasks-prefetch", peers=("celery",)),
+    *_task_rows("rq"),
+    *_topic_rows("topics", "nats"),
+    *_topic_rows("topics-etcd", "etcd"),
+    Row("topics-shared-publish", "messages published to a consumer group of 1", "topics-shared", peers=("nats",)),
+    *_delivery_rows("topics-shared", "a consumer group of 1", "shared"),
+    Row("topics-group-10", "messages through a consumer group of 10", "topics-group", peers=("nats",)),
+    *_delivery_rows("topics-group", "a consumer group of 10", "group"),
+    *[_workflow_row(at_once) for at_once in workflows.AT_ONCE],
+    Row("objects-update", "150,000 pods on one member: updates", "objects"),
+    Row("objects-list", "150,000 pods: a full list", "objects", "list_s", "s"),
+    Row("objects-memory", "150,000 pods: memory", "objects", "rss_mb", "MiB"),
+    Row("objects-disk", "150,000 pods: disk", "objects", "disk_mb", "MiB"),
+    Row("objects-restart", "150,000 pods: restart", "objects", "restart_s", "s"),
+    Row("increment-50", "increments of one key, 50 clients; etcd: compare-and-swap", "increment-50"),
+    Row("expiry-p99", "1,000,000 keys expire: p99 of puts / before", "expiry", "p99_ratio", "", peers=()),
+    Row("expiry-rss", "1,000,000 keys expire: memory / before", "expiry", "rss_ratio", "", peers=()),
+    Row("check-perf-s", "check perf s: slowest put", "check-perf-s", "slowest_ms", "ms"),
+    Row("check-perf-m", "check perf m: slowest put", "check-perf-m", "slowest_ms", "ms"),
     Row("check-perf-l", "check perf l: puts of 8,000/s", "check-perf-l"),
     Row("check-perf-xl", "check perf xl: puts of 15,000/s", "check-perf-xl"),
-    *_tasks("rq"),
 ]
+
+
+def named(*names: str) -> list[Row]:
+    rows = {row.name: row for row in ROWS}
+    return [rows[name] for name in names]
+
+
+PUBLISHED: Final = named(  # the table of the manual; the other rows run only if they are named
+    *("go-put-1", "go-put-50", "user-put-50", "go-get-50", "go-kubernetes", "range-1000", "lease-keepalive"),
+    *("rtt2-leader-put", "rtt2-leader-get", "rtt30-follower-put"),
+    *("failover", "restart-200k", "rss-idle", "rss-200k"),
+    *("tasks-celery-submit-1", "tasks-celery-complete-1", "tasks-celery-complete-20"),
+    *("topics-publish", "topics-group-10", "topics-group-wait"),
+    *("workflows-1", "workflows-50"),
+)
+HEADLINES: Final = named(  # the table of the README
+    *("go-put-1", "go-put-50", "go-get-50", "go-kubernetes"),
+    *("tasks-celery-complete-20", "topics-group-10", "workflows-1", "workflows-50"),
+)
 
 
 def chosen(text: str) -> list[Row]:

@@ -4,7 +4,6 @@ The other system and the builds of kvstore take turns, so that a slow minute of 
 """
 
 import asyncio
-import math
 import os
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -21,12 +20,9 @@ from bench.external import NotInstalledError
 from bench.measure import Effort, Numbers, RefusedError, Scene, seed
 from bench.progress import Progress
 from bench.report import FAILURES, Result
-from bench.rows import MEASURES, ROUNDS, STAGES, Row
-from bench.tasks import race
-from bench.topics.race import nats
+from bench.rows import MEASURES, STAGES, Row
 from tests.compat.clients.programs import Missing
 
-OTHER_APIS: Final = ("nats", "celery", "rq")  # these go first, because NATS sets the load of the topic rows
 CLUSTERS: Final = ("etcd", *BUILDS)
 ERRORS: Final = (NotServedError, NotInstalledError, Missing, RefusedError, CallFailedError, OSError, RuntimeError)
 STEAL_MAX: Final = 0.1  # the share of the CPU time that the hypervisor may take during a measurement
@@ -36,22 +32,13 @@ Wanted = set[tuple[str, str]]  # system, measurement
 
 def wanted(rows: list[Row], builds: Sequence[str]) -> Wanted:
     """The measurements that these rows need."""
-    systems = {*OTHER_APIS, *CLUSTERS}
-    return {(system, row.measure) for row in rows for system in (row.other, *builds) if system in systems}
+    return {(system, row.measure) for row in rows for system in (*row.peers, *builds)}
 
 
 def schedule(rounds: int | None) -> list[tuple[str, int]]:
-    """Return each stage with each of its rounds, ordered so that a run which is cut short loses the least.
-
-    Three rounds of the main stages come first, and then one round of the others. The remaining rounds follow.
-    """
-
-    def urgency(turn: tuple[str, int]) -> tuple[int, bool, int]:
-        is_main, number = STAGES[turn[0]].is_main, turn[1]
-        return max(0, number + 1 - ROUNDS) if is_main else number, not is_main, number
-
+    """Return each stage with each of its rounds. All first rounds come first, so a row's rounds are minutes apart."""
     turns = [(name, number) for name, stage in STAGES.items() for number in range(rounds or stage.rounds)]
-    return sorted(turns, key=urgency)
+    return sorted(turns, key=lambda turn: turn[1])
 
 
 def is_disturbed(result: Result) -> bool:
@@ -86,27 +73,25 @@ class Runner:
         self._round = 0
         self._code = BUILDS["plain"]
 
-    async def run(
-        self, needed: Wanted, rounds: int | None, done: Collection[tuple[str, int]] = (), minutes: float = math.inf
-    ) -> None:
-        """Skip the measurements and rounds in `done`. After `minutes`, start only the first round of a stage."""
-        end = time.monotonic() + 60 * minutes
+    async def run(self, needed: Wanted, rounds: int | None, done: Collection[tuple[str, int]] = ()) -> None:
+        """Skip the measurements and rounds in `done`."""
+        systems = {system for system, _ in needed}
         # In the topic rows, kvstore's client also drives etcd, which gets the fastest client of the run.
-        self._code = BUILDS["compiled" if any(system == "compiled" for system, _ in needed) else "plain"]
+        self._code = BUILDS["compiled" if "compiled" in systems else "plain"]
         for stage, number in schedule(rounds):
             self._round = number
             names = [name for name, one in MEASURES.items() if one.stage == stage and (name, number) not in done]
-            todo = {system: [name for name in names if (system, name) in needed] for system in OTHER_APIS + CLUSTERS}
-            if any(todo.values()) and (number == 0 or time.monotonic() < end):
+            todo = {system: [name for name in names if (system, name) in needed] for system in systems}
+            if any(todo.values()):
                 self._progress.stage(stage, number + 1)
                 await self._stage(stage, todo)
 
     async def _stage(self, stage: str, todo: dict[str, list[str]]) -> None:
-        for system in OTHER_APIS:
+        for system in sorted(todo.keys() - CLUSTERS):  # first, because NATS sets the load of the topic rows
             for name in todo[system]:
                 await self._measure(system, name)
         # The order alternates, because a cluster may still be busy at the start of the next one's turn.
-        systems = [system for system in (CLUSTERS[::-1] if self._round % 2 else CLUSTERS) if todo[system]]
+        systems = [system for system in (CLUSTERS[::-1] if self._round % 2 else CLUSTERS) if todo.get(system)]
         # Small clusters cost next to nothing while they wait, so these run side by side and take turns row by row.
         for group in [systems] if STAGES[stage].seeded else [[system] for system in systems]:
             await self._take_turns(stage, {system: todo[system] for system in group})
@@ -150,7 +135,9 @@ class Runner:
             if scene is not None:
                 numbers = await MEASURES[name].run(scene)
             else:
-                numbers = await (nats(self._effort) if system == "nats" else race.others(system, self._effort))
+                run_peer = MEASURES[name].run_peer
+                assert run_peer is not None, f"{name} cannot measure {system}"
+                numbers = await run_peer(system, self._effort)
         except ERRORS as error:
             numbers = _failure(error)
         steal = (stolen_seconds() - stolen) / (time.monotonic() - began)

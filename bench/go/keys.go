@@ -51,6 +51,14 @@ func fill(client *etcd.Client, count, size int) string {
 	return prefix
 }
 
+// fillStore only creates keys, for the measurements of memory and of a restart.
+func fillStore(task Task) Figures {
+	client := task.connect(task.Members[0], 1)[0]
+	found := get(client, fill(client, task.Keys, smallBytes), etcd.WithPrefix(), etcd.WithCountOnly()).Count
+	require(found == int64(task.Keys), "%d of %d keys were created", found, task.Keys)
+	return Figures{"keys": float64(found)}
+}
+
 // measurePuts puts new keys during `window`, in which others create `otherRevisions` revisions.
 func measurePuts(task Task, window func(), otherRevisions int64) Figures {
 	clients, prefix := task.connect(task.Members[0], task.Clients), "/puts"+newPrefix()

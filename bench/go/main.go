@@ -44,6 +44,7 @@ type Figures map[string]float64
 var workloads = map[string]func(Task) Figures{
 	"put":        puts,
 	"get":        gets,
+	"fill":       fillStore,
 	"big-reads":  putsBesideBigReads,
 	"big-delete": putsBesideBigDelete,
 	"kubernetes": kubernetes,

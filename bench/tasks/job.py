@@ -4,6 +4,7 @@ import os
 import struct
 import sys
 import time
+from collections.abc import Iterator
 
 STAMPS = struct.Struct("<dd")
 
@@ -14,6 +15,21 @@ def note(sent: float) -> None:
     os.close(file)
 
 
-def wanted() -> tuple[int, int, float]:
-    """Return a producer's arguments: the number of tasks, the concurrency, and the pause between tasks in seconds."""
-    return int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])
+class Producer:
+    """Times a program that submits tasks. Its arguments are the seconds, the concurrency, and the pause in seconds."""
+
+    def __init__(self) -> None:
+        self._seconds, self.at_once, self.pause = float(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])
+        self._counts: list[int] = []
+        self._began = time.perf_counter()
+
+    def submit_times(self) -> Iterator[float]:
+        """Yield the current time for each task that one client submits, until the seconds are over."""
+        count = 0
+        while time.perf_counter() - self._began < self._seconds:
+            yield time.time()
+            count += 1
+        self._counts.append(count)
+
+    def report(self) -> None:
+        print(sum(self._counts), time.perf_counter() - self._began)

@@ -17,19 +17,18 @@ def note(sent: float) -> None:
 
 
 def main() -> None:
-    count, at_once, pause = job.wanted()
-
-    def submit(number: int) -> None:
-        for _ in range(number):
-            note.delay(time.time())
-            if pause:
-                time.sleep(pause)
-
     app.connection().ensure_connection()
-    with ThreadPoolExecutor(at_once) as threads:
-        began = time.perf_counter()
-        list(threads.map(submit, [count // at_once] * at_once))
-        print(time.perf_counter() - began)
+    producer = job.Producer()
+
+    def submit(_client: int) -> None:
+        for now in producer.submit_times():
+            note.delay(now)
+            if producer.pause:
+                time.sleep(producer.pause)
+
+    with ThreadPoolExecutor(producer.at_once) as threads:
+        list(threads.map(submit, range(producer.at_once)))
+        producer.report()
 
 
 if __name__ == "__main__":

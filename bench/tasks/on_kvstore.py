@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import time
 
 from bench.tasks import job
 from kvstore.tasks import App
@@ -15,20 +14,19 @@ def note(sent: float) -> None:
     job.note(sent)
 
 
+async def submit(producer: job.Producer) -> None:
+    for now in producer.submit_times():
+        await app.submit(note, now)
+        if producer.pause:
+            await asyncio.sleep(producer.pause)
+
+
 async def main() -> None:
-    count, at_once, pause = job.wanted()
-
-    async def submit(number: int) -> None:
-        for _ in range(number):
-            await app.submit(note, time.time())
-            if pause:
-                await asyncio.sleep(pause)
-
     async with app:
         await app.client.status()  # connect before the timing starts
-        began = time.perf_counter()
-        await asyncio.gather(*[submit(count // at_once) for _ in range(at_once)])
-        print(time.perf_counter() - began)
+        producer = job.Producer()
+        await asyncio.gather(*[submit(producer) for _ in range(producer.at_once)])
+        producer.report()
 
 
 if __name__ == "__main__":

@@ -10,19 +10,18 @@ from rq import Queue
 
 
 def main() -> None:
-    count, at_once, pause = job.wanted()
     queue = Queue(connection=Redis.from_url(os.environ["BENCH_TARGET"]))
+    producer = job.Producer()
 
-    def submit(number: int) -> None:
-        for _ in range(number):
-            queue.enqueue(job.note, time.time(), result_ttl=0)
-            if pause:
-                time.sleep(pause)
+    def submit(_client: int) -> None:
+        for now in producer.submit_times():
+            queue.enqueue(job.note, now, result_ttl=0)
+            if producer.pause:
+                time.sleep(producer.pause)
 
-    with ThreadPoolExecutor(at_once) as threads:
-        began = time.perf_counter()
-        list(threads.map(submit, [count // at_once] * at_once))
-        print(time.perf_counter() - began)
+    with ThreadPoolExecutor(producer.at_once) as threads:
+        list(threads.map(submit, range(producer.at_once)))
+        producer.report()
 
 
 if __name__ == "__main__":

@@ -1,18 +1,23 @@
 """The topic workload for all systems, which measures publish rates and delivery latency. It needs only Python.
 
-    COUNT CLIENTS EACH      messages, connections, and messages on their way on each
-    RATES                   JSON, by topic: waits are measured at half of this rate; without one, of the system's own
+    PART SECONDS    one of PARTS, and the length of each of its windows
+    RATE            latencies are measured at half of this rate; with 0, at half of the system's own
 
 Prints a line of JSON. Each part has a topic of its own.
 """
 
 import asyncio
 import json
+import math
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Protocol
 
+PARTS = ("publish", "group", "ordered", "shared", "fan")
+CLIENTS = 100
+EACH = 10  # concurrent publishes of a client
+FAN_DELIVERIES = 40_000  # at most, for each second of a window, since consumers fall far behind in a wide fan-out
 UNTIMED = b"-"
 FANS = (1, 100, 1000)
 GROUP = 10
@@ -58,69 +63,67 @@ class Tally:
 class Race:
     def __init__(self, system: System) -> None:
         self._system = system
-        self._count, self._clients, self._each = map(int, sys.argv[1:4])
-        self._rates: dict[str, float] = json.loads(sys.argv[4])
+        self._part, self._seconds, self._rate = sys.argv[1], float(sys.argv[2]), float(sys.argv[3])
 
     async def run(self) -> None:
-        system = self._system
-        await system.connect(self._clients)
-        found = await self._one_reader("ordered", system.follow if system.is_durable else system.listen)
-        if system.is_durable:
-            shared = await self._one_reader("shared", system.share)
-            found |= {f"shared_{name}": value for name, value in shared.items()}
-            found["group"] = await self._group()
-        for readers in FANS:
-            found[f"fan_{readers}"] = await self._fan(readers)
-        print(json.dumps(found))
+        await self._system.connect(CLIENTS)
+        if self._part == "fan":
+            print(json.dumps({f"fan_{readers}": await self._fan(readers) for readers in FANS}))
+        else:
+            print(json.dumps(await self._subscribed(self._part)))
 
-    async def _publish(self, topic: str, count: int) -> None:
-        """Publish `count` messages as fast as the system accepts them."""
-        left = iter(range(count))
-
-        async def many(client: int) -> None:
-            for _ in left:
-                await self._system.publish(client, topic, UNTIMED)
-
-        await asyncio.gather(*[many(number % self._clients) for number in range(self._clients * self._each)])
-
-    async def _one_reader(self, topic: str, read: Callable[[int, str, Note], Awaitable[None]]) -> dict[str, float]:
-        """Measure the publish rate, and then the delivery latency with half as many messages at half the rate."""
+    async def _subscribed(self, part: str) -> dict[str, float]:
+        """Measure the rate of a topic with one subscription, and then, except in "publish", its delivery latency."""
         system, tally = self._system, Tally()
-        await system.make(topic)
-        await read(1, topic, tally.note)
+        await system.make(part)
+        if part in ("group", "shared"):
+            await system.share(GROUP if part == "group" else 1, part, tally.note)
+        else:
+            await (system.follow if system.is_durable else system.listen)(1, part, tally.note)
         began = time.perf_counter()
-        await self._publish(topic, self._count)
-        rate = self._count / (time.perf_counter() - began)
-        await tally.reach(self._count)
-        offered = self._rates.get(topic, rate) / 2
-        began = time.perf_counter()
-        async with asyncio.TaskGroup() as group:
-            for number in range(self._count // 2):
-                due = began + number / offered  # latency counts from here, even if this process is late
-                if due > time.perf_counter():
-                    await asyncio.sleep(due - time.perf_counter())
-                group.create_task(system.publish(number % self._clients, topic, repr(due).encode()))
-        await tally.reach(self._count + self._count // 2)
-        ordered = sorted(tally.waits)
-        half, most = ordered[len(ordered) // 2], ordered[len(ordered) * 99 // 100]
-        return {"publish": rate, "offered": offered, "wait_p50": 1000 * half, "wait_p99": 1000 * most}
-
-    async def _group(self) -> float:
-        tally = Tally()
-        await self._system.make("group")
-        await self._system.share(GROUP, "group", tally.note)
-        return await self._delivered("group", tally, self._count // 2, 1)
+        count = await self._publish(part)
+        published = time.perf_counter()
+        await tally.reach(count)
+        rate = count / ((time.perf_counter() if part == "group" else published) - began)
+        if part == "publish":
+            return {"rate": rate}
+        offered = (self._rate or rate) / 2
+        await tally.reach(count + await self._publish_paced(part, offered))
+        waits = sorted(tally.waits)
+        p50, p99 = waits[len(waits) // 2], waits[len(waits) * 99 // 100]
+        return {"rate": rate, "offered": offered, "p50_ms": 1000 * p50, "p99_ms": 1000 * p99}
 
     async def _fan(self, readers: int) -> float:
+        """Return the messages delivered per second, from the first publish on."""
         topic, tally = f"fan{readers}", Tally()
         await self._system.make(topic)
         for reader in range(readers):
-            await self._system.listen(reader % self._clients, topic, tally.note)
-        return await self._delivered(topic, tally, min(self._count, 10 * self._count // readers), readers)
-
-    async def _delivered(self, topic: str, tally: Tally, count: int, copies: int) -> float:
-        """Messages delivered per second, from the first publish on."""
+            await self._system.listen(reader % CLIENTS, topic, tally.note)
         began = time.perf_counter()
-        await self._publish(topic, count)
-        await tally.reach(count * copies)
-        return count * copies / (time.perf_counter() - began)
+        deliveries = readers * await self._publish(topic, FAN_DELIVERIES * self._seconds / readers)
+        await tally.reach(deliveries)
+        return deliveries / (time.perf_counter() - began)
+
+    async def _publish(self, topic: str, count_max: float = math.inf) -> int:
+        """Publish for a window as fast as the system accepts messages, and return their number."""
+        count, end = 0, time.perf_counter() + self._seconds
+
+        async def repeat(client: int) -> None:
+            nonlocal count
+            while count < count_max and time.perf_counter() < end:
+                count += 1
+                await self._system.publish(client, topic, UNTIMED)
+
+        await asyncio.gather(*[repeat(number % CLIENTS) for number in range(CLIENTS * EACH)])
+        return count
+
+    async def _publish_paced(self, topic: str, rate: float) -> int:
+        """Publish timed messages for a window at a fixed rate, and return their number."""
+        count, began = math.ceil(rate * self._seconds), time.perf_counter()
+        async with asyncio.TaskGroup() as group:
+            for number in range(count):
+                due = began + number / rate  # latency counts from here, even if this process is late
+                if due > time.perf_counter():
+                    await asyncio.sleep(due - time.perf_counter())
+                group.create_task(self._system.publish(number % CLIENTS, topic, repr(due).encode()))
+        return count

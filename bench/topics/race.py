@@ -21,35 +21,33 @@ from tests.support.ports import free_ports
 
 HERE: Final = Path(__file__).parent
 MODULE: Final = "github.com/nats-io/nats-server/v2@v2.15.3"
-CLIENTS: Final = 100
-EACH: Final = 10
 SERVERS: Final = 3
 START_SECONDS: Final = 60.0
 SECONDS_MAX: Final = 600.0
 
-_rates: dict[str, float] = {}  # NATS's publish rates in this round; latencies are comparable only at equal load
+_rates: dict[str, float] = {}  # NATS's rates in this round, by part; latencies are comparable only at equal load
 
 
-async def ours(scene: Scene) -> Numbers:
+async def ours(part: str, scene: Scene) -> Numbers:
     program = [sys.executable, "-m", "bench.topics.on_kvstore"]
-    return await _race(program, scene.members.system, scene.leader_url, scene.effort, scene.members.code)
+    return await _race(part, program, scene.members.system, scene.leader_url, scene.effort, scene.members.code)
 
 
-async def nats(effort: Effort) -> Numbers:
+async def peer(part: str, name: str, effort: Effort) -> Numbers:
     if shutil.which("nats-server", path=str(CACHE)) is None:
         if shutil.which("go") is None:
             raise NotInstalledError("Go is not installed (Debian: apt install golang)")
         await install("go", "install", MODULE)
     python = await python_with(HERE / "requirements.txt")
     async with _servers() as target:
-        _rates.clear()
-        found = await _race([python, str(HERE / "on_nats.py")], "nats", target, effort, HERE)
-    _rates.update(ordered=found["publish"], shared=found["shared_publish"])
+        _rates.pop(part, None)
+        found = await _race(part, [python, str(HERE / "on_nats.py")], name, target, effort, HERE)
+    _rates[part] = found.get("rate", 0.0)
     return found
 
 
-async def _race(program: list[str], system: str, target: str, effort: Effort, cwd: Path | None) -> Numbers:
-    command = [*program, str(20 * effort.tasks), str(CLIENTS), str(EACH), json.dumps(_rates)]
+async def _race(part: str, program: list[str], system: str, target: str, effort: Effort, cwd: Path | None) -> Numbers:
+    command = [*program, part, str(effort.seconds), str(_rates.get(part, 0.0))]
     code, output = await run(
         *command, seconds=SECONDS_MAX, cwd=cwd, environment={"BENCH_TARGET": target, "BENCH_SYSTEM": system}
     )

@@ -1,4 +1,4 @@
-"""`make bench WHAT=workflows`: measures durable workflows. docs/reference/benchmarks.md has the method."""
+"""`make bench WHAT=workflows`: measures durable workflows. bench/README.md has the method."""
 
 import argparse
 import sys

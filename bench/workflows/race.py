@@ -8,12 +8,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+from bench.builds import ROOT
+from bench.measure import Effort, Numbers, Scene
 from bench.workflows.program import AT_ONCE_MAX, STALLED
 from bench.workflows.systems import OURS, Program, System, serving
 
 IN_PROCESS: Final = "dbos-in-process"
 SYSTEMS: Final = (OURS, IN_PROCESS, "dbos", "absurd", "temporal")
-STEPS: Final = (1, 10)
+FASTEST_PEERS: Final = (IN_PROCESS, "absurd")  # those of the rows `workflows-*`; `compare_rates` measures all
+ROW_STEPS: Final = 10
+STEPS: Final = (1, ROW_STEPS)
 AT_ONCE: Final = (1, AT_ONCE_MAX)
 WARM_UP_SECONDS: Final = 0.3
 KILLS: Final = 5
@@ -22,22 +26,39 @@ REST_SECONDS: Final = 1.0  # for a new worker to ask for work
 Rates = dict[tuple[int, int], float]  # by the number of runs at once, and of steps
 
 
-async def rates(name: str, seconds: float) -> Rates:
+async def ours(scene: Scene) -> Numbers:
+    system = System(OURS, scene.leader_url, code=scene.members.code or ROOT)
+    return _as_numbers(await _rates_on(system, OURS, scene.effort.seconds, [ROW_STEPS]))
+
+
+async def peer(name: str, effort: Effort) -> Numbers:
+    return _as_numbers(await rates(name, effort.seconds, [ROW_STEPS]))
+
+
+def _as_numbers(found: Rates) -> Numbers:
+    return {f"runs_{at_once}": found[at_once, ROW_STEPS] for at_once in AT_ONCE}
+
+
+async def rates(name: str, seconds: float, step_counts: Sequence[int] = STEPS) -> Rates:
     """Measure one system on a new server."""
-    found: Rates = {}
     async with serving(name.partition("-")[0]) as served:
-        for at_once in AT_ONCE:
-            system = replace(served, tuned_for=at_once)
-            async with contextlib.AsyncExitStack() as stack:
-                if name == IN_PROCESS:  # two processes, like a worker and a caller
-                    roles = ["in_process"] * min(at_once, 2)
-                else:
-                    await stack.enter_async_context(system.program("worker"))
-                    roles = ["caller"]
-                callers = [await stack.enter_async_context(system.program(role)) for role in roles]
-                await _rate(callers, 1, at_once, WARM_UP_SECONDS)
-                for steps in STEPS:
-                    found[at_once, steps] = await _rate(callers, steps, at_once, seconds)
+        return await _rates_on(served, name, seconds, step_counts)
+
+
+async def _rates_on(served: System, name: str, seconds: float, step_counts: Sequence[int]) -> Rates:
+    found: Rates = {}
+    for at_once in AT_ONCE:
+        system = replace(served, tuned_for=at_once)
+        async with contextlib.AsyncExitStack() as stack:
+            if name == IN_PROCESS:  # two processes, like a worker and a caller
+                roles = ["in_process"] * min(at_once, 2)
+            else:
+                await stack.enter_async_context(system.program("worker"))
+                roles = ["caller"]
+            callers = [await stack.enter_async_context(system.program(role)) for role in roles]
+            await _rate(callers, 1, at_once, WARM_UP_SECONDS)
+            for steps in step_counts:
+                found[at_once, steps] = await _rate(callers, steps, at_once, seconds)
     return found
 
 

@@ -62,6 +62,7 @@ class System:
     target: str  # the address of its server
     python: str = sys.executable
     tuned_for: int = 0  # the number of runs at once for which the system is configured; 0 keeps its defaults
+    code: Path = ROOT  # the folder of the build that the programs run
 
     @contextlib.asynccontextmanager
     async def program(self, role: str) -> AsyncIterator[Program]:
@@ -77,7 +78,7 @@ class System:
             process = await asyncio.create_subprocess_exec(
                 *(self.python, "-m", *arguments),
                 env=environment,
-                cwd=ROOT,
+                cwd=self.code,
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=log,

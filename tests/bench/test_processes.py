@@ -13,7 +13,7 @@ from bench import measure, streams
 from bench.clusters import cluster
 from bench.measure import Effort, Scene
 from bench.messages import Keys
-from bench.rows import PUT, one
+from bench.rows import MEASURES, PUBLISHED, PUT, one
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
@@ -39,6 +39,13 @@ async def test_each_measurement_runs_against_a_real_member() -> None:
         assert (await streams.full_rate(scene, connections=2, each=2))["done"] > 0
         assert (await streams.keep_alives(longer))["done"] > 0
         assert (await measure.sizes(scene))["disk_mb"] > 0
+
+
+@pytest.mark.parametrize("name", ["tasks", "topics-group", "workflows"])
+async def test_published_workload_runs_against_a_real_member(name: str) -> None:
+    async with cluster("kvstore", size=1) as (members, leader):
+        numbers = await MEASURES[name].run(Scene(members, leader, replace(EFFORT, warm_up=0.1)))
+    assert {row.metric for row in PUBLISHED if row.measure == name} <= numbers.keys()
 
 
 def processes_of(folder: Path) -> list[int]:

@@ -98,16 +98,11 @@ async def test_resumed_run_repeats_a_round_for_all_systems_if_one_has_no_figure(
     assert [one["round"] for one in await played(3, done={("put-50", 0)})] == [1, 1, 2, 2]
 
 
-async def test_after_the_time_limit_each_row_gets_only_its_first_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": FakeMember()})
-    assert [one["round"] for one in await played(3, minutes=0)] == [0, 0]
-
-
 async def test_refused_round_is_recorded_and_the_run_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     fake_clusters(monkeypatch, {"etcd": FakeMember(), "kvstore": broken(each=30)})
     results = await played(2)
     assert sorted((one["system"], "refused" in one) for one in results) == [("etcd", False)] * 2 + [("plain", True)] * 2
-    assert report.line(results, chosen("put-50")[0], "plain").met == "refused"
+    assert report.line(results, chosen("put-50")[0], "plain").ours.failure == "refused"
 
 
 async def test_cluster_startup_failure_is_recorded_as_a_result(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Tests medians, spreads, ratios, targets, tables and publishing."""
+"""Tests medians, spreads, ratios, tables and publishing."""
 
 from pathlib import Path
 from typing import Any
@@ -7,11 +7,11 @@ import pytest
 
 from bench import __main__ as bench_main
 from bench import builds, pictures, plots, publish, report
-from bench.rows import PUBLISHED, TABLES, Row, chosen
+from bench.rows import PUBLISHED, ROUNDS, Row, chosen
 from bench.runner import wanted
 
-PUT = Row("put-50", "put, 50 clients", "put-50", 1.6, 2.0, p99=1.0)
-RSS = Row("rss-1m", "RSS", "size-1m", 0.5, 0.33, "rss_mb", "MB", lower=True)
+PUT = Row("put-50", "put, 50 clients", "put-50")
+RSS = Row("rss-1m", "RSS", "size-1m", "rss_mb", "MiB")
 
 
 def results(system: str, measure: str, *rounds: dict[str, Any]) -> list[dict[str, Any]]:
@@ -32,32 +32,31 @@ def test_rounds_are_summarized_by_median_and_spread() -> None:
     assert report.spread([5.0]) == 0
 
 
-@pytest.mark.parametrize(
-    ("ours", "p99", "met"),
-    [(100, 10, "no"), (159, 10, "no"), (160, 10, "yes"), (200, 10, "aim"), (200, 10.5, "no (p99 1.05)")],
-)
-def test_verdict_compares_the_rate_and_p99_with_their_targets(ours: float, p99: float, met: str) -> None:
-    assert line(rates("etcd", 100) + rates("plain", ours, p99=p99)).met == met
+def test_ratio_is_above_1_for_a_higher_rate_and_for_a_lower_cost() -> None:
+    assert line(rates("etcd", 100) + rates("plain", 200)).ratio == 2
+    found = results("etcd", "size-1m", {"rss_mb": 100.0}) + results("plain", "size-1m", {"rss_mb": 25.0})
+    assert line(found, RSS).ratio == 4
 
 
-@pytest.mark.parametrize(("ours", "met"), [(60, "no"), (50, "yes"), (33, "aim")])
-def test_verdict_is_inverted_when_lower_is_better(ours: float, met: str) -> None:
-    found = results("etcd", "size-1m", {"rss_mb": 100.0}) + results("plain", "size-1m", {"rss_mb": ours})
-    assert line(found, RSS).met == met
+def test_each_row_is_compared_with_its_fastest_peer_once_all_peers_have_figures() -> None:
+    found = results("plain", "workflows", {"runs_1": 10, "runs_50": 100})
+    found += results("absurd", "workflows", {"runs_1": 5, "runs_50": 50})
+    assert [line(found, row).ratio for row in chosen("workflows")] == [None, None]
+    found += results("dbos-in-process", "workflows", {"runs_1": 20, "runs_50": 25})
+    assert [line(found, row).ratio for row in chosen("workflows")] == [0.5, 2]
 
 
 def test_row_is_refused_if_any_round_is_refused() -> None:
     found = [*rates("etcd", 100, 100), *rates("plain", 900), *results("plain", "put-50", {"refused": "1 x 14"})]
-    assert line(found).met == "refused"
+    assert line(found).ours.failure == "refused"
     assert line(found).ratio is None
     assert "refused" in report.table(found, [PUT])
     assert report.refused(found) == ["plain put-50, round 1: 1 x 14"]
-    assert "put-50 (refused)" in report.summary([line(found)])
 
 
 def test_unsupported_measurement_is_reported_as_not_served() -> None:
     found = [*rates("etcd", 100), *results("plain", "put-50", {"not_served": "--cert-file"})]
-    assert line(found).met == "not served"
+    assert line(found).ours.failure == "not served"
     assert report.refused(found) == []
 
 
@@ -65,16 +64,10 @@ def test_table_has_columns_for_both_builds_and_no_empty_column() -> None:
     found = rates("etcd", 10_000, 11_000) + rates("plain", 10_500, 10_500, p99=7) + rates("compiled", 21_000, 21_000)
     head, _, row = report.table(found, [PUT]).splitlines()
     cells = dict(zip(head.split(" | "), row.split(" | "), strict=True))
-    assert [cells[title] for title in ("other", "plain", "compiled")] == ["10,500/s", "10,500/s", "21,000/s"]
-    assert [cells[title] for title in ("plain ratio", "compiled ratio", "compiled met")] == ["1.00", "2.00", "aim"]
+    assert [cells[title] for title in ("peer", "plain", "compiled")] == ["etcd 10,500/s", "10,500/s", "21,000/s"]
+    assert [cells[title] for title in ("plain ratio", "compiled ratio")] == ["1.00", "2.00"]
     assert (cells["p99, ms"], cells["spread"]) == ("10.0 / 7.0 / 10.0", "10% / 0% / 0%")
     assert "puts per entry" not in cells
-
-
-@pytest.mark.parametrize(("name", "met"), [("rtt2-leader-put", ""), ("rtt30-leader-put", "no")])
-def test_plain_build_has_a_target_for_paced_puts_only_at_30_ms(name: str, met: str) -> None:
-    found = results("etcd", name, {"p50_ms": 30.0}) + results("plain", name, {"p50_ms": 31.0})
-    assert line(found, chosen(name)[0]).met == met
 
 
 def test_appended_results_can_be_read_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,36 +95,35 @@ def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def full_run() -> list[dict[str, Any]]:
     """Return results for every published row: 200 for the plain build, 300 for the compiled one, and 100 otherwise."""
-    about = {"commit": "abc", "machine": "a machine", "effort": {"seconds": 2.0}, "release": "3.7.4"}
+    about = {"commit": "abc", "machine": "a machine", "effort": vars(publish.FULL), "release": "3.7.4"}
+    figures = {"plain": 200, "compiled": 300}
     metrics = {row.metric for row in PUBLISHED}
     return [
         one | about
         for system, name in sorted(wanted(PUBLISHED, ["plain", "compiled"]))
-        for one in results(system, name, dict.fromkeys(metrics, {"plain": 200, "compiled": 300}.get(system, 100)))
+        for one in results(system, name, *[dict.fromkeys(metrics, figures.get(system, 100))] * ROUNDS)
     ]
 
 
 def resume(monkeypatch: pytest.MonkeyPatch, found: list[dict[str, Any]], *flags: str) -> int:
     """Run the benchmark's program on the results of an earlier run, and return its exit code."""
     path = report.append(found, "abc-publish")
-    monkeypatch.setattr("sys.argv", ["bench", "--rounds=1", *[flag.format(path) for flag in flags]])
+    monkeypatch.setattr("sys.argv", ["bench", *[flag.format(path) for flag in flags]])
     return bench_main.main()
 
 
-def test_publishing_replaces_all_results_and_writes_a_table_for_each_subject(
-    tree: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_publishing_replaces_all_results_and_writes_both_tables(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     publish.RUN.write_text('{"commit": "older"}\n')
     assert resume(monkeypatch, full_run(), "--publish") == 0
     readme, page = ((tree / name).read_text().replace("\N{MULTIPLICATION SIGN}", "x") for name in ("README", "PAGE"))
-    assert "| puts, 50 connections | **2.00x** (200/s vs. 100/s) | **3.00x** (300/s vs. 100/s) |" in readme
-    assert page.count("Measured at abc beside etcd 3.7.4, on a machine.") == 1
-    assert (page.count("\n### "), page.count(" | 2.00 | 3.00 | ")) == (len(TABLES), len(PUBLISHED))
-    assert "must" not in page
+    assert "| puts, 50 clients | etcd 100/s | **2.00x** (200/s) | **3.00x** (300/s) |" in readme
+    assert "| etcd 100 MiB | **0.50x** (200 MiB) | **0.33x** (300 MiB) | 0% | `rss-idle` |" in page
+    assert page.count("at abc with etcd 3.7.4, on a machine.") == 1
+    assert page.count("x**") == 2 * len(PUBLISHED)
     assert report.read(publish.RUN) == full_run()
 
 
-@pytest.mark.parametrize("flags", [["--show={}"], ["--publish", "--row=put-50"]])
+@pytest.mark.parametrize("flags", [["--show={}"], ["--publish", "--row=go-put-50"]])
 def test_nothing_is_published_without_the_flag_or_for_selected_rows(
     tree: Path, monkeypatch: pytest.MonkeyPatch, flags: list[str]
 ) -> None:
@@ -141,9 +133,15 @@ def test_nothing_is_published_without_the_flag_or_for_selected_rows(
 
 
 @pytest.mark.parametrize(
-    ("change", "reason"), [({"commit": "def"}, "several commits: abc, def"), ({"measure": "other"}, "no results for")]
+    ("change", "reason"),
+    [
+        ({"commit": "def"}, "several commits: abc, def"),
+        ({"measure": "other"}, "fewer than 3 valid rounds of workflows-1, workflows-50;"),
+        ({"refused": "calls failed"}, "fewer than 3 valid rounds"),
+        ({"effort": {"seconds": 2.0}}, "other windows"),
+    ],
 )
-def test_mixed_or_incomplete_results_are_not_published(tree: Path, change: dict[str, str], reason: str) -> None:
+def test_mixed_or_incomplete_results_are_not_published(tree: Path, change: dict[str, Any], reason: str) -> None:
     first, *others = full_run()
     with pytest.raises(publish.UnpublishableError, match=reason):
         publish.publish([first | change, *others])
@@ -177,14 +175,14 @@ def test_compiled_copy_is_current_only_with_the_same_sources_and_the_released_wh
 def test_the_manual_shows_the_published_results() -> None:
     found = report.read(publish.RUN)
     assert publish.headline(found) in publish.README.read_text()
-    assert publish.tables(found) in publish.PAGE.read_text()
+    assert publish.table(found) in publish.PAGE.read_text()
 
 
-def test_row_without_a_target_shows_the_tools_own_verdict() -> None:
+def test_table_shows_an_external_tools_own_verdict() -> None:
     row = Row("check-perf-l", "check perf l", "check-perf-l")
     found = results("etcd", "check-perf-l", {"rate": 8000.0, "passed": True})
     found += results("plain", "check-perf-l", {"rate": 7000.0, "passed": False})
-    assert line(found, row).met == "PASS / FAIL"
+    assert "| PASS / FAIL |" in report.table(found, [row])
 
 
 @pytest.mark.slow  # matplotlib starts fc-list

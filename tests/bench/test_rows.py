@@ -2,8 +2,8 @@
 
 import pytest
 
-from bench.rows import MEASURES, PUBLISHED, ROWS, STAGES, chosen
-from bench.runner import schedule, wanted
+from bench.rows import HEADLINES, MEASURES, PUBLISHED, ROWS, STAGES, chosen
+from bench.runner import CLUSTERS, schedule, wanted
 
 
 def names(text: str) -> list[str]:
@@ -34,9 +34,12 @@ def test_rows_measures_and_stages_are_consistent() -> None:
     assert {row.measure for row in ROWS} == set(MEASURES)
     assert {one.stage for one in MEASURES.values()} == set(STAGES)
     assert all(not stage.first or MEASURES[stage.first].stage == name for name, stage in STAGES.items())
-    for row in ROWS:
-        if row.must is not None and row.aim is not None:
-            assert row.aim < row.must if row.lower else row.aim > row.must
+    assert all(MEASURES[name].run_peer for system, name in wanted(ROWS, []) if system not in CLUSTERS)
+
+
+def test_published_rows_have_three_rounds_and_include_those_of_the_readme() -> None:
+    assert all(STAGES[MEASURES[row.measure].stage].rounds >= 3 for row in PUBLISHED)
+    assert set(HEADLINES) <= set(PUBLISHED)
 
 
 def test_selected_rows_determine_which_systems_and_measures_run() -> None:
@@ -49,8 +52,8 @@ def test_selected_rows_determine_which_systems_and_measures_run() -> None:
     assert wanted(chosen("expiry"), ["plain"]) == {("plain", "expiry")}
 
 
-def test_main_stages_come_first_and_every_stage_is_measured_before_the_remaining_rounds() -> None:
-    turns = [("go", 0), ("topics", 0), ("go", 2), ("topics", 2), ("small", 0), ("tasks", 0), ("go", 3), ("small", 1)]
+def test_every_stage_is_measured_before_the_next_round_begins() -> None:
+    turns = [("small", 0), ("million", 0), ("small", 1), ("topics", 1), ("small", 2)]
     assert [turn for turn in schedule(None) if turn in turns] == turns
-    assert ("tasks", 1) not in schedule(None)
-    assert ("tasks", 1) in schedule(2)
+    assert ("million", 1) not in schedule(None)
+    assert ("million", 1) in schedule(2)
