@@ -9,7 +9,7 @@ time.
 import shutil
 import time
 from collections import Counter
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -36,14 +36,26 @@ def reserve_bytes(folder: Path, store_bytes: int) -> int:
 
 
 def prune_files(
-    bucket: Bucket, newest: Header, keep: int, *, has_failed: bool = False, on_delete: Callable[[str], object] = bool
+    bucket: Bucket,
+    newest: Header,
+    keep: int,
+    *,
+    has_failed: bool = False,
+    on_delete: Callable[[str], object] = bool,
+    schedules: Mapping[str, int] | None = None,
 ) -> None:
     """Delete this cluster's backup files, except for those of the last `keep` jobs. Raises BackupError.
 
     A job that fails to copy its backup to the destination leaves a file with the prefix UNCOPIED. These files are
     counted separately. If `has_failed` is true, no other files are deleted. Files dated after `newest` are kept but not
     counted, since their dates may come from a wrong clock. A final error reports the files that escape `keep`.
+
+    schedules: the `keep` of each backup schedule, by name. That many of a schedule's own backups stay, whatever `keep`
+    is. Files of no schedule stay as long as the largest of these numbers keeps them.
     """
+    schedules = schedules or {}
+    most = max([keep, *schedules.values()])
+    kept_of = Counter([] if has_failed else [_schedule_of(newest)])
     # `kept[True]` counts the kept files of failed jobs, and `kept[False]` those of successful jobs.
     later, kept = newest, Counter([has_failed])
     files, skipped = job_files(bucket), list[str]()
@@ -53,7 +65,7 @@ def prune_files(
         is_uncopied = name.startswith(UNCOPIED)
         if name.removeprefix(UNCOPIED) == newest.file_name or (has_failed and not is_uncopied):
             continue
-        header, is_surplus = describe(bucket, name).header, max(kept[is_uncopied], kept[False]) >= keep
+        header, is_surplus = describe(bucket, name).header, max(kept[is_uncopied], kept[False]) >= most
         if header is None and is_surplus:
             skipped.append(f"{bucket.url(name)} is archived or cannot be read")
         if header is None or not _is_same_cluster(header, newest):
@@ -62,15 +74,23 @@ def prune_files(
             if header.time_ns > newest.time_ns:
                 skipped.append(f"{bucket.url(name)} is dated in the future")
             continue
+        if not is_uncopied and (schedule := _schedule_of(header)) in schedules:
+            is_surplus = kept[False] >= keep and kept_of[schedule] >= schedules[schedule] > 0
         is_repeated = bool(header.job) and header.job == later.job and header.attempt < later.attempt
         if is_repeated or is_surplus:
             bucket.delete(name)
             on_delete(name)
         else:
             kept[is_uncopied] += 1
+            kept_of[_schedule_of(header)] += not is_uncopied
             later = later if is_uncopied and not has_failed else header
     if skipped:
         raise BackupError(f"`keep` has skipped {len(skipped)} of the files; {skipped[-1]}")
+
+
+def _schedule_of(header: Header) -> str:
+    """Return the name of the schedule that took a backup, or "". A scheduled task has the id NAME@TIME."""
+    return header.job.rpartition("@")[0]
 
 
 def _is_same_cluster(header: Header, own: Header) -> bool:

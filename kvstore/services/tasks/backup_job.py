@@ -5,6 +5,7 @@ A failed job deletes no finished backup, and leaves no file that would later dis
 """
 
 import asyncio
+import json
 import os
 import shutil
 import sys
@@ -26,9 +27,10 @@ from kvstore.backup.complete.codec import UNCHECKED_PLAINTEXT, BackupError, miss
 from kvstore.backup.complete.drivers import Forbidden
 from kvstore.backup.complete.pruning import prune_files
 from kvstore.common.fsync import sync_directory
-from kvstore.common.reserved import BACKUPS_KEPT
+from kvstore.common.reserved import BACKUP_QUEUE, BACKUPS_KEPT
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.server import KvServer
+from kvstore.state.tasks.schedules import given_name, list_schedules
 
 log = structlog.get_logger(__name__)
 
@@ -46,7 +48,7 @@ class BackupJob:
     async def run(self, keep: int = BACKUPS_KEPT, try_restore: bool = False) -> dict[str, Any]:
         """Write a backup, and only then delete older ones.
 
-        keep: how many backups to keep, including this one; 0 keeps all.
+        keep: how many backups to keep, including this one; 0 keeps all. Those that a schedule keeps stay too.
         try_restore: whether to verify the backup by restoring it.
         """
         if type(keep) is not int or keep < 0:
@@ -59,6 +61,7 @@ class BackupJob:
         assert destination is not None
         await in_daemon_thread(local.list)  # fails if the folder has vanished and there is no URL
         await self._refuse_if_encrypted(local)
+        schedules = await self._schedules()
         header, path = await self._write(config.backup_dir, try_restore)
         name = header.file_name
         buckets = [local, *([destination] if config.backup_url else [])]
@@ -68,16 +71,31 @@ class BackupJob:
                 await self._refuse_if_encrypted(bucket)
                 await in_daemon_thread(partial(bucket.upload, name, path))
             except BackupError:
-                await _prune(local, header, keep, has_failed=True)
+                await _prune(local, header, keep, schedules, has_failed=True)
                 raise
             made["url"] = bucket.url(name)
         await in_daemon_thread(partial(_move, path, path.with_name(name)))
-        reports = [await _prune(bucket, header, keep, has_failed=False) for bucket in buckets]
+        reports = [await _prune(bucket, header, keep, schedules, has_failed=False) for bucket in buckets]
         reports.append({"warning": self._server.shipper.job_warning})
         for field in ("deleted", "warning"):
             if texts := [report[field] for report in reports if report.get(field)]:
                 made[field] = "; ".join(dict.fromkeys(texts))
         return made
+
+    async def _schedules(self) -> dict[str, int]:
+        """Return the `keep` of each backup schedule, paused or not, by its name."""
+        found, after = dict[str, int](), ""
+        while page := list_schedules(self._server.store, after, 100):
+            for schedule in page:
+                if (schedule.task.queue, schedule.task.name) == (BACKUP_QUEUE, "backup"):
+                    name = given_name(schedule.name)
+                    found[name] = 0  # if an edit has made the arguments invalid, its earlier backups all stay
+                    with suppress(ValueError, TypeError, AttributeError, LookupError, OverflowError):
+                        args, kwargs = json.loads(schedule.task.payload or b"[[], {}]")
+                        found[name] = int(args[0] if args else kwargs.get("keep", BACKUPS_KEPT))
+            after = page[-1].name
+            await asyncio.sleep(0)
+        return found
 
     async def _refuse_if_encrypted(self, bucket: Bucket) -> None:
         """Raise BackupError if the existing backups are encrypted and this member has no encryption key."""
@@ -119,13 +137,23 @@ def _move(source: Path, target: Path) -> None:
     sync_directory(target.parent)
 
 
-async def _prune(bucket: Bucket, newest: Header, keep: int, *, has_failed: bool) -> dict[str, str]:
+async def _prune(
+    bucket: Bucket, newest: Header, keep: int, schedules: dict[str, int], *, has_failed: bool
+) -> dict[str, str]:
     """Delete old backups. A failure is only a warning, since retrying the job would add yet another backup."""
     report, deleted = dict[str, str](), list[str]()
     try:
         if keep:
             await in_daemon_thread(
-                partial(prune_files, bucket, newest, keep, has_failed=has_failed, on_delete=deleted.append)
+                partial(
+                    prune_files,
+                    bucket,
+                    newest,
+                    keep,
+                    has_failed=has_failed,
+                    on_delete=deleted.append,
+                    schedules=schedules,
+                )
             )
     except BackupError as error:
         log.warning("could not delete old backups", reason=str(error))

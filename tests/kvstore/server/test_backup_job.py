@@ -16,6 +16,7 @@ from kvstore.backup.complete.timeline import Base, Timeline, new_name
 from kvstore.client import Client
 from kvstore.common.reserved import BACKUP_QUEUE
 from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.pb.tasks_pb2 import TaskSchedule, TaskSetScheduleRequest
 from kvstore.services.tasks import backup_job, jobs
 from kvstore.tasks.function import TaskOptions, make_task
 from tests.kvstore.server.live import Live, LiveMember
@@ -196,3 +197,18 @@ def test_pruning_deletes_only_older_readable_backups_of_this_cluster(tmp_path: P
     with pytest.raises(BackupError, match=r"skipped 2 of the files; .*00Z-1.db is archived or cannot be read"):
         prune_files(folder, own, 1)
     assert [one.header for one in list_backups(folder)] == [None, *sorted(kept, key=lambda one: one.time_ns)]
+
+
+@pytest.mark.parametrize("keep", [3, 0])
+async def test_each_schedule_keeps_its_own_backups(member: LiveMember, tmp_path: Path, keep: int) -> None:
+    async with Client(member.url) as client:
+        for name, count in (("nightly", keep), ("hourly", 2)):
+            task = make_task("backup", [], {"keep": count}, TaskOptions(queue=BACKUP_QUEUE))
+            task.ClearField("id")
+            schedule = TaskSchedule(name=name, every_ms=1000, paused=True, task=task)
+            await client._calls.mutate(lambda e: e.tasks.SetSchedule, TaskSetScheduleRequest(schedule=schedule), None)
+    nightly = [await back_up(member, f"nightly@{at}", keep=keep) for at in range(4)]
+    hourly = [await back_up(member, f"hourly@{at}", keep=2) for at in range(4)]
+    by_hand = await back_up(member, keep=1)
+    expected = {Path(one["file"]).name for one in [*nightly[-keep:], *hourly[-2:], by_hand]}
+    assert names(tmp_path / "local") == names(tmp_path / "remote") == expected
