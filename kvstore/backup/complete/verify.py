@@ -1,5 +1,6 @@
 """Reads every file of a backup destination, and reports what can be restored. Everything here blocks."""
 
+import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -17,6 +18,7 @@ from kvstore.common.times import shown_ns
 
 T = TypeVar("T")
 
+SHIPPING_SECONDS: Final = 10  # how long to wait for entries that a running cluster is about to ship
 _BATCH: Final = 256  # log parts to read per batch; after an error or Ctrl-C, only the current batch finishes
 
 
@@ -54,7 +56,7 @@ class Verifier:
         else:
             self._checked(read, listed.name, listed.size)
 
-    def timeline(self, catalog: Catalog, summary: Summary) -> list[Span]:
+    def timeline(self, catalog: Catalog, summary: Summary, wait_seconds: int = SHIPPING_SECONDS) -> list[Span]:
         """Verify the files of a timeline, and return the periods that the intact files can restore."""
         earlier = set(self._corrupt)
         bases = [
@@ -66,14 +68,21 @@ class Verifier:
         found, where = spans(bases, parts), summary.timeline.bucket.location
         for before, after in pairwise(found):
             self._warn(f"{where} cannot restore {shown_ns(before.end.time)} to {shown_ns(after.base.time)}")
+        is_superseded = any(one.supersedes(summary) for one in catalog.timelines)
         if not found:
             problem = f"{where} has no intact base backup, so nothing can be restored from it"
         elif found[-1].end.last < summary.newest.last:
             until, entry = shown_ns(found[-1].end.time), found[-1].end.last + 1
             problem = f"{where} cannot restore entry {entry}, nor the writes after {until}"
+        elif not _reaches_heartbeat(summary, 0 if is_superseded else wait_seconds):
+            problem = (
+                f"{where} ends at {shown_ns(found[-1].end.time)}, and lacks at least "
+                f"{summary.alive.entry - found[-1].end.last} entries that the cluster had at "
+                f"{shown_ns(summary.alive.time)}"
+            )
         else:
             return found
-        if any(one.supersedes(summary) for one in catalog.timelines):
+        if is_superseded:
             self._warn(problem)  # no member could repair it, and the newest state does not depend on it
         else:
             self.findings.problems.append(problem)
@@ -170,6 +179,18 @@ class Verifier:
     def _warn(self, text: str) -> None:
         if text not in self.findings.warnings:
             self.findings.warnings.append(text)
+
+
+def _reaches_heartbeat(summary: Summary, seconds: int) -> bool:
+    """Whether the log has the entry that the heartbeat names, or gets it within `seconds`."""
+    if summary.newest.last >= summary.alive.entry:
+        return True
+    for _ in range(seconds):
+        time.sleep(1)
+        found = spans(summary.timeline.bases(), summary.timeline.parts())
+        if found and found[-1].end.last >= summary.alive.entry:
+            return True
+    return False
 
 
 def _path(summary: Summary, file: Base | Part) -> str:

@@ -379,7 +379,7 @@ class Checker:
                 verifier.backup_file(bucket, listed)
             for summary in catalog.timelines:
                 if timelines is None or summary.name in timelines:
-                    verifier.timeline(catalog, summary)
+                    verifier.timeline(catalog, summary, wait_seconds=0)
             verifier.publish(catalog, deletes=deletes)
             return verifier.findings.problems
 

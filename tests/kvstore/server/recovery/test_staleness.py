@@ -4,11 +4,14 @@ import json
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.backup.complete import bucket
+from kvstore.backup.complete import bucket, verify
+from kvstore.backup.complete.catalog import read_catalog
+from kvstore.backup.complete.timeline import Heartbeat
 from kvstore.client import SyncClient
 from kvstore.embedded import Member
 from kvstore.server.recovery import coverage, shipper, writer
@@ -197,3 +200,20 @@ def test_backup_verify_checks_every_file_of_a_destination(tmp_path: Path) -> Non
     files[-2].unlink()
     code, found = verify()
     assert (code, "nor the writes after" in found["problems"][0]) == (1, True)
+
+
+def test_verify_fails_if_the_log_ends_before_the_heartbeat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = tmp_path / "backups"
+    with Member(backup_dir=folder) as member, SyncClient(member.address) as client:
+        for key in "abc":
+            put_shipped(client, str(folder), key)
+    (summary,) = read_catalog(str(folder)).timelines
+    summary.timeline.write_heartbeat(Heartbeat(summary.newest.time, summary.newest.last))
+    part = folder / "log" / summary.name / summary.parts[-1].name
+    moved = part.rename(tmp_path / "part")
+    monkeypatch.setattr(verify, "time", SimpleNamespace(sleep=lambda _: None), raising=False)
+    code, said = kvctl("backup", "verify", str(folder))
+    assert (code, "lacks at least" in said) == (1, True)
+    monkeypatch.setattr(verify.time, "sleep", lambda _: moved.rename(part))  # a running cluster ships the part
+    code, said = kvctl("backup", "verify", str(folder))
+    assert (code, "lacks" in said) == (0, False)
