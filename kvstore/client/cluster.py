@@ -210,6 +210,8 @@ class ClusterCalls:
         stream = await self._calls.open(lambda e: e.peers.Backup, peer_pb2.BackupRequest(), timeout, endpoint)
         async with aclosing(stream.messages(timeout)) as messages:
             async for message in messages:
+                if message.HasField("header") and not message.header.cluster_id:
+                    warn("the member could not reach a majority, so its backup may lack writes")
                 yield SnapshotPart.of(message)
 
     async def alarms(self, *, timeout: float | None = None) -> AlarmList:

@@ -2,16 +2,19 @@
 
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from io import BytesIO
 from typing import Any, Final
 
 from kvstore.auth.table import Identity
+from kvstore.backup.complete.archive import KIND, Header
+from kvstore.backup.complete.codec import Decoder
 from kvstore.common.idempotency import RETENTION_MS
 from kvstore.errors import MEMBER_NOT_FOUND
 from kvstore.mvcc import schema
 from kvstore.pb import peer_pb2 as pb
 from kvstore.pb.command_pb2 import AccessSettings
 from kvstore.pb.peer_pb2_grpc import PeersServicer
-from kvstore.pb.rpc_pb2 import SnapshotResponse
+from kvstore.pb.rpc_pb2 import ResponseHeader, SnapshotResponse
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.server.maintenance.comparison import NOBODY
 from kvstore.server.members.features import VOTER_TARGET
@@ -117,6 +120,11 @@ class PeersService(PeersServicer):
     async def Backup(self, request: pb.BackupRequest, context: Any) -> AsyncIterator[SnapshotResponse]:
         await self._server.shipper.name_timeline()
         async with aclosing(until_stalled(self._server, self._server.backups.stream())) as parts:
+            blob, remaining = await anext(parts)  # the file's header
+            is_current = Header.from_json(Decoder(BytesIO(blob), "the backup", KIND, ()).header).is_current
+            # As in Maintenance.Snapshot, an empty response header says that this member could not reach a majority.
+            header = None if is_current else ResponseHeader()
+            yield SnapshotResponse(header=header, blob=blob, remaining_bytes=remaining)
             async for blob, remaining in parts:
                 yield SnapshotResponse(blob=blob, remaining_bytes=remaining)
 

@@ -1,5 +1,6 @@
 """`kvctl backup`: create, verify and list complete backups. `kvstore restore` is in kvstore/cli/restore.py."""
 
+import warnings
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from pathlib import Path
@@ -85,7 +86,9 @@ def _is_stream(path: Path) -> bool:
 
 async def _download(parts: "AsyncIterator[SnapshotPart]", out: IO[bytes], folder: Path, key: bytes | None) -> Header:
     try:
-        first = await anext(parts)
+        with warnings.catch_warnings():  # kvctl has its own warning, which also covers members of earlier releases
+            warnings.filterwarnings("ignore", "the member could not reach a majority")
+            first = await anext(parts)
     except Unimplemented:
         raise Failure("this member cannot create complete backups; upgrade it, or use `kvctl snapshot save`") from None
     recoder = Recoder(first.blob, "the received backup", KIND, key)

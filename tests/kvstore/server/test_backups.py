@@ -165,6 +165,9 @@ async def test_backup_without_a_quorum_succeeds_with_a_warning(
         await live.members["m2"].stop()
         code, _, err = await kvctl("backup", "create", str(tmp_path / "a.db"), "--endpoints", live.members["m1"].url)
         saved = await kvctl("snapshot", "save", str(tmp_path / "b.db"), "--endpoints", live.members["m1"].url)
+        async with Client(live.members["m1"].url) as client:
+            with pytest.warns(UserWarning, match="its backup may lack writes"):
+                _ = [part async for part in client.backup()]
     assert (code, err) == (0, "Warning: member m1 could not reach a majority, so it may lack the newest writes.\n")
     assert saved[0] == 0
     assert "warning: the member could not reach a majority" in saved[2]
