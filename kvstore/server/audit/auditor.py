@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore import errors
 from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_LENGTH_MAX
-from kvstore.common.reserved import BACKUP_QUEUE, FORWARDED_FOR
+from kvstore.common.reserved import BACKUP_QUEUE, FORWARDED_FOR, QUEUE_KEYS, SUBSCRIPTION_KEYS
 from kvstore.errors import REQUEST_CANCELED, Code, KvError
 from kvstore.pb.rpc_pb2 import AuthenticateRequest, PutRequest, ResponseHeader, WatchResponse
 from kvstore.pb.tasks_pb2 import TaskCompleteManyResponse
@@ -44,6 +44,10 @@ SEEN_MAX: Final = 10_000  # the distinct requests that a stream remembers
 STARTS_BACKUPS: Final = ("/kvstore.v1.Tasks/Submit", "/kvstore.v1.Tasks/SetSchedule")
 _BACKUP_QUEUE: Final = BACKUP_QUEUE.encode()
 NAMES_TASK: Final = tuple(f"/kvstore.v1.Tasks/{name}" for name in ("Cancel", "Retry", "Get", "Journal"))
+# These end attempts or carry signals. They are frequent, so their tasks are looked up only if a rule names a queue.
+MAY_NAME_TASKS: Final = tuple(
+    f"/kvstore.v1.{name}" for name in ("Tasks/Complete", "Tasks/CompleteMany", "Tasks/Fail", "Tasks/Submit", "Keys/Txn")
+)
 CANNOT_AUDIT: Final = KvError(
     Code.UNAVAILABLE, errors.NOT_APPLIED + "this member cannot write its audit log (--audit-log-on-failure=refuse)"
 )
@@ -56,6 +60,12 @@ class Auditor:
         self.auth = server.auth
         self.stream = STREAM.get()
         self.rules = () if self.stream is None else self.stream.settings.rules
+        self.has_queue_rule = any(
+            prefix.startswith(keys) or keys.startswith(prefix)
+            for rule in self.rules
+            for prefix in rule.prefixes
+            for keys in (QUEUE_KEYS, SUBSCRIPTION_KEYS)
+        )
         self.open: set[Event] = set()
         self.ended: list[Event] = []
 
@@ -115,7 +125,7 @@ class MethodAuditor:
         # If this is false, only a denial can be logged.
         self.may_log = any(rule.log and kind in rule.kinds for rule in auditor.rules for kind in kinds)
         self.may_log |= self.kind == "admin" or path in STARTS_BACKUPS
-        self.names_task = path in NAMES_TASK
+        self.names_task = path in NAMES_TASK or (path in MAY_NAME_TASKS and auditor.has_queue_rule)
         # A worker's event is described at once, while its subscriptions have the keys that it receives.
         self.is_urgent = self.kind == "admin" or path == "/kvstore.v1.Tasks/Work"
         self.head_bytes = None if path.endswith("/CompleteMany") else HEAD_BYTES  # how much of a response is kept
@@ -140,9 +150,9 @@ class MethodAuditor:
             return calls
         ts = timestamp()
         audited: list[Any] = [_AuditedCall(self, call, call.request, ts) for call in calls]
-        if self.names_task and self.may_log:  # now, because the request may delete the task
+        if self.names_task and self.may_log:  # find the queues now, because the request may delete its tasks
             for call in audited:
-                call.find_queue()
+                call.describe()
         if stream is not None and stream.settings.refuses and stream.is_failing:
             for call in filter(self.refuses, audited):
                 call.fail(CANNOT_AUDIT)
@@ -171,7 +181,7 @@ class Event:
         "_head",
         "_key",
         "_method",
-        "_queue",
+        "_queues",
         "_ts",
         "_who",
         "has_ended",
@@ -204,23 +214,23 @@ class Event:
             return ""
         return name if name in auditor.auth.table.users else ""  # any other name may be a password in the wrong field
 
-    def find_queue(self) -> str:
-        """Return the queue of the task whose id is in the request, or "". The first queue that is found is kept."""
-        store, queue = self._method.auditor.server.store, getattr(self, "_queue", "")
-        with suppress(DecodeError):
-            if not queue and self._method.request_type is not None:
-                request: Any = self._method.request_type.FromString(self.request)
-                rows, id_ = TaskRows(store), request.id
+    def _find_queue(self, id_: str, is_exact: bool) -> str:
+        """Return the queue of a task that the request names, or "". The first queue that is found is kept."""
+        if not hasattr(self, "_queues"):
+            self._queues: dict[tuple[str, bool], str] = {}
+        if not self._queues.get((id_, is_exact)):
+            store = self._method.auditor.server.store
+            rows, stored = TaskRows(store), id_
+            if not is_exact:
                 with suppress(KvError):
-                    if not getattr(request, "is_exact", False):
-                        id_ = id_to_change(rows, store.auth, self._who[0], id_, False)
-                queue = self._queue = queue_of(rows, id_) or ""
-        return queue
+                    stored = id_to_change(rows, store.auth, self._who[0], id_, False)
+            self._queues[id_, is_exact] = queue_of(rows, stored) or ""
+        return self._queues[id_, is_exact]
 
     def describe(self) -> Description:
         method = self._method
-        sources, queue = method.auditor.server.tasks.ledger.sources, self.find_queue() if method.names_task else ""
-        return Description(method.request_type, self.request, method.kind, sources, queue)
+        sources, find = method.auditor.server.tasks.ledger.sources, self._find_queue if method.names_task else None
+        return Description(method.request_type, self.request, method.kind, sources, find)
 
     def end(self, error: KvError | None, response: bytes = b"", *, is_logged: bool = True) -> None:
         """Only the first call has an effect."""

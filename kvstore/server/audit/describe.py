@@ -5,7 +5,7 @@ Likewise, a method that is not listed here counts as a write or as administrativ
 """
 
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, final
 
@@ -52,6 +52,9 @@ _HIDDEN: Final = frozenset(
     ("token", "by", "minimum", "maximum", "headers", "trace_context", "checkpoint", "beats", "starting", "stalled")
 )
 _HEXADECIMAL: Final = frozenset(("ID", "memberID", "targetID", "member", "lease", "worker"))  # as kvctl prints them
+_WITH_TASK_ID: Final = frozenset(
+    ("SignalRequest", *[f"Task{name}Request" for name in ("Cancel", "Retry", "Get", "Journal", "Complete", "Fail")])
+)
 _READING_OPS: Final = frozenset(("Compare", "RangeRequest", "TimeToLiveRequest"))
 
 _FIXED_TEXTS: Final = frozenset(one.message for one in vars(errors).values() if isinstance(one, KvError))
@@ -114,9 +117,10 @@ class Description:
         request: bytes,
         kind: str,
         sources: Mapping[str, Subscription] | None = None,
-        queue: str = "",
+        find_queue: Callable[[str, bool], str] | None = None,
     ) -> None:
-        """`sources` has the subscriptions by queue. `queue` is that of the task whose id is in the request."""
+        """`sources` has the subscriptions by queue. `find_queue` gets a task's id, and whether that is exact."""
+        self._find_queue = find_queue
         self.kind = kind
         self._sources = sources or {}
         self.fields: dict[str, Any] = {}
@@ -130,10 +134,7 @@ class Description:
         except DecodeError:
             return
         self.fields = self._describe(message)
-        if queue:
-            self.fields["queue"] = queue
-            self.ranges.append((kind, *range_bounds(permission_key(queue), b"")))
-        elif message.DESCRIPTOR.name == "TaskWorkRequest":
+        if message.DESCRIPTOR.name == "TaskWorkRequest":
             self._add_work(message)
         if not self.is_truncated and self._only_reads(message.DESCRIPTOR.name):
             self.kind = "read"
@@ -167,7 +168,17 @@ class Description:
             else:
                 found[name] = self._show(field, value)
         self._add_ranges(message)
+        if queue := self._queue_of_task(message):
+            found["queue"] = queue
+            self.ranges.append((self.kind, *range_bounds(permission_key(queue), b"")))
+        elif message.DESCRIPTOR.name == "SignalRequest":
+            self.ranges.append((self.kind, b"", b""))
         return found
+
+    def _queue_of_task(self, message: Any) -> str:
+        if self._find_queue is None or message.DESCRIPTOR.name not in _WITH_TASK_ID:
+            return ""
+        return self._find_queue(message.id, getattr(message, "is_exact", hasattr(message, "token")))
 
     def _has_room(self) -> bool:
         self.is_truncated |= self._messages > MESSAGES_MAX
@@ -207,8 +218,6 @@ class Description:
             self.ranges += [(kind, *range_bounds(one, b"")) for one in message.keys[:MESSAGES_MAX]]
         elif type_name == "LeaseRevokeRequest":  # it deletes keys that it does not name, and these may be anywhere
             self.ranges.append((kind, b"", None))
-        elif type_name == "SignalRequest":
-            self.ranges.append((kind, b"", b""))
         elif "Subscription" in type_name and isinstance(key, str):
             self.ranges.append((kind, *range_bounds(SUBSCRIPTION_KEYS + key.encode(), b"")))
         for queue in [getattr(message, "queue", None), *getattr(message, "queues", ())[:MESSAGES_MAX]]:

@@ -26,8 +26,9 @@ from kvstore.client import Client, SyncClient
 from kvstore.common.reserved import BACKUP_QUEUE, SUBSCRIPTION_QUEUE
 from kvstore.embedded import Member
 from kvstore.gateway.json.routes import ROUTES
+from kvstore.pb import keys_pb2, tasks_pb2
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb import tasks_pb2
+from kvstore.pb.keys_pb2_grpc import KeysStub
 from kvstore.pb.peer_pb2 import JoinRequest
 from kvstore.pb.rpc_pb2_grpc import KVStub, LeaseStub
 from kvstore.pb.tasks_pb2 import Task
@@ -275,6 +276,26 @@ async def test_event_of_a_task_names_its_queue(tmp_path: Path) -> None:
         for dismiss in (False, True):
             await tasks.Cancel(tasks_pb2.TaskCancelRequest(id="t", dismiss=dismiss))
     assert [one["request"].get("queue") for one in events(tmp_path / "audit")[1:]] == ["mail"] * 3
+
+
+async def test_rule_for_a_queue_covers_attempts_and_signals(tmp_path: Path) -> None:
+    rules = (AuditRule(("write",), prefixes=(b"kvstore/tasks/mail",)),)
+    async with audited(tmp_path, AuditSettings(tmp_path / "audit", rules)) as proofs:
+        tasks: Any = TasksStub(proofs.channel)
+        for queue in ("mail", "other"):
+            await tasks.Submit(tasks_pb2.TaskSubmitRequest(tasks=[Task(id=queue, queue=queue)]))
+            attempt, signal = {"id": queue, "token": 1}, {"request_signal": {"id": queue, "name": "go"}}
+            for method, request in (
+                (tasks.Complete, tasks_pb2.TaskCompleteRequest(**attempt)),
+                (tasks.Fail, tasks_pb2.TaskFailRequest(**attempt)),
+                (tasks.CompleteMany, tasks_pb2.TaskCompleteManyRequest(attempts=[{"id": "x", "token": 1}, attempt])),
+                (KeysStub(proofs.channel).Txn, keys_pb2.KeysTxnRequest(success=[signal])),
+            ):
+                with suppress(grpc.aio.AioRpcError):
+                    await method(request)
+    found = events(tmp_path / "audit")
+    assert [one["action"].partition("/")[2] for one in found] == ["Submit", "Complete", "Fail", "CompleteMany", "Txn"]
+    assert all('"queue": "mail"' in json.dumps(one) for one in found)
 
 
 async def test_refused_token_names_its_user_and_expiry_of_a_stream_is_no_denial(tmp_path: Path) -> None:
