@@ -267,5 +267,5 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.file }} on {{ $labels.instance }} of {{ $labels.job }} expires in {{ $value | humanizeDuration }}; new connections will then fail"
-          action: "Replace the certificate and key files. The member reloads them without a restart."
+          action: "Replace the certificate and key files, or remove a retired CA from the CA file. The member reloads them without a restart."
           runbook: docs/operations/security.md#renew-certificates

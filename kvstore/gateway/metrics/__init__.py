@@ -11,6 +11,7 @@ import os
 import resource
 import shutil
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, final
 
@@ -439,7 +440,7 @@ class Metrics(Collector):
         yield gauge("os_fd_limit", "The file descriptor limit.", limit)
         yield gauges(
             "kvstore_certificate_valid_until_seconds",
-            "Expiry of the certificate in this file as a Unix time. For a CA file, the latest expiry.",
+            "Expiry of the certificate in this file as a Unix time. For a CA file, that of the CA that expires first.",
             ("file",),
             _valid_until(self._server.config),
         )
@@ -523,7 +524,7 @@ def _word(value: bool) -> str:
 
 
 def _valid_until(config: ServerConfig) -> dict[tuple[str], float]:
-    """Return the Unix time at which each certificate file expires. For a CA file, this is the latest expiry in it.
+    """Return the Unix time at which each certificate file expires. For a CA file, the first CA to expire counts.
 
     An unreadable file is omitted, because the member keeps using the certificates that it loaded earlier.
     """
@@ -532,16 +533,22 @@ def _valid_until(config: ServerConfig) -> dict[tuple[str], float]:
         if files is None:
             continue
         for path in (files.cert_file, files.dialing_cert_file, files.ca_file):
-            if path is not None and (times := _expiry_times(path)):
-                found[(str(path),)] = max(times) if path == files.ca_file else times[0]
+            if path is not None and (times := _expiry_times(path, are_cas=path == files.ca_file)):
+                found[(str(path),)] = min(times) if path == files.ca_file else times[0]
     return found
 
 
-def _expiry_times(path: Path) -> list[float]:
+def _expiry_times(path: Path, *, are_cas: bool) -> list[float]:
     from cryptography import x509  # imported late: it takes 8 MB, and only a member with certificates needs it
+    from cryptography.exceptions import UnsupportedAlgorithm
 
     try:
         certificates = x509.load_pem_x509_certificates(path.read_bytes())
     except (OSError, ValueError):
         return []
+    if are_cas:  # a CA that was renewed with the same name and key lasts as long as its newest certificate
+        certificates.sort(key=lambda one: one.not_valid_after_utc)
+        key_id = x509.SubjectKeyIdentifier.from_public_key
+        with suppress(ValueError, UnsupportedAlgorithm):
+            certificates = list({(one.subject, key_id(one.public_key())): one for one in certificates}.values())
     return [one.not_valid_after_utc.timestamp() for one in certificates]
