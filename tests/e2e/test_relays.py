@@ -69,3 +69,13 @@ def test_relay_stops_reading_while_its_member_is_suspended(cluster):
     finally:
         process.resume()
     assert has_value(cluster)
+
+
+@pytest.mark.skipif(not psutil.LINUX, reason="changes the limit of another process")
+def test_member_logs_that_a_relay_refuses_connections(cluster):
+    [member] = cluster.members
+    host, port = member.target.rsplit(":", 1)
+    for relay in relays_of(member):
+        relay.rlimit(psutil.RLIMIT_NOFILE, (3, 3))
+    with socket.create_connection((host, int(port))):
+        wait_for(lambda: "refusing connections" in member.log(), "the warning")

@@ -27,7 +27,8 @@ WARNING_SECONDS: Final = 60.0  # minimum interval between log messages about ref
 class Refusals:
     """Counts the connections that one kind of listener has refused, and logs the count at intervals."""
 
-    def __init__(self, listener: str) -> None:
+    def __init__(self, listener: str, warn: Callable[..., None] | None = None) -> None:
+        self._warn = warn  # replaces the log in a process that has none
         self._listener = listener
         self._count = 0
         self._warn_at = 0.0
@@ -37,7 +38,7 @@ class Refusals:
         now = asyncio.get_running_loop().time()
         if now >= self._warn_at:
             self._warn_at = now + WARNING_SECONDS
-            log.warning(
+            (self._warn or log.warning)(
                 "refusing connections",
                 reason=reason,
                 listener=self._listener,
@@ -60,6 +61,7 @@ class Listener:
         *,
         tls: LiveTls | None = None,
         handshake_seconds: float | None = None,
+        warn: Callable[..., None] | None = None,
     ) -> None:
         self.socket = listening
         self._protocol = protocol
@@ -67,7 +69,7 @@ class Listener:
         self._tls: dict[str, Any] = {"ssl": tls.context, "ssl_handshake_timeout": handshake_seconds} if tls else {}
         self._loop = asyncio.get_running_loop()
         self._opening: set[asyncio.Task[None]] = set()
-        self._refusals = Refusals(callers.name.lower())
+        self._refusals = Refusals(callers.name.lower(), warn)
         listening.listen(backlog)
         listening.setblocking(False)
         self._resume()

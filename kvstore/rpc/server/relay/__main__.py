@@ -123,6 +123,9 @@ class Member(Link):
         self._stop_listening()
         self.gone.set_result(None)
 
+    def warn(self, event: str, **fields: object) -> None:
+        self.send(link.WARNING, 0, {"event": event, **fields})
+
     def poll(self) -> None:
         """Disconnect clients whose machines are unreachable."""
         self.loop.call_later(POLL_SECONDS, self.poll)
@@ -145,7 +148,14 @@ async def relay(orders: Orders) -> None:
         listening = socket.socket(fileno=descriptor)
         client = partial(Client, member, port, None if live is None else live.admission)
         member.listeners.append(
-            Listener(listening, client, backlog=orders.backlog, tls=live, handshake_seconds=orders.handshake_seconds)
+            Listener(
+                listening,
+                client,
+                backlog=orders.backlog,
+                tls=live,
+                handshake_seconds=orders.handshake_seconds,
+                warn=member.warn,
+            )
         )
     member.poll()
     reloading = [loop.create_task(live.keep_fresh()) for live in by_settings.values()]

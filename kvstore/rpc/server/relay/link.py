@@ -17,6 +17,7 @@ DATA: Final = 0  # sent in both directions; the value is the connection's bytes
 OPENED: Final = 1  # the value is the index of the listening port, and the connection's extra info
 WRITTEN: Final = 2  # the value is the number of bytes that have been forwarded to the client
 LOST: Final = 3
+WARNING: Final = 9  # for the member's log; the value has the event and its fields
 # From the member
 READING: Final = 4  # the value says whether the relay should read from the client
 CLOSE: Final = 5

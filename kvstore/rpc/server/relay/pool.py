@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, final
 
 import structlog
 
-from kvstore.rpc.server.relay.link import DATA, OPENED, RELOAD, STOP_LISTENING, WRITTEN, Link, Note, Orders
+from kvstore.rpc.server.relay.link import DATA, OPENED, RELOAD, STOP_LISTENING, WARNING, WRITTEN, Link, Note, Orders
 from kvstore.rpc.server.relay.transport import RelayedTransport
 from kvstore.rpc.tls import RELOADABLE, ServerTls
 
@@ -46,6 +46,8 @@ class _Relay(Link):
                     clients[number].written(value)
                 elif kind == OPENED:
                     self._opened(number, *value)
+                elif kind == WARNING:
+                    log.warning(**value, process="relay")
                 elif number in clients:
                     clients.pop(number).lost()
             except Exception:  # a bug on one connection must not close the others
