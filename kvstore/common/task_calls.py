@@ -8,10 +8,10 @@ from typing import Any
 def call_arguments(payload: bytes) -> tuple[list[Any], dict[str, Any]] | None:
     """Return a task's positional and keyword arguments, or None if the payload has another format.
 
-    A keyword with a dot, such as "django.tasks", cannot name a parameter. It holds a library's data, and is left out.
+    The keyword "django.tasks" holds the data of the Django backend, and is left out.
     """
     with suppress(ValueError, RecursionError):
         match json.loads(payload or b"[[],{}]"):
             case [list(positional), dict(named), *_]:
-                return positional, {name: value for name, value in named.items() if "." not in name}
+                return positional, {name: value for name, value in named.items() if name != "django.tasks"}
     return None

@@ -1678,8 +1678,8 @@ class TaskListRequest(_message.Message):
     until_ms: _builtins.int
     """Only tasks that were submitted before this Unix time. 0: no limit."""
     text: _builtins.str
-    """Only tasks whose id or arguments contain this text with no letter or digit right before or after it. Keyword
-    arguments with a dot in their name are not searched. At most 1,000 characters.
+    """Only tasks whose id or arguments contain this text as whole words, numbers or email addresses. Case matters,
+    except in an email address. At most 1,000 characters.
     """
     def __init__(
         self,

@@ -1,6 +1,7 @@
 """The calls that delete finished tasks. A member deletes only single tasks; the client finds the others."""
 
 import asyncio
+import math
 import re
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import suppress
@@ -17,7 +18,7 @@ from kvstore.client.tasks.finding import FindingCalls, TaskFilters, wire_state
 from kvstore.client.tasks.group_ids import chosen_ids, member_ids
 from kvstore.client.tasks.records import Deleted, TaskInfo
 from kvstore.common import levels
-from kvstore.common.reserved import DJANGO_KEYS
+from kvstore.common.reserved import DJANGO_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import qualified
 from kvstore.pb import tasks_pb2 as pb
 
@@ -112,6 +113,9 @@ class DeletingCalls(FindingCalls):
         A task is refused if it is unfinished, if its state changes meanwhile, if its group still needs it, or if the
         user may not change its queue. The deletion is not atomic: after an error, repeat the call.
 
+        A task or descendant is also refused if it finished after `finished_before`, which defaults to `until` here, or
+        if it is a dead letter and `state` names another state. Only `queue` selects a subscription's dead letters.
+
         finished_before: select only tasks that finished before this time, which is given as `until` is.
         everything: allow a call without filters, which deletes all finished tasks.
         among: refuse the tasks with other ids. Pass the `ids` of a dry run to delete no more than it reported.
@@ -120,17 +124,24 @@ class DeletingCalls(FindingCalls):
         for option, value in filters.items():
             if value in ("", None):  # probably an unset variable, which must not widen the selection
                 raise InvalidOption(f"the filter {option} is empty; give it a value or leave it out")
-        has_state = wire_state("state", filters.get("state", ""))
-        if not (everything or has_state) and not any(value for name, value in filters.items() if name != "state"):
+        state = wire_state("state", filters.get("state", ""))
+        if not (everything or state) and not any(value for name, value in filters.items() if name != "state"):
             raise InvalidOption("give a filter, or everything=True to delete all finished tasks")
         bound, selection = filters.pop("finished_before", None), cast(TaskFilters, filters)
+        bound_ms, queue = math.inf, selection.get("queue", "")
         if bound is not None:
             bound_ms = time_ms("finished_before", bound)
             selection.setdefault("until", bound)  # a task is submitted before it finishes, and the index has that time
-        tasks: AsyncIterator[TaskInfo] = self.find_all(newest_first=True, timeout=timeout, **selection)
+        elif (until := selection.get("until")) is not None:
+            bound_ms = time_ms("until", until)
+        if queue.startswith(SUBSCRIPTION_QUEUE):
+            selection.setdefault("state", "failed")
+        found = self.find_all(newest_first=True, timeout=timeout, **selection)
+        tasks = (task async for task in found if queue or not task.queue.startswith(SUBSCRIPTION_QUEUE))
         if bound is not None:
             tasks = (task async for task in tasks if task.state in FINISHED and task.time_ms < bound_ms)
         deletion = await self._begin(dry_run, among, timeout)
+        deletion.finished_before_ms, deletion.spares_dead_letters = bound_ms, state not in (pb.UNKNOWN, pb.FAILED)
         await deletion.delete_each(tasks)
         await deletion.delete_postponed()
         return deletion.result()
@@ -156,6 +167,33 @@ class DeletingCalls(FindingCalls):
 
 
 @final
+class _GroupScan:
+    """Finds the tasks of groups whose final tasks do not name them. No period is listed twice."""
+
+    def __init__(self, calls: FindingCalls, timeout: float | None) -> None:
+        self._calls = calls
+        self._timeout = timeout
+        self._listed: tuple[int, int] | None = None  # Unix times of submission, in milliseconds
+        self._members: dict[str, dict[str, int]] = {}  # by final task: the ids, with their times of submission
+        self._lock = asyncio.Lock()
+
+    async def members(self, last: TaskInfo) -> list[str]:
+        since, until = last.submitted_ms, last.time_ms + 1
+        async with self._lock:
+            low, high = self._listed or (since, since)
+            await self._list(since, low)
+            await self._list(high, until)
+            self._listed = min(since, low), max(high, until)
+        return [id_ for id_, submitted in self._members.get(last.id, {}).items() if submitted >= since]
+
+    async def _list(self, since_ms: int, until_ms: int) -> None:
+        if since_ms < until_ms:
+            async for task in self._calls.find_all(since=since_ms / 1000, until=until_ms / 1000, timeout=self._timeout):
+                if task.then:
+                    self._members.setdefault(task.then, {})[task.id] = task.submitted_ms
+
+
+@final
 class _Deletion:
     """One call of `delete` or `delete_all`.
 
@@ -166,6 +204,9 @@ class _Deletion:
     def __init__(
         self, calls: DeletingCalls, dry_run: bool, among: frozenset[str] | None, timeout: float | None
     ) -> None:
+        self.finished_before_ms = math.inf
+        self.spares_dead_letters = False
+        self._groups = _GroupScan(calls, timeout)
         self._calls = calls
         self._dry_run = dry_run
         self._among = among
@@ -255,16 +296,38 @@ class _Deletion:
     async def _find_parts(self, task: TaskInfo) -> AsyncIterator[TaskInfo | str]:
         """Yield each part, or its id if the user may not read it."""
         final = pb.Task(id=task.id, payload=task.payload, waits_for=task.group_size)
-        named = dict.fromkeys(member_ids(final, chosen_ids(final)))
-        if task.is_workflow:
-            journal = [] if task.is_pruned else await self._calls.journal(task.id, timeout=self._timeout)
-            named |= {entry.data.decode(): None for entry in journal if entry.kind == "child" and not entry.error}
-            async for child in self._calls.find_all(parent=task.id, timeout=self._timeout):
-                named.pop(child.id, None)
-                yield child
-        for id_ in named:
-            if id_ not in self._deleted and (part := await self._read_part(task, id_)):
+        found = set[str]()
+        for id_ in member_ids(final, chosen_ids(final)):
+            if id_ in self._deleted:
+                found.add(id_)
+            elif part := await self._read_part(task, id_):
+                found.add(id_)
                 yield part
+        if len(found) < task.group_size:  # the others have expired, or got their ids through the low-level API
+            for id_ in await self._groups.members(task):
+                if id_ not in found and (part := await self._read_part(task, id_)):
+                    yield part
+        if task.is_workflow:
+            async for part in self._find_children(task):
+                yield part
+
+    async def _find_children(self, run: TaskInfo) -> AsyncIterator[TaskInfo | str]:
+        """Like `_find_parts`. In place of a child that has expired, yield that child's children."""
+        journal = [] if run.is_pruned else await self._calls.journal(run.id, timeout=self._timeout)
+        starts = {entry.data.decode(): entry for entry in journal if entry.kind == "child" and not entry.error}
+        ends = {entry.key: entry.time_ms + 1 for entry in journal if entry.kind == "child_end"}
+        async for child in self._calls.find_all(parent=run.id, timeout=self._timeout):
+            starts.pop(child.id, None)
+            yield child
+        for id_, start in starts.items():
+            if id_ in self._deleted:
+                continue
+            if part := await self._read_part(run, id_):
+                yield part
+            elif start.key in ends:
+                since, until = start.time_ms / 1000, ends[start.key] / 1000  # at other times, the id was another run's
+                async for child in self._calls.find_all(parent=id_, since=since, until=until, timeout=self._timeout):
+                    yield child
 
     async def _read_part(self, task: TaskInfo, id_: str) -> TaskInfo | str:
         """Return the part with this id, the id if the user may not read it, or "" if there is no such part."""
@@ -308,6 +371,10 @@ class _Deletion:
         """Return why the task cannot be deleted now, or ""."""
         if task.state not in FINISHED:
             return f"it is {state_word(task.state, task.is_suspended)}"
+        if task.time_ms >= self.finished_before_ms:
+            return "it finished after the given time; a later finished-before time includes it"
+        if self.spares_dead_letters and task.state == "failed":
+            return "it is dead-lettered, and the filter names another state"
         if self._among is not None and task.id not in self._among:
             return "it is not among the confirmed tasks"
         # The member would keep such a dead letter as cancelled, and its response would not show that.

@@ -6,9 +6,11 @@ from typing import Final, TypedDict, Unpack
 
 from kvstore.client.durations import InvalidOption, time_ms
 from kvstore.client.errors import UpgradeRequired
+from kvstore.client.logs import warn
 from kvstore.client.task_states import WORDS, api_state
 from kvstore.client.tasks.base import TaskCallsBase
 from kvstore.client.tasks.records import JournalEntry, TaskInfo
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Task, TaskState
 
@@ -87,8 +89,8 @@ class FindingCalls(TaskCallsBase):
         only_workflows: return only workflow runs.
         since, until: return only tasks that were submitted at or after `since`, and before `until`. Each is a
             `datetime` with a time zone, or Unix time in seconds.
-        text: return only tasks whose id or JSON arguments contain this text with no letter or digit right before or
-            after it. No index serves this filter.
+        text: return only tasks whose id or JSON arguments contain this text as whole words, numbers or email
+            addresses. Case matters, except in an email address. No index serves this filter.
         """
         only_suspended = (state or "").lower() == "suspended"
         request = pb.TaskListRequest(name=name, parent=parent, text=text, only_workflows=only_workflows)
@@ -98,6 +100,8 @@ class FindingCalls(TaskCallsBase):
         request.newest_first = bool(newest_first or request.ListFields())
         wanted = wire_state("state", state)
         request.MergeFrom(pb.TaskListRequest(queue=queue, state=wanted, after=after, limit=limit, prefix=prefix))
+        if request.newest_first and request.queue.startswith(SUBSCRIPTION_QUEUE) and wanted != pb.FAILED and not after:
+            warn("this list has only the dead letters; for all messages, list by id and filter only by queue and state")
         while True:
             response = await self._read(lambda e: e.tasks.List, request, timeout)
             if request.newest_first and not response.is_newest_first:

@@ -169,7 +169,10 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         return Completed(response.completed, outcome, ids, response.unread_signals)
 
     async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:
-        """Complete up to 1,000 attempts without writes, given as (id, token). Stale attempts are skipped."""
+        """Complete up to 1,000 attempts without writes, given as (id, token).
+
+        Stale attempts are skipped, so their tasks may run again. Use `complete` to get `StaleAttempt` instead.
+        """
         request = pb.TaskCompleteManyRequest(is_ack=True)
         for id_, token in attempts:
             request.attempts.add(id=id_, token=token)

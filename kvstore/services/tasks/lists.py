@@ -1,19 +1,16 @@
 """The lists of tasks, of their names and of schedules. What the caller may not see is left out."""
 
 import asyncio
-import json
 import re
 import sys
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import cache
 from typing import Final, final
 
 from kvstore.auth.table import Identity
 from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_calls import call_arguments
-from kvstore.common.task_rules import asked_id, message_prefixes, qualified
+from kvstore.common.task_rules import message_prefixes, qualified
 from kvstore.errors import CANNOT_USE, Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.time_corrections import read_offset
@@ -21,7 +18,6 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import (
     DONE,
     FAILED,
-    Task,
     TaskListRequest,
     TaskListResponse,
     TaskNamesResponse,
@@ -36,10 +32,11 @@ from kvstore.services.permissions import check, check_unchanged
 from kvstore.services.tasks.checks import bad_request
 from kvstore.services.tasks.cursors import Cursors
 from kvstore.services.tasks.search import END, id_at, search
+from kvstore.services.tasks.text_filter import contains
 from kvstore.state.tasks import index
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.ids import id_to_read
-from kvstore.state.tasks.journals import read_head
+from kvstore.state.tasks.journals import read_continued_payload, read_head
 from kvstore.state.tasks.permissions import refuse_queue, refuse_task
 from kvstore.state.tasks.reads import PAGE_BYTES, list_tasks, queue_of, read_options, read_status
 from kvstore.state.tasks.rows import TaskRows
@@ -55,7 +52,6 @@ TEXT_LENGTH_MAX: Final = 1000  # characters of the text to search for
 INDEX_POLLS: Final = 4  # how often a request looks whether the index is complete, since a small store's soon is
 
 _CURSOR: Final = re.compile(r"([0-9a-f]{16})/(.+)", re.DOTALL)
-_ESCAPE: Final = re.compile(r"\\(?:u....|.)")  # in JSON
 
 Pages = Callable[[str, int], list[TaskStatus]]  # given an id and a count, returns the next tasks in id order
 
@@ -117,9 +113,11 @@ class Lists:
                 if status is None or not self._may_see(who, status):
                     continue
                 response.after = f"{position[: index.TIME.size].hex()}/{status.task.id}"
-                looked, looked_bytes = looked + 1, looked_bytes + status.ByteSize()
+                may_continue = request.text and status.task.is_workflow
+                continued = read_continued_payload(TaskRows(self._store), status.task.id) if may_continue else b""
+                looked, looked_bytes = looked + 1, looked_bytes + status.ByteSize() + len(continued)
                 is_own = parent is None or status.task.parent.serial == parent.serial  # not of an earlier run
-                if is_own and status.task.id.startswith(request.prefix) and _matches(request, status):
+                if is_own and status.task.id.startswith(request.prefix) and _matches(request, status, continued):
                     response.tasks.append(status)
                     size += status.ByteSize()
         return response
@@ -263,29 +261,7 @@ def _bounds(request: TaskListRequest, offset: int) -> tuple[bytes, bytes]:
     return low, high
 
 
-def _contains(task: Task, text: str) -> bool:
-    """Whether the text is in the id or the arguments as whole words. A deletion of 1042 must not select 10420."""
-    if text == task.id or _has_words(asked_id(task.id), text):
-        return True
-    if not any(one.encode() in task.payload for one in (text, json.dumps(text)[1:-1])):
-        return False  # this spares most payloads the parsing
-    if (arguments := call_arguments(task.payload)) is not None:
-        with suppress(RecursionError):
-            searched = _plain_json(arguments)
-            return _has_words(searched, text) or _has_words(searched, _plain_json(text)[1:-1])
-    return _has_words(task.payload.decode(errors="replace"), text)
-
-
-def _plain_json(value: object) -> str:
-    """Return JSON in which a NUL stands for each escape sequence, whose letters would join the next word."""
-    return _ESCAPE.sub("\0", json.dumps(value, ensure_ascii=False, separators=(",", ":")))
-
-
-def _has_words(searched: str, text: str) -> bool:
-    return text in searched and re.search(rf"(?<![^\W_]){re.escape(text)}(?![^\W_])", searched) is not None
-
-
-def _matches(request: TaskListRequest, status: TaskStatus) -> bool:
+def _matches(request: TaskListRequest, status: TaskStatus, continued: bytes = b"") -> bool:
     task = status.task
     return (
         request.queue in ("", task.queue)
@@ -293,5 +269,5 @@ def _matches(request: TaskListRequest, status: TaskStatus) -> bool:
         and request.name in ("", task.name)
         and request.parent in ("", task.parent.id)
         and (task.is_workflow or not request.only_workflows)
-        and (not request.text or _contains(task, request.text))
+        and (not request.text or contains(task, continued, request.text))
     )

@@ -49,6 +49,14 @@ def read_run_status(rows: TaskRows, head: JournalHead) -> bytes:
     return b"" if found is None else JournalEntry.FromString(found).data
 
 
+def read_continued_payload(rows: TaskRows, id_: str) -> bytes:
+    """Return the arguments with which a run has last continued as new, or b"" if it never has."""
+    head = read_head(rows, id_)
+    if head is None or (number := rows.get(_last_row(head.serial, "continued"))) is None:
+        return b""
+    return JournalEntry.FromString(rows.get_large(_ENTRY.pack(ENTRIES, head.serial, unpack_u64(number))) or b"").data
+
+
 def read_entries(rows: TaskRows, serial: int, after: int, bytes_max: int) -> list[JournalEntry]:
     """Return the next entries of a journal: at most DROPPED_MAX, and about `bytes_max`."""
     entries: list[JournalEntry] = []

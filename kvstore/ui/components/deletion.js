@@ -5,6 +5,7 @@ import { ApiError, call } from "../lib/api.js";
 import { fromBase64, fromUtf8, prefixEnd, toBase64 } from "../lib/bytes.js";
 import { record } from "../lib/commands.js";
 import { count, plural } from "../lib/format.js";
+import { readJournal } from "../lib/journal.js";
 import { attempt, messageOf, unfinished, update } from "../lib/screen.js";
 import { FAILED_PRECONDITION, isFinished, Listing, NOT_FOUND, PERMISSION_DENIED, unless } from "../lib/tasks.js";
 import { featureLevel } from "../lib/writes.js";
@@ -20,8 +21,29 @@ const refusal = (message) => new ApiError({ message, code: FAILED_PRECONDITION }
 const statusOf = async (id) =>
   (await call("tasks/get", { id, is_exact: true }).catch(unless([NOT_FOUND], {}))).status;
 
+/** Return all tasks that a request lists for the deletion of the task `id`. */
+async function listParts(id, request, isWanted) {
+  const { tasks, refusal: reason } = await new Listing(request, isWanted).fill(Infinity, Infinity);
+  if (reason) throw refusal(`${id} is kept, because the tasks that go with it cannot be listed: ${reason}`);
+  return tasks;
+}
+
+/** Return a run's children, and in place of a child that has expired, that child's children. */
+async function childrenOf(id) {
+  let tasks = await listParts(id, { parent: id });
+  const listed = new Set(tasks.map(({ task }) => task.id));
+  const journal = await readJournal(id, []).catch(unless([NOT_FOUND], []));
+  const ends = new Map(journal.filter(({ kind }) => kind === "CHILD_END").map(({ key, time }) => [key, time + 1]));
+  for (const { key, data, time } of journal.filter(({ kind, error }) => kind === "CHILD" && !error)) {
+    const parent = fromUtf8(fromBase64(data));
+    if (ends.has(key) && !listed.has(parent))
+      tasks = tasks.concat(await listParts(id, { parent, since_ms: time, until_ms: ends.get(key) }));
+  }
+  return tasks;
+}
+
 /** Return the tasks for which a final task has waited. Their IDs are assigned as in client/tasks/group_ids.py. */
-async function groupOf({ id, payload, waits_for: size = 0 }) {
+async function groupOf({ task: { id, payload, waits_for: size = 0 }, submitted_ms: since, time_ms: finished }) {
   const [group, tasks] = [id.replace(/^kvstore\/id\/[^/]*\//, ""), []];
   let chosen = {};
   try {
@@ -30,10 +52,16 @@ async function groupOf({ id, payload, waits_for: size = 0 }) {
   for (let number = 0; number < size; number++) {
     const found = await statusOf(chosen[number] ?? `${group}/${String(number).padStart(6, "0")}`);
     if (found && found.task.then !== id) throw refusal(`${id} is kept: only kvctl can find all tasks of its group.`);
-    if (found && !isFinished(found)) throw refusal(`${id} is kept: ${found.task.id} of its group is unfinished.`);
     if (found) tasks.push(found);
   }
-  return tasks;
+  // Missing tasks have expired, or got their IDs through the low-level API.
+  const known = new Set(tasks.map(({ task }) => task.id));
+  const period = { since_ms: since, until_ms: Number(finished) + 1 };
+  const isMissing = ({ task }) => task.then === id && !known.has(task.id);
+  const all = since && tasks.length < size ? tasks.concat(await listParts(id, period, isMissing)) : tasks;
+  const open = all.find((one) => !isFinished(one));
+  if (open) throw refusal(`${id} is kept: ${open.task.id} of its group is unfinished.`);
+  return all;
 }
 
 const isDjango = ({ is_django: known, payload }) => known ?? fromBase64(payload).includes('"django.tasks":');
@@ -53,23 +81,23 @@ async function deleteDjangoErrors(task) {
 /**
  * Delete a finished task unless its state has changed. A run's descendants go first, and the run stays while one of them
  * does, so that a repeated deletion finds them. ancestors: the IDs of the runs above it, because reused IDs may form a cycle.
+ * spares: a filter has named another state, so dead letters stay.
  */
-export async function deleteTask({ task, state, attempt: attempts }, level, ancestors = []) {
+export async function deleteTask({ task, state, attempt: attempts }, level, spares = false, ancestors = []) {
   const [{ id, is_workflow: isRun, then }, path] = [task, [...ancestors, task.id]];
+  if (spares && state === "FAILED") throw refusal(`${id} is kept: it is dead-lettered, unlike ${ancestors[0]}.`);
   if (state === "DONE" && level < LISTS) throw refusal(NEEDS_LEVEL);
   const current = isRun || task.waits_for ? await statusOf(id) : null;
   if (current && current.state !== state) throw refusal(`The state of ${id} has changed.`);
-  const group = current ? await groupOf(current.task) : [];
+  const group = current ? await groupOf(current) : [];
   const deleteGroup = async () => {
-    for (const one of group) await deleteTask(one, level, path);
+    for (const one of group) await deleteTask(one, level, spares, path);
   };
   if (isRun && level >= LISTS) {
-    const children = new Listing({ parent: id }, (one) => !path.includes(one.task.id));
-    const { tasks, refusal: reason } = await children.fill(Infinity, Infinity);
-    if (reason) throw refusal(`The run ${id} is kept, because its children cannot be listed: ${reason}`);
+    const tasks = (await childrenOf(id)).filter((one) => !path.includes(one.task.id));
     const open = tasks.find((one) => !isFinished(one));
     if (open) throw refusal(`The run ${id} is kept, because its child ${open.task.id} is unfinished.`);
-    for (const child of tasks) await deleteTask(child, level, path);
+    for (const child of tasks) await deleteTask(child, level, spares, path);
   }
   const request = { id, is_exact: true, dismiss: true, if_state: level >= LISTS ? state : undefined };
   if (state === "DONE") await deleteGroup();
@@ -142,11 +170,12 @@ export class Deletion {
   async #delete(signal) {
     Object.assign(this, { phase: "deleting", deleted: 0 });
     const [level, left, refusals] = [await featureLevel(), this.found, []];
+    const spares = ["DONE", "CANCELLED"].includes(this.listing().request.state);
     let failure = null;
     const work = async () => {
       while (left.length && !failure && !signal.aborted) {
         try {
-          await deleteTask(left.pop(), level);
+          await deleteTask(left.pop(), level, spares);
           this.deleted += 1;
         } catch (error) {
           if ([FAILED_PRECONDITION, PERMISSION_DENIED].includes(error.code)) refusals.push(error.message);

@@ -33,8 +33,8 @@ export class TaskList {
     const filters = Object.fromEntries(FILTERS.map((name) => [name, fromUtf8(query[name] ?? "")]));
     Object.assign(this, { name: view, filters, signal, group: groupOf(filters.queue) });
     const options = this.options();
-    const note = filters.queue || view === "runs" ? "" : "# This also deletes the dead letters of consumer groups.\n";
-    const deleting = note + kvctl(["task", "delete", ...(options.length ? options : ["--all"])]);
+    const finished = filters.until ? ["--finished-before=now"] : [];
+    const deleting = kvctl(["task", "delete", ...(options.length ? options : ["--all"]), ...finished]);
     this.deletion = new Deletion(() => this.newListing(), deleting, this.reload, signal);
     record(kvctl(["task", "list", "-w", "table", ...(this.group === null ? [] : ["--order=id"]), ...options]));
     const listNames = async () => ({ names: this.names = [] } = await call("tasks/names", {}, signal));

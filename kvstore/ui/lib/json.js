@@ -45,9 +45,9 @@ export function formatArguments(payload) {
   for (const [token] of payload.matchAll(TOKEN)) {
     if (token === "]" || token === "}") depth -= 1;
     const isInKeywords = depth === 2 && part === 1;
-    // A keyword with a dot, such as "django.tasks", cannot name a parameter. It holds a library's data.
+    // The keyword "django.tasks" holds the data of the Django backend.
     if (isInKeywords && "{,".includes(previous)) {
-      isHidden = token.includes(".");
+      isHidden = token === '"django.tasks"';
       if (parts[1] && !isHidden) parts[1] += ", ";
     }
     if (depth === 1 && token === ",") part += 1;

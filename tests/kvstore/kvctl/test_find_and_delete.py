@@ -3,6 +3,7 @@
 import asyncio
 import sys
 import time
+import warnings
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -252,6 +253,89 @@ async def test_finished_before_spares_an_old_task_that_has_just_finished(app: Ap
     done = await tasks.delete_all(finished_before=bound)
     assert (done.ids, done.refused) == (("short",), 0)
     assert (await kvctl("task", "delete", "--finished-before=1h ago", "--yes")).out == "0\n"
+
+
+async def test_cleanup_spares_a_child_that_is_recent_or_dead_lettered(app: App) -> None:
+    tasks, mail = app.client.tasks, app.task(name="mail", queue="mail", retries=0)(lambda: 1 / 0)
+
+    @app.workflow(name="order")
+    async def order() -> None:
+        await wf.child(mail.using(id="mail"))
+
+    async with working(app, queues=["default"]):
+        await (await app.submit(order.using(id="run"))).result(SECONDS)
+    bound = ((await tasks.get("run")).time_ms + 2) / 1000
+    await until(lambda: time.time() > bound + 0.01)
+    async with working(app, queues=["mail"]):
+        await until(lambda: ids(app.client, state="failed"))
+    for filters in ({"finished_before": bound}, {"until": bound}, {"state": "completed"}):
+        done = await tasks.delete_all(**filters)
+        assert (done.ids, sorted(done.reasons)) == ((), ["mail", "run"])
+    assert (await tasks.delete_all(until=bound, finished_before=time.time() + 1)).ids == ("mail", "run")
+
+
+async def test_cleanup_takes_dead_letters_of_a_subscription_only_by_its_queue(app: App) -> None:
+    client, queue = app.client, "kvstore/subscription/mail"
+    async with client.consume("mail", topic="orders") as messages:
+        await client.publish("orders", "1")
+        message = await anext(aiter(messages))
+        await messages.failed(message, "no", final=True)
+    assert (await client.tasks.delete_all(finished_before=time.time() + 1)).ids == ()
+    with pytest.warns(UserWarning, match="only the dead letters"):
+        await client.tasks.find(queue, newest_first=True)
+    with warnings.catch_warnings(action="error", category=UserWarning):
+        assert (await client.tasks.delete_all(queue=queue)).ids == (message.task,)
+
+
+async def test_cleanup_finds_the_children_of_an_expired_child_but_not_of_its_namesakes(app: App) -> None:
+    tasks, leaf = app.client.tasks, app.task(name="leaf")(lambda: None)
+
+    @app.workflow(name="middle")
+    async def middle(name: str) -> None:
+        await wf.sleep(0.01)
+        await (await wf.child(leaf.using(id=f"{name}-leaf"))).result()
+
+    @app.workflow(name="top")
+    async def top(name: str) -> None:
+        await (await wf.child(middle.using(id="middle"), name)).result()
+
+    async with working(app):
+        for name in "abc":
+            await (await app.submit(top.using(id=name), name)).result(SECONDS)
+            await tasks.dismiss("middle")
+    assert (await tasks.delete("b")).ids == ("b-leaf", "b")
+
+
+@pytest.mark.parametrize("part_tasks", [1, 500])
+async def test_cleanup_finds_group_members_with_any_ids(app: App, part_tasks: int) -> None:
+    tasks = app.client.tasks
+    members = [Task(id="a", name="f"), Task(name="f")]
+    await tasks.submit_group(members, Task(id="last", name="f"), part_tasks=part_tasks)
+    await cancelled(app.client, "other")
+    for id_ in ("last", *[one.id for one in members]):
+        await tasks.cancel(id_)
+    assert ((await tasks.delete("last")).deleted, await ids(app.client)) == (3, ["other"])
+
+
+async def test_text_finds_the_arguments_with_which_a_run_has_continued(app: App) -> None:
+    @app.workflow(name="loop")
+    async def loop(word: str) -> None:
+        if word == "first":
+            wf.continue_as_new("second")
+
+    async with working(app):
+        await (await app.submit(loop.using(id="run"), "first")).result(SECONDS)
+    assert [await ids(app.client, text=text) for text in ("first", "second", "third")] == [["run"], ["run"], []]
+
+
+@pytest.mark.parametrize("stays", [False, True])
+async def test_dismiss_all_warns_only_of_tasks_that_stay(app: App, kvctl: Kvctl, stays: bool) -> None:
+    bad, last = app.task(name="bad", retries=0)(lambda: 1 / 0), app.task(name="last", queue="last")(lambda *_: None)
+    await app.submit_group([bad.task()], last.using(id="last", allow_failures=not stays))
+    async with working(app, queues=["default", "last"]):
+        await app.client.tasks.get("last", wait=True)
+    done = await kvctl("task", "dismiss", "--queue=default", "--all")
+    assert ("stay as cancelled" in done.err, bool(await ids(app.client, queue="default"))) == (stays, stays)
 
 
 async def test_run_and_its_child_stay_unless_the_user_may_delete_both(app: App) -> None:

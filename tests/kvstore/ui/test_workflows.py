@@ -220,7 +220,7 @@ def wait_column(browser, heading, cells):
 def test_tasks_are_filtered_and_deleted_by_the_filters_in_the_url(browser, client):
     for id_, name, value in (("b", "cut", 2**70), ("c", "cut", "ä<b>"), ("a", "glue", None), ("d", "cut", [True])):
         client.tasks.submit(
-            [make_task(name, [value], {"a.b": [], "to": {"x": 1}, "c.d": 1}, {"id": id_, "queue": "shop"})]
+            [make_task(name, [value], {"django.tasks": [], "to": {"x": 1}}, {"id": id_, "queue": "shop"})]
         )
         if id_ != "d":
             client.tasks.cancel(id_)
@@ -252,8 +252,31 @@ def test_tasks_are_filtered_and_deleted_by_the_filters_in_the_url(browser, clien
     browser.wait_text("1 could not be deleted", ".banner")
     wait_column(browser, "ID", ["d", "b"])
     assert client.tasks.get("a").state == "cancelled"
-    browser.wait_text("# This also deletes the dead letters of consumer groups", "footer")
+    browser.wait_text("task delete", "footer")
     browser.complaints.clear()
+
+
+def test_deletion_finds_the_child_of_an_expired_run_and_group_members_with_any_ids(browser, client, app):
+    @app.workflow(name="nest")
+    async def nest(depth):
+        if depth:
+            await (await wf.child(nest.using(id=f"nest-{depth - 1}"), depth - 1)).result()
+
+    client.tasks.submit([nest.using(id="nest-2").task(2)])
+    work_until(app, "nest-2", "done")
+    client.tasks.dismiss("nest-1")
+    final, part = [make_task("nest", [], {}, {"id": id_}) for id_ in ("nest-last", "nest-part")]
+    client.tasks.submit_group([part], final)
+    for task in (final, part):
+        client.tasks.cancel(task.id)
+    for id_, left in (("nest-2", 2), ("nest-last", 0)):
+        go(browser, f"#/tasks?id={id_}")
+        browser.wait_text(id_, "main")
+        browser.click("button", "Delete")
+        browser.click("button", "Delete this")
+        browser.wait_text("Delete finished", "main")
+        assert len(list(client.tasks.find_all(name="nest"))) == left
+    browser.complaints.clear()  # Chromium logs that the deleted tasks are not found
 
 
 @pytest.mark.parametrize("state", ["done", "cancelled"])

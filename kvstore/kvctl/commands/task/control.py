@@ -137,6 +137,10 @@ async def task_dismiss(
         session.client.tasks.dismiss, exact=every, if_state=await dead_letter_check(session.client) if every else ""
     )
     await _handle_dead_letters(session, dismiss, "dismissed", ids, every)
+    if every and ids:
+        cancelled = {task.id async for task in session.client.tasks.find_all(queue=queue, state="cancelled")}
+        if kept := len(cancelled.intersection(ids)):
+            say(f"warning: {kept} of these tasks stay as cancelled because the final tasks of their groups needed them")
 
 
 async def _dead_letters(
@@ -147,12 +151,7 @@ async def _dead_letters(
         raise usage(f"task {action}: give the ID of one task, or --queue QUEUE --all")
     if not every:
         return [id_], []
-    found, grouped = {}, 0
-    async for task in session.client.tasks.find_all(queue=queue, state="failed"):
-        found[task.id] = task.has_compensated
-        grouped += bool(task.then)
-    if grouped and action == "dismiss":
-        say(f"warning: {grouped} of these tasks stay as cancelled while the final tasks of their groups need them")
+    found = {task.id: task.has_compensated async for task in session.client.tasks.find_all(queue=queue, state="failed")}
     return list(found), [one for one, has_compensated in found.items() if has_compensated]
 
 

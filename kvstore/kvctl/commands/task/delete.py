@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 
 SHOWN_MAX: Final = 10  # the most tasks that a prompt or a list of refusals names
 _CLAIM: Final = "No file of any member holds the deleted tasks, except for earlier backups"
-_COPIES: Final = "Keys, messages and other tasks may hold copies, such as a child's result in its parent's journal."
+_COPIES: Final = (
+    "Keys, messages and other tasks may hold copies, such as a child's result in its parent's journal, "
+    "or a descendant whose link to the run has expired. `kvctl task list --text` searches the remaining arguments."
+)
 _NOT_ERASED: Final = (
     "no task was deleted, so nothing was erased; "
     f"to erase tasks that were deleted earlier, run `kvctl history erase {QUEUE_KEYS.decode()}`"
@@ -62,6 +65,9 @@ async def task_delete(
     The final task of a group takes the group's other tasks with it. Prompts for confirmation, and prints the number of
     deleted tasks. Their IDs can then be used again. The exit code is 1 if a selected task stays, for example because it
     or a descendant is unfinished, or if --erase finds nothing to delete.
+
+    A task or descendant also stays if it finished after --finished-before (or else --until), or if it is a dead letter
+    and --state names another state. Only --queue selects the dead letters of a subscription.
 
     --erase rewrites the files of all members, as `kvctl history erase` does. A member that ships its log to a
     --backup-dir loses all earlier points in time there.

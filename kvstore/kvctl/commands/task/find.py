@@ -66,9 +66,6 @@ async def task_list(
         if order is Order.ID:
             raise usage("task list: --order id works only with --queue and with a --state other than suspended")
         order = Order.NEWEST
-    wants_more = not state or not set(state) <= {"failed", "dead-lettered"}
-    if order is Order.NEWEST and wants_more and filters.get("queue", "").startswith(SUBSCRIPTION_QUEUE):
-        say("warning: this list has only the dead letters; for all messages, use only --queue and --state")
     rows: list[tuple[str, ...]] = []
     count = 0
     async for task in _find(session, order, limit + 1 if limit else 0, filters):
