@@ -19,7 +19,7 @@ from pydantic_ai.tools import AgentDepsT
 from kvstore.client.durations import duration_ms
 from kvstore.client.logs import Logger, log_once
 from kvstore.common.task_rules import BACKOFF_MAX_MS
-from kvstore.tasks import workflows
+from kvstore.tasks import current, workflows
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.run import Run, current_run
 
@@ -102,6 +102,9 @@ class _Steps(durable.JournalCallableOperationBackend[Any]):
             before, result = _state(ctx.deps), await body()
             if _state(ctx.deps) != before:
                 log_once(log, "a step has changed deps, which a replay will not do; return the data", step=name)
+            is_retry = isinstance(result, dict) and result.get("kind") == "model_retry"
+            if is_retry and (current().operations or current().tasks):
+                log_once(log, "a tool's writes commit although it has raised ModelRetry; raise it first", step=name)
             return result
 
         return await config.using(name=name, key=cache_key)(unit)

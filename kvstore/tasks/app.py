@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, final, overload
+from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast, final, overload
 
 from kvstore import rpc
 from kvstore.client.client import Client
@@ -19,6 +19,7 @@ from kvstore.common.client_urls import default_endpoints
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.change import Transaction
 from kvstore.tasks.connections import Connections
+from kvstore.tasks.defaults import Defaults
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given, given_function
 from kvstore.tasks.handle import Handle
@@ -91,7 +92,7 @@ class App:
         if not isinstance(name, str):
             raise InvalidOption(f"an app's name must be text, not {name!r:.200}")
         self.name = name
-        self.task_defaults: TaskOptions = {**(task_defaults or {})}  # a change applies to functions registered later
+        self._defaults = Defaults(task_defaults or {})
         task_template("", self.task_defaults)  # validates the defaults now, instead of at the first `@app.task`
         self._schedules: dict[str, tuple[Task, ScheduleOptions]] = {}
         self.endpoints = default_endpoints() if endpoints is None else endpoints
@@ -110,6 +111,18 @@ class App:
 
     async def __aexit__(self, *_: object) -> None:
         await self._connections.leave()
+
+    @property
+    def task_defaults(self) -> TaskOptions:
+        """The default options. A new value applies to functions registered later, with a warning if it misses one."""
+        return cast(TaskOptions, self._defaults)
+
+    @task_defaults.setter
+    def task_defaults(self, options: TaskOptions) -> None:
+        changed = Defaults({option: value for option, value in self._defaults.items() if option in options})
+        changed.registered = self._defaults.registered
+        changed.update(options)
+        self._defaults = changed
 
     @property
     def client(self) -> Client:
@@ -173,6 +186,7 @@ class App:
     def _register(
         self, kind: type[Any], function: Callable[..., Any] | None, name: str, isolated: bool, options: TaskOptions
     ) -> Any:
+        own = options
         options = {**self.task_defaults, **options}
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any]:
@@ -188,6 +202,7 @@ class App:
             if made.name in self.functions:
                 raise InvalidOption(f"a task named {made.name} is already registered; pass a different name=")
             self.functions[made.name] = made
+            self._defaults.registered[made.name] = own
             return made
 
         return register if function is None else register(function)

@@ -4,11 +4,15 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Protocol, cast, final
+from contextvars import ContextVar
+from typing import Any, Final, Protocol, cast, final
 
 from kvstore.client.client import Client
 from kvstore.client.errors import ClientError, Unavailable
+from kvstore.client.logs import warn
 from kvstore.errors import Code
+
+in_inline_run: Final = ContextVar("kvstore inline run", default=False)
 
 
 def is_outage(error: ClientError) -> bool:
@@ -62,6 +66,8 @@ class Connections:
 
     def client(self) -> Client:
         """Return the running loop's client. Outside a loop, return a new client that any one loop can use."""
+        if in_inline_run.get():
+            warn("this call leaves InlineRun and reaches a real cluster; use current(), or test with a real member")
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:

@@ -19,7 +19,17 @@ from typing import Any, Literal, TypeAlias, final
 
 Hook: TypeAlias = Callable[..., Any]
 OutcomeKind: TypeAlias = Literal[
-    "completed", "suspended", "retry", "released", "cancelled", "raised", "timed_out", "crashed", "refused", "lost"
+    "completed",
+    "suspended",
+    "retry",
+    "released",
+    "cancelled",
+    "raised",
+    "timed_out",
+    "crashed",
+    "refused",
+    "lost",
+    "step_failed",
 ]
 
 
@@ -35,13 +45,13 @@ class AttemptOutcome:
     kind: OutcomeKind
     state: str  # the task's state afterwards, as in `TaskInfo`: "failed" is dead-lettered; "" if it is unknown
     seconds: float  # how long the function has run; 0 if it has not started
-    error: str  # the error that the task shows
-    exception: BaseException | None  # what the function has raised, unless it is isolated
+    error: str  # the error that the task shows, or that of the failed step
+    exception: BaseException | None  # what the function or the failed step has raised, unless it is isolated
 
     @property
     def is_failure(self) -> bool:
-        """Whether something went wrong: the kind is "raised", "timed_out", "crashed", "refused" or "lost"."""
-        return self.kind in ("raised", "timed_out", "crashed", "refused", "lost")
+        """Whether the kind is "raised", "timed_out", "crashed", "refused", "lost" or "step_failed"."""
+        return self.kind in ("raised", "timed_out", "crashed", "refused", "lost", "step_failed")
 
 
 @final

@@ -2,12 +2,15 @@
 
 import asyncio
 import inspect
+import operator
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, ParamSpec, TypeVar, cast, final
 
+from kvstore.client.logs import warn
 from kvstore.client.tasks import new_id
 from kvstore.client.types import Bytes, to_bytes
+from kvstore.pb.rpc_pb2 import Compare
 from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import TaskFunction
@@ -25,7 +28,8 @@ class InlineAttempt(Attempt):
         assert attempt.get("stock/cats") == b"2"
 
     Arguments and results are encoded and decoded as for a worker. Exceptions, including `Retry`, reach the caller.
-    No hooks run, and nothing is committed: conditions stay in `compares`, unevaluated, and follow-up tasks in `tasks`.
+    No hooks run, and nothing is committed: conditions stay in `compares`, and follow-up tasks in `tasks`.
+    It warns of a condition that is false, or that needs more than the value or the existence of one key.
 
     keys: the keys that the function can read.
     number, results, failure, headers: the values of these attributes of `current()`.
@@ -84,6 +88,21 @@ class InlineAttempt(Attempt):
             yield
         finally:
             running.reset(token)
+        for compare in self.compares:
+            self._check(compare)
+
+    def _check(self, compare: Compare) -> None:
+        test, value = (operator.eq, operator.gt, operator.lt, operator.ne)[compare.result], self._keys.get(compare.key)
+        number = compare.version or compare.create_revision or compare.mod_revision
+        if compare.range_end or number or compare.target == Compare.LEASE:
+            warn(f"InlineAttempt cannot evaluate the condition on {compare.key!r:.200}; test this with a real member")
+            return
+        if compare.target == Compare.VALUE:
+            holds = value is not None and test(value, compare.value)
+        else:
+            holds = test(int(value is not None), 0)
+        if not holds:
+            warn(f"the condition on {compare.key!r:.200} is false, so a worker would commit nothing")
 
 
 def _call(function: TaskFunction[..., Any], args: Any, kwargs: Any) -> Any:

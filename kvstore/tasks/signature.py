@@ -110,6 +110,12 @@ class Signature:
         result = json.loads(data) if data else None
         return result if self._is_result_plain else _converted(codec.decode, self._result_text, result, self._result)
 
+    def contradicts(self, result: object) -> bool:
+        """Return whether a result is not the text or the number that the function declares."""
+        if result is None or self._result not in (str, int, float):
+            return False
+        return not isinstance(result, str if self._result is str else (int, float))
+
     def _convert(
         self, convert: Callable[[Any, Any], Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> tuple[list[Any], dict[str, Any]]:

@@ -39,7 +39,8 @@ class Failure:
     is_requested: bool = False  # the task raised `Retry`
     is_throttled: bool = False  # put the task back with a backoff, as after `RateLimited` or `NoSpace`
     is_cancelled: bool = False  # a workflow run has stopped because it was cancelled
-    suspension: Suspension | None = None  # a workflow run is waiting, and nothing has failed
+    suspension: Suspension | None = None  # a workflow run is waiting, and has not failed
+    step_error: str = ""  # the error of a step that the suspended run will retry
     kind: OutcomeKind | None = None  # set if the flags do not tell it
     exception: BaseException | None = field(default=None, compare=False)  # it does not leave a child process
 

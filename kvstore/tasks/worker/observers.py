@@ -38,7 +38,7 @@ def notify(hooks: Sequence[Hook], job: Job) -> None:
         kind="completed" if failure is None else _kind(job, failure),
         state=job.state,
         seconds=job.seconds,
-        error="" if failure is None else failure.error,
+        error="" if failure is None else failure.step_error or failure.error,
         exception=None if failure is None else failure.exception,
     )
     if job.call is not None and job.call.context is not None:
@@ -63,7 +63,7 @@ def _kind(job: Job, failure: Failure) -> OutcomeKind:
     if job.state == "cancelled" or failure.is_cancelled:
         return "cancelled"
     if failure.is_released:
-        return "released" if failure.suspension is None else "suspended"
+        return "released" if failure.suspension is None else "step_failed" if failure.step_error else "suspended"
     if failure.kind is not None:
         return failure.kind
     if job.started_at + job.seconds > job.deadline:  # the function blocked the event loop, and was interrupted

@@ -121,6 +121,8 @@ class Branch(asyncio.Task[Any]):
         self.is_persisting: bool = parent is not None and parent.is_persisting  # it has come back to cancelled work
         self.late_parent = parent if branches.is_cancelled else None  # has started it after the cancellation began
         self.attempt_context: Context = (branches if parent is None else parent).attempt_context
+        # The branches of the last `gather` that has raised in it, which asyncio does not stop.
+        self.left_running: tuple[Branch, ...] = () if parent is None else parent.left_running
         self.has_failed_before = False  # it has raised in a part of the run that is being replayed
         self.was_thrown_into = False  # it has last been resumed with an exception
         self.awaited: Any = None  # the future on which it is blocked
@@ -205,6 +207,8 @@ class _Watched(Coroutine[Any, Any, Any]):
         is_from_group = self._branch.branches.is_passing_cancel and isinstance(error, asyncio.CancelledError)
         self._branch.has_seen_cancel |= is_from_group or has_cancelled(error)
         self._branch.was_thrown_into = True
+        if (gathered := getattr(self._branch.awaited, "_children", ())) and not has_cancelled(error):
+            self._branch.left_running = tuple(one for one in gathered if isinstance(one, Branch) and not one.done())
         return self._resume(self._coroutine.throw, error)
 
     def close(self) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, final
 
+from kvstore.client.logs import Logger, log_once
 from kvstore.pb.tasks_pb2 import JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.actions import ACTIONS_MAX
@@ -25,6 +26,8 @@ from kvstore.tasks.workflows.errors import Cancelled, Causes, has_cancelled
 from kvstore.tasks.workflows.journal import Journal, Kind
 from kvstore.tasks.workflows.loop import RunLoop
 from kvstore.tasks.workflows.replay import Operation, Replay
+
+log = Logger(__name__)
 
 _PAUSES: Final = ("sleep", "timer")
 REFUSALS_MAX: Final = 10_000  # a branch that catches `Cancelled` this often would never stop
@@ -92,10 +95,23 @@ class Cancellation:
         self._loop.branches.is_cancelled = True
         self._replay.delivered = max(self._replay.delivered, self._journal.cancelling)
         for want in self._deliveries.wants:
+            self._warn_of_interruption(want.operation)
             if want.operation.kind != "timer" and not want.done():  # a timeout may enclose the compensation
                 want.set_exception(self.error())
         for slot in list(self._journal.undelivered):
             self._deliveries.offer(slot)
+
+    def _warn_of_interruption(self, operation: Operation) -> None:
+        """A pause that ends its block is the backoff of a retry loop, so to interrupt it skips nothing."""
+        store, site, is_timeout = (
+            self._journal.store,
+            operation.site,
+            operation.kind == "timer" and not operation.source,
+        )
+        if store.is_dry or is_timeout or not (operation.is_handling or site.is_cleanup):
+            return
+        if operation.kind == "result" or site.precedes_work:
+            log_once(log, "a cancellation has interrupted compensation or cleanup", task=store.id, line=site.line)
 
     def error(self) -> Exception:
         numbers = [*self._journal.cancel_requests, self._journal.cancelling]

@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import traceback
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from functools import partial, wraps
 from types import CodeType
 from typing import Any, NoReturn, ParamSpec, TypeVar, final
@@ -105,7 +106,10 @@ class WorkflowFunction(TaskFunction[P, R]):
             sleeps = [one for one in run.replay.unclaimed.values() if one.kind == Kind.SLEEP]
             if any(one.number > run.replay.position and (one.data or one.name != "asyncio") for one in sleeps):
                 log_once(log, "a run waits anew, ahead of a recorded sleep; the code has changed", workflow=self.name)
-            raise RunStopped(Failure("", is_released=True, is_leaving=attempt._is_stopping(), suspension=suspension))
+            failure = Failure("", is_released=True, is_leaving=attempt._is_stopping(), suspension=suspension)
+            if failed := next(iter(run.step_failures.values()), None):
+                failure = replace(failure, step_error=failed.error, exception=failed.exception)
+            raise RunStopped(failure)
         return await _finish(run, attempt)
 
     async def _start(self, store: Store, call: tuple[Sequence[Any], dict[str, Any]], loaded: int | None = None) -> Run:
@@ -185,6 +189,9 @@ async def _finish(run: Run, attempt: Attempt) -> Any:
     except BaseException as error:  # even `SystemExit` must end only this run
         await _close_journal(run, attempt, error)
         raise
+    if run.is_root_cancelled and not run.causes.is_cancel_named(run.function._code):
+        text = "a cancelled run completes, because a general handler has caught Cancelled; add `except Cancelled`"
+        log_once(log, text, workflow=run.function.name)
     attempt._received_signals = journal.received_signals
     run.release()
     return result

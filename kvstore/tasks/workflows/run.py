@@ -19,7 +19,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, final
 
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, log_once
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure
@@ -62,6 +62,7 @@ class Run:
         self.journal = journal
         self.function = function  # the WorkflowFunction
         self.step_functions: dict[str, object] = {}  # by the digest of a step's name and arguments
+        self.step_failures: dict[str, Failure] = {}  # by key: the tries of this attempt that await a retry
         self.status = 0  # the number of the entry that holds the run's status
         self.causes = Causes()
         self.replay = Replay(journal)
@@ -126,6 +127,8 @@ class Run:
         self._cancellation.check(want)
         if operation.has_effect and not want.due_ms and not want.is_wait:
             self.replay.note_call(operation)
+            if operation.is_handling and not (operation.record or self.journal.store.is_dry):
+                self._warn_of_overtaking(operation)
         if operation.kind == "step":
             want.interrupt = self._interrupt
         self.deliveries.add(want)
@@ -135,6 +138,11 @@ class Run:
         finally:
             self.deliveries.remove(want)
             self._actions.remove(want)
+
+    def _warn_of_overtaking(self, operation: Operation) -> None:
+        if any(not (one.done() or one.cancelling()) for one in operation.branch.left_running):
+            text = "compensation begins while other branches of a failed gather go on; use a TaskGroup"
+            log_once(log, text, workflow=self.function.name, line=operation.site.line)
 
     async def record(
         self,
@@ -237,6 +245,7 @@ class Run:
         """Go on in a new attempt, after `Journal.load_more`."""
         self._attempt.__dict__ = vars(attempt)  # `current()` is still the first attempt's object in all branches
         self.replay.expect_more()
+        self.step_failures.clear()
         self.loop.branches.attempt_context = copy_context()
 
     async def advance(self, look_ahead: Callable[[], Awaitable[Failure | None]]) -> Suspension | None:

@@ -2,6 +2,7 @@
 
 import ast
 import linecache
+import re
 from functools import cache
 from types import FrameType
 from typing import Final, NamedTuple
@@ -35,6 +36,15 @@ class Site(NamedTuple):
         """Whether this runs at the end of a `with` block or in a `finally` block, with or without an exception."""
         return self.is_exiting or any(line in _finally_lines(file) for file, line in self.calls)
 
+    @property
+    def precedes_work(self) -> bool:
+        """Whether an operation follows before the end of the enclosing `except` or `finally` block."""
+        for file, line in self.calls:
+            has_work, is_handler = _rest_of_block(file, line)
+            if has_work or is_handler:
+                return has_work
+        return False
+
 
 def site_of(frames: list[FrameType], outer: Site) -> Site:
     """`frames` begin with the innermost. `outer` is where their branch was started."""
@@ -49,11 +59,28 @@ def site_of(frames: list[FrameType], outer: Site) -> Site:
     return Site(path, (*calls, *outer.calls), is_exiting) if calls else outer
 
 
+def _nodes(file: str) -> list[ast.AST]:
+    try:
+        return list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
+    except SyntaxError:  # the file has changed since it was imported
+        return []
+
+
+@cache
+def _rest_of_block(file: str, line: int) -> tuple[bool, bool]:
+    """Return whether an operation follows the line in its innermost handler or function, and whether in a handler."""
+    end, is_handler = line, False
+    for node in _nodes(file):  # outer nodes come first
+        has_body = isinstance(node, ast.ExceptHandler | ast.FunctionDef | ast.AsyncFunctionDef)
+        block = getattr(node, "body" if has_body else "finalbody", None)
+        if block and block[0].lineno <= line <= block[-1].end_lineno:
+            end, is_handler = block[-1].end_lineno, not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    rest = "".join(linecache.getlines(file)[line:end])
+    return bool(re.search(r"(?m)^[^#\n]*\b(await |step[.(]|child\()", rest)), is_handler
+
+
 @cache
 def _finally_lines(file: str) -> frozenset[int]:
-    try:
-        nodes = ast.walk(ast.parse("".join(linecache.getlines(file))))
-    except SyntaxError:  # the file has changed since it was imported
-        return frozenset()
+    nodes = _nodes(file)
     blocks = [node.finalbody for node in nodes if isinstance(node, ast.Try | ast.TryStar) and node.finalbody]
     return frozenset(line for block in blocks for line in range(block[0].lineno, (block[-1].end_lineno or 0) + 1))

@@ -177,7 +177,11 @@ class _Step:
         run.causes.steps.append((entry.number, operation.is_handling, operation.branch is run.root))
         if is_invented(run, entry):
             return None if self.signature.returns_none else Unknown(run)
-        return decoded(run, self.signature.decode_result, entry.data)
+        result = decoded(run, self.signature.decode_result, entry.data)
+        if operation.record and self.signature.contradicts(result):
+            text = "a step's recorded result does not have its return type"
+            log_once(log, text, step=operation.name, recorded=type(result).__name__)
+        return result
 
     async def _try(self, number: int) -> None:
         """Call the function, and write an entry for its result or its exception."""
@@ -186,6 +190,7 @@ class _Step:
             await journal.write(run.entry(self.operation, Kind.STEP))
             return
         started = loop.time()
+        run.step_failures.pop(self.operation.key, None)
         try:
             with tracing.step(self.operation.name, number):
                 await self._call_and_commit(number)
@@ -202,6 +207,8 @@ class _Step:
         entry.took_ms = round(1000 * (loop.time() - started))
         if wait_ms is not None:
             entry.kind, entry.data, entry.wait_ms = Kind.RETRY, b"", wait_ms
+            if not failure.is_requested:
+                run.step_failures[self.operation.key] = failure
             if "retries" not in self.options and run.function._options.get("retries") == 0:
                 log_once(log, "a step is retried despite its workflow's retries=0; use step.using", step=entry.name)
         log.warning("step failed", task=journal.store.id, step=entry.name, attempt=number, exception=failure.traceback)

@@ -6,6 +6,7 @@ import operator
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextvars import copy_context
 from copy import copy
 from math import inf
 from typing import Any, ParamSpec, TypeVar, cast, final
@@ -24,6 +25,7 @@ from kvstore.pb.rpc_pb2 import Compare, RangeResponse
 from kvstore.tasks import Attempt, TaskCancelled, TaskFailed, TaskFunction
 from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, Success
+from kvstore.tasks.connections import in_inline_run
 from kvstore.tasks.workflows.journal import Kind
 
 P = ParamSpec("P")
@@ -128,7 +130,11 @@ class _Cluster:
         attempt = Attempt(task.id, 1, lambda _: None, token=self.token, app=cast(Any, self))
         attempt._task, attempt.name, call = task, task.name, Call(self.app, function, attempt, task.payload, ())
         is_async = inspect.iscoroutinefunction(function.function)
-        outcome = await asyncio.create_task(call.run_async() if is_async else asyncio.to_thread(call.run))
+        context = copy_context()
+        context.run(in_inline_run.set, True)
+        outcome = await asyncio.create_task(
+            call.run_async() if is_async else asyncio.to_thread(call.run), context=context
+        )
         if attempt.token != self.token:
             return  # the worker has crashed, and the task is still due
         if isinstance(outcome, Success):

@@ -15,7 +15,7 @@ import pytest
 from pydantic import BaseModel, Field
 from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults, ModelRateLimitError, RunContext, UserError
 from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, durable_operation
-from pydantic_ai.exceptions import ModelHTTPError
+from pydantic_ai.exceptions import ModelHTTPError, ModelRetry
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel as AnyToolModel
@@ -462,3 +462,23 @@ async def test_tool_that_changes_deps_is_reported(kind, changes):
     with capture_logs() as lines:
         await InlineRun().arun(noting)
     assert any("changed deps" in line["event"] for line in lines) == (changes and kind != "connection")
+
+
+@pytest.mark.parametrize("writes", [False, True])
+async def test_tool_that_writes_before_model_retry_gets_a_warning(app, writes):
+    async def reserve(amount: int) -> None:
+        if writes or amount == 1:
+            current().increment("reserved", amount)
+        if amount > 1:
+            raise ModelRetry("too many")
+
+    agent = agent_of([("reserve", {"amount": 2})], [("reserve", {"amount": 1})], tools=[reserve])
+
+    @app.workflow
+    async def order():
+        await agent.run("go")
+
+    log_once.cache_clear()
+    with capture_logs() as lines:
+        await InlineRun().arun(order)
+    assert sum("ModelRetry" in line["event"] for line in lines) == writes

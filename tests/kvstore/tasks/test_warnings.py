@@ -7,8 +7,9 @@ import pydantic
 import pytest
 from structlog.testing import capture_logs
 
+from kvstore.client import txn
 from kvstore.client.logs import log_once
-from kvstore.tasks import App, Attempt, TaskFailed, Worker, current
+from kvstore.tasks import App, Attempt, InlineAttempt, TaskFailed, Worker, current
 from kvstore.tasks.signature import Signature
 from kvstore.tasks.worker.metrics import Metrics
 from kvstore.tasks.workflows import child, step, wait_for
@@ -207,3 +208,27 @@ def test_worker_warns_that_metrics_of_isolated_tasks_are_missing(warned, monkeyp
     log_once.cache_clear()
     Metrics("", app.functions, {}, str)._respond("/metrics", None)
     assert warned("isolated tasks") == (isolated and has_metric)
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_task_defaults_that_miss_a_registered_function():
+    app = App()
+    app.task_defaults["queue"] = "shop"
+    app.task_defaults["on_failure"] = app.task(name="handler", retries=1)(lambda: None)
+    app.task_defaults.update(queue="shop", retries=5)
+    with pytest.warns(UserWarning, match="queue.*handler"):
+        app.task_defaults["queue"] = "mail"
+    with pytest.warns(UserWarning, match="keep.*handler"):
+        app.task_defaults = {**app.task_defaults, "keep": 5}
+    with pytest.warns(UserWarning, match="backoff.*handler"):
+        app.task_defaults |= {"backoff": 5}
+    assert app.task(name="later")(lambda: None).queue == "mail"
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+@pytest.mark.parametrize("condition", [txn.value("stock").equals("3"), txn.version("stock").greater(0)])
+def test_inline_attempt_with_a_false_condition(condition):
+    sell = App().task(name="sell")(lambda: current().when(condition))
+    InlineAttempt({"stock": "3"}).run(sell)
+    with pytest.warns(UserWarning, match="is false"):
+        InlineAttempt().run(sell)
