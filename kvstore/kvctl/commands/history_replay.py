@@ -258,8 +258,9 @@ async def _compare_members(session: Session, last: int) -> int:
     while first <= last:
         end = min(first + step - 1, last)
         if step > _REVISIONS:  # a long step must not reach far into the changes that follow a gap
-            async for change in session.client.history(from_revision=max(first, retention.whole_revision), limit=1):
-                end = min(end, change.revision + _REVISIONS)
+            with warnings.catch_warnings(action="ignore", category=UserWarning):  # `first` may be a skipped revision
+                async for change in session.client.history(from_revision=max(first, retention.whole_revision), limit=1):
+                    end = min(end, change.revision + _REVISIONS)
         digests = await _digests(session, urls, first, end)
         # A restore may have skipped any number of revisions, so the step grows while there are no changes.
         step = 2 * step if set(digests) == {hashlib.sha256().digest()} else _REVISIONS

@@ -133,6 +133,34 @@ def pruned_warning(reader: EngineReader, revision: int, parts: Sequence[tuple[by
     return f"changes before revision {first} may be missing: {_PRUNED}" if 1 < revision < first else ""
 
 
+def skipped_warning(reader: EngineReader, seen: int) -> str:
+    """Return a warning if a client resumes after the revision `seen`, which a restore has skipped, or ""."""
+    if not max(reader.first_revision, 2) <= seen < reader.compact_revision:  # a restore compacts what it skips
+        return ""
+    rows = reader.scan(schema.record_row(seen), b"s").rows(1)
+    if not rows or any(origin.member for origin in EntryRecord.FromString(rows[0][1]).origins):
+        return ""
+    last = schema.unpack_u64(rows[0][0][1:])
+    if last == seen or reader.scan(schema.event_from(seen), schema.event_from(last + 1)).rows(1):
+        return ""
+    return f"a restore has skipped revision {seen}, so changes that you have seen may be lost; read the keys again"
+
+
+def snapshot_warning(store: MvccStore, revision: int, time: int, user: str = "") -> str:
+    """Return a warning if a start time or a filter by user leaves out the changes of a snapshot file, or "".
+
+    revision, time: the requested start, each 0 if it is not given.
+    """
+    if not (time or user) or (last := first_known(store)) < max(revision, 2) or time_of(store, last):
+        return ""
+    if 0 < (time_of(store, last + 1) or last_time(store)) < time:
+        return ""
+    return (
+        f"changes up to revision {last} are left out, because they come from a snapshot file, which has no times "
+        "or users; select them by revision alone"
+    )
+
+
 def pruned_error(reader: EngineReader, what: str, first: int = 0) -> KvError:
     """Return the error for pruned history. Pass `first` if these keys' history begins later than the store's."""
     first = max(first, reader.first_revision)

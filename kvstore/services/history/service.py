@@ -19,7 +19,16 @@ from kvstore.mvcc.encoding import without_value
 from kvstore.mvcc.history.changes import Bounds, read_history
 from kvstore.mvcc.history.digest import digest
 from kvstore.mvcc.history.erasing import preview, read_erasure
-from kvstore.mvcc.history.records import check_known, first_known, pruned_warning, revision_at, revision_since, time_of
+from kvstore.mvcc.history.records import (
+    check_known,
+    first_known,
+    pruned_warning,
+    revision_at,
+    revision_since,
+    skipped_warning,
+    snapshot_warning,
+    time_of,
+)
 from kvstore.mvcc.history.state import differences, state_at
 from kvstore.mvcc.history.ttl_records import ttl_at
 from kvstore.mvcc.reads.meter import metered
@@ -98,11 +107,14 @@ class HistoryService(HistoryServicer):
             last = min(last, request.to_revision)
         if request.to_time:
             last = min(last, revision_at(store, request.to_time))
+        restored = _restore_warning(store, request, 0 if request.backwards else request.after.revision)
         if request.from_time:
             request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
         request.to_revision = last
         first = max(request.from_revision, 0 if request.backwards else request.after.revision)
         answer, changes = partial(pb.ReadHistoryResponse, header=header, last_revision=last), None
+        if restored:
+            yield answer(warning=restored)
         async with aclosing(with_heartbeats(read_history(store, request, parts))) as lists:
             async for changes in lists:
                 yield answer(changes=changes or (), warning=pruned_warning(store, first, parts))
@@ -161,10 +173,13 @@ class HistoryService(HistoryServicer):
     @_of_readable_keys
     async def Follow(self, request: pb.FollowRequest, parts: list[Bounds]) -> AsyncIterator[pb.FollowResponse]:
         store = self._server.store
+        restored = _restore_warning(store, request)
         if request.from_time:
             request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
         if request.range_end not in (b"", b"\0") and request.key >= request.range_end:
             raise _bad(EMPTY_RANGE)
+        if restored:
+            yield pb.FollowResponse(header=self._server.header_message(store.current_revision), warning=restored)
         async with aclosing(with_heartbeats(follow(self._server.hub, request, parts))) as responses:
             async for news in responses:
                 response = news or pb.FollowResponse()
@@ -241,6 +256,12 @@ class HistoryService(HistoryServicer):
 
 def _bad(message: str) -> KvError:
     return KvError(Code.INVALID_ARGUMENT, message)
+
+
+def _restore_warning(store: MvccStore, request: pb.ReadHistoryRequest | pb.FollowRequest, after: int = 0) -> str:
+    """Return how a restore affects a request that continues after the revision `after`, or ""."""
+    skipped = skipped_warning(store, max(request.from_revision - 1, after))
+    return skipped or snapshot_warning(store, max(request.from_revision, after), request.from_time, request.user)
 
 
 def _check_erase(request: pb.EraseRequest) -> None:

@@ -19,7 +19,7 @@ from kvstore.common.task_rules import (
 from kvstore.common.topics import foreign_syntax, pattern_prefix
 from kvstore.errors import FUTURE_REVISION, NO_SPACE, KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.history.records import pruned_error, pruned_warning, revision_since
+from kvstore.mvcc.history.records import pruned_error, pruned_warning, revision_since, snapshot_warning
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.mvcc.watch import EMPTY_RANGE
 from kvstore.pb import tasks_pb2 as pb
@@ -140,6 +140,8 @@ class SubscriptionService:
             )
         if known is not None and not (has_start(request) or known.is_ordered or keys_of(source) == keys_of(known)):
             return f"{known.name} reads its new topic or keys only from where it has read to; seek to choose the point"
+        if undated := snapshot_warning(self._server.store, 0, request.from_time):
+            return undated
         if known is not None and has_start(request) and not self._has_level:
             return f"below feature level 2, the messages that {known.name} has queued stay, and may arrive twice"
         return pruned_warning(self._server.store, request.from_revision, [range_bounds(source.key, source.range_end)])

@@ -1,0 +1,52 @@
+"""A reader of the history is warned of the changes that a restore has lost, or has left without times and users."""
+
+import asyncio
+import time
+from contextlib import aclosing, nullcontext
+
+import pytest
+
+from kvstore.client import CaughtUp, Client
+from kvstore.embedded import Member
+from tests.kvstore.server.recovery.support import restore
+
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
+
+def warns(text):
+    return pytest.warns(UserWarning, match=text) if text else nullcontext()
+
+
+async def check_reads(client, warning, **start):
+    with warns(warning):
+        _ = [change async for change in client.history(**start)]
+    with warns(warning):
+        async with aclosing(client.follow(**start)) as items:
+            while not isinstance(await anext(items), CaughtUp):
+                pass
+
+
+@pytest.mark.parametrize("kind", ["backup", "snapshot"])
+async def test_readers_are_warned_after_a_restore(tmp_path, kind):
+    began, undated = time.time_ns(), "snapshot file" if kind == "snapshot" else ""
+    with Member() as old:
+        async with Client(old.address) as client:
+            for value in "ab":  # revisions 2 and 3
+                await client.publish("orders", value)
+            (tmp_path / "file").write_bytes(b"".join([part.blob async for part in getattr(client, kind)()]))
+    restored = await asyncio.to_thread(restore, tmp_path, tmp_path / "file", "--bump-revision=100", "--mark-compacted")
+    with Member(restored.data_dir) as new:
+        async with Client(new.address) as client:
+            await check_reads(client, undated, from_time=began)
+            await check_reads(client, "", from_time=time.time_ns() + 10**9)
+            await client.put("new", "")
+            for revision in (0, 2, 3, 4, 104, 105):
+                await check_reads(client, "", from_revision=revision)
+            for revision in (5, 103):
+                await check_reads(client, "restore has skipped", from_revision=revision)
+            await check_reads(client, undated, user="ann")
+            await check_reads(client, "", user="ann", from_time=began, from_revision=104)
+            await check_reads(client, "", user="ann", from_time=time.time_ns())
+            with warns(undated):
+                await client.set_subscription("mail", topic="orders", from_time=began)
+            await client.set_subscription("mail", from_time=time.time_ns())
