@@ -37,7 +37,7 @@ from kvstore.client.history import HistoryCalls
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import Logger, warn
 from kvstore.client.tasks import TaskCalls, TaskInfo
-from kvstore.client.topics.failures import ALREADY_DONE, count_failure, error_text, failure_of
+from kvstore.client.topics.failures import ALREADY_DONE, FAILED_TOO_LATE, count_failure, error_text, failure_of
 from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.topics.inbox import Inbox
 from kvstore.client.topics.options import SubscriptionOptions, subscription_request
@@ -76,10 +76,11 @@ class DeadLetter:
 async def dead_letters(
     client: HistoryCalls, tasks: TaskCalls, name: str, *ids: str
 ) -> AsyncGenerator[DeadLetter, None]:
-    is_empty, queue = True, QUEUE + name
+    is_empty, queue, missing = True, QUEUE + name, set(ids)
     async for one in _get_each(tasks, ids) if ids else tasks.find_all(queue=queue, state="failed"):
         if (one.queue, one.state) != (queue, "failed"):
             continue
+        missing.discard(one.id)
         revision, _, sub = one.id.rpartition("/")[2].partition(".")
         is_empty, found = False, None
         with suppress(RevisionError):
@@ -90,6 +91,8 @@ async def dead_letters(
     with suppress(PermissionDenied):  # a user may read dead letters without being allowed to list subscriptions
         if is_empty and all(known.name != name for known in await tasks.subscriptions()):
             raise NotFound(f"there is no subscription named {name!r}")
+    for id_ in sorted(missing):
+        warn(f"skipped: {id_} is not a dead letter of {name}")
 
 
 async def _get_each(tasks: TaskCalls, ids: Sequence[str]) -> AsyncIterator[TaskInfo]:
@@ -130,6 +133,7 @@ class Consumer:
         self._acked: list[tuple[str, int]] = []  # the task id and fencing token of each unsent acknowledgement
         self._flushing: asyncio.Task[None] | None = None
         self._committed: deque[int] = deque(maxlen=REMEMBERED_MAX)  # hashes of a fencing token, writes and tasks
+        self._acknowledged: deque[int] = deque(maxlen=REMEMBERED_MAX)  # the latest acknowledged fencing tokens
         self._spans = ConsumerSpans("messaging.consumer.group.name", request.subscription.name)
 
     async def __aenter__(self) -> Self:
@@ -211,6 +215,7 @@ class Consumer:
                 await asyncio.sleep(RETRY_SECONDS)
         if outcome.completed:
             self._inbox.forget(message.token)
+            self._acknowledged.append(message.token)
             if is_held:
                 self._committed.append(digest)
             elif work and digest not in self._committed:
@@ -243,6 +248,7 @@ class Consumer:
                 del self._acked[: len(acked)]
                 for _, token in acked:
                     self._inbox.forget(token)
+                    self._acknowledged.append(token)
         except ClientError as error:
             self._acked.clear()
             self._inbox.interrupt(error)
@@ -263,7 +269,9 @@ class Consumer:
         delay: the time until the next attempt, instead of the backoff.
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
-        if (message.task, message.token) in self._acked:
-            return  # already acknowledged; a failure report could overtake the batched acknowledgement
+        was_sent = not self.has(message) and message.token in self._acknowledged
+        if was_sent or (message.task, message.token) in self._acked:
+            warn(FAILED_TOO_LATE)
+            return  # a failure report could overtake the batched acknowledgement
         self._spans.failed(message, error)
         await self._inbox.fail(message.task, message.token, error_text(error), is_final=final, delay=wait)

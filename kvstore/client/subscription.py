@@ -26,7 +26,7 @@ from kvstore.client.history import Time
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import warn
 from kvstore.client.tasks import TaskCalls
-from kvstore.client.topics.failures import error_text, failure_of
+from kvstore.client.topics.failures import FAILED_TOO_LATE, error_text, failure_of
 from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
 from kvstore.client.topics.options import RetryOptions, subscription_request
 from kvstore.client.topics.ordered.loops import LoopGuard
@@ -324,5 +324,7 @@ class Subscription:
         """
         wait = None if delay is None else duration_ms("delay", delay) / 1000
         own = self._subscriber.own(change)
+        if self._subscriber.is_acknowledged(own):
+            warn(FAILED_TOO_LATE)
         self._spans.failed(own, error)
         await self._subscriber.failed(own, error_text(error), is_final=final, delay=wait)

@@ -57,7 +57,7 @@ class Mirror:
         """Copy all current keys, and return the revision at which they were read."""
         revision = (await self._source.get(self._prefix, prefix=True, count_only=True)).header.revision
         async for page in pages(self._source, self._prefix, revision):
-            await self._replicate([(revision, kv, True) for kv in page])
+            await self._replicate([(revision, kv, True) for kv in page], is_first_copy=True)
         with suppress(errors.PermissionDenied):  # writing is all that a mirror needs
             count = partial(self._target.get, self._target_prefix, prefix=True, count_only=True)
             if (others := (await _retried("destination", count)).count - self.total) > 0:
@@ -86,7 +86,7 @@ class Mirror:
             async for response in watch:
                 await self._replicate([(e.kv.mod_revision, e.kv, e.type != "DELETE") for e in response.events])
 
-    async def _replicate(self, changes: list[Change]) -> None:
+    async def _replicate(self, changes: list[Change], *, is_first_copy: bool = False) -> None:
         deadlines = await self._source_deadlines([kv.key for _, kv, is_put in changes if is_put])
         batches: list[tuple[int, dict[bytes, bytes | None]]] = []
         batch: dict[bytes, bytes | None] = {}
@@ -100,6 +100,8 @@ class Mirror:
                 self._warn("keys are copied without their lease, and will not expire once the mirror stops", quote(key))
             size = len(self._renamed(key)) + len(value or b"")
             if revision != last or key in batch or len(batch) >= self._ops_max or size > room:
+                if revision == last and not is_first_copy:
+                    self._warn("a revision does not fit one transaction, so it is not copied atomically", quote(key))
                 batch, last, room = {}, revision, TXN_BYTES_MAX
                 batches.append((revision, batch))
             batch[key] = value

@@ -140,7 +140,14 @@ class Change:
         otherwise: Sequence[ops.AnyRequest] = (),
     ) -> None:
         """Add a nested transaction. Its comparisons choose its branch, and do not prevent the commit."""
-        self._append(ops.txn(when, then, otherwise))
+        nested = ops.txn(when, then, otherwise)
+        for compare in nested.compare:
+            if compare.target != Compare.VALUE:
+                continue  # a version or a revision rightly asks whether the key existed, or has changed
+            is_written = any(_uses(compare, key) for key in self._writes)
+            if is_written or any(_uses(delete, compare.key) for delete in self._ranges):
+                warn("a nested `txn` compares the stored key, which an earlier step changes; add it first or use `get`")
+        self._append(nested)
 
     def submit(self, function: TaskFunction[P, object] = BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Add a task and return its id.

@@ -11,6 +11,7 @@ from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
 log = Logger(__name__)
 
 ALREADY_DONE: Final = "the message is already acknowledged, so this `done` adds no operations or tasks"
+FAILED_TOO_LATE: Final = "the message is already acknowledged, so `failed` neither retries nor dead-letters it"
 PRUNED: Final = "the message was pruned from the history, or erased"
 BLAMELESS: Final = (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit, Unavailable, SessionExpired, RateLimited)
 

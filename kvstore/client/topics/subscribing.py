@@ -146,7 +146,7 @@ class SubscriptionCalls:
         """Iterate over the dead-lettered messages of a subscription of either kind.
 
         name: the name of the subscription. Raises `NotFound` if it does not exist.
-        ids: read only the dead letters with these ids. An id that is not one of them is skipped.
+        ids: read only the dead letters with these ids. An id that is not one of them is skipped with a warning.
         """
         return dead_letters(cast(HistoryCalls, self), self.tasks, name, *ids)
 

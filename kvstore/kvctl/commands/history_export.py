@@ -82,7 +82,18 @@ def json_lines(out: IO[bytes]) -> Writer:
 def csv_rows(out: IO[bytes]) -> Writer:
     rows = csv.writer(codecs.getwriter("utf-8")(out))
     rows.writerow(TITLES)
-    yield lambda change: rows.writerow(map(cell, row(change)))
+    altered = 0
+
+    def add(change: Change) -> None:
+        nonlocal altered
+        values = row(change)
+        cells = [cell(value) for value in values]
+        altered += sum(old not in (new, str(new).encode()) for old, new in zip(values, cells, strict=True))
+        rows.writerow(cells)
+
+    yield add
+    if altered:
+        say(f"Cells that were escaped, or prefixed with ' as possible formulas (a .jsonl file is exact): {altered}")
 
 
 def row(change: Change) -> tuple[Any, ...]:

@@ -14,7 +14,7 @@ from kvstore.kvctl.commands.task.arguments import dead_letter_check
 from kvstore.kvctl.commands.task.output import record_json
 from kvstore.kvctl.commands.topic import message_json, message_line
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import escaped, present, say, text_of, write, write_json, write_table
+from kvstore.kvctl.formats import escaped, present, text_of, write, write_json, write_table
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
@@ -170,9 +170,8 @@ async def subscription_dead_letters(
     """
     if retry and discard:
         raise usage("subscription dead-letters: give either --retry or --discard")
-    missing, if_state = set(ids or ()), await dead_letter_check(session.client) if discard else ""
-    async for one in session.client.dead_letters(name, *missing):
-        missing.discard(one.id)
+    if_state = await dead_letter_check(session.client) if discard else ""
+    async for one in session.client.dead_letters(name, *ids or ()):
         if session.is_json:
             message = message_json(one.message) if one.message else {}
             write_json(present(id=one.id, error=one.error, attempts=one.attempts) | message)
@@ -185,8 +184,6 @@ async def subscription_dead_letters(
             await session.client.tasks.dismiss(one.id, if_state=if_state)
         elif discard:
             await session.client.tasks.cancel(one.id)
-    for id_ in sorted(missing):
-        say(f"skipped: {escaped(id_)} is not a dead letter of {escaped(name)}")
 
 
 async def subscription_delete(session: SimpleOrJson, name: Name) -> None:

@@ -13,7 +13,7 @@ from kvstore.kvctl.arguments import Headers, parse_headers, value_bytes
 from kvstore.kvctl.changes import iso_time, point, when
 from kvstore.kvctl.commands.quota import BYTES_MAX, byte_limit
 from kvstore.kvctl.failures import usage
-from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, size, text_of, write, write_json
+from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, say, size, text_of, write, write_json
 from kvstore.kvctl.session import SimpleOrJson
 
 
@@ -56,6 +56,8 @@ async def topic_publish(
         done = await client.publish(name, data, key=os.fsencode(key), headers=headers, id=id_, expected=expected)
     except ValueError as error:
         raise usage(f"topic publish: {error}") from None
+    if done.repeated and not session.is_json:
+        say(f"warning: nothing was published, because the message of revision {done.revision} has the same ID")
     session.show({"revision": done.revision, "repeated": done.repeated}, str(done.revision))
 
 

@@ -160,7 +160,8 @@ class HistoryPruner:
         self._held_bytes = held_bytes(self._replica.store, prefixes.lowered(due, due))
         self._prefix_bytes = prefixes.bytes
         if holder and holder != self._holder:
-            log.info(
+            has_age = self.budget.HasField("age_seconds") or self.budget.prefixes  # an age may be a duty to delete
+            (log.warning if has_age else log.info)(
                 "keeping history beyond the retention policy for a subscription",
                 subscription=holder,
                 bytes=self.held_bytes,

@@ -28,7 +28,10 @@ async def kvctl(member: RunningMember, *arguments: str) -> Outcome:
 async def test_dead_letters_can_be_listed_and_redelivered(member: RunningMember) -> None:
     steering = "a \x1b[2Jcat"
     published = await kvctl(member, "topic", "publish", "orders/ann", steering, "--header=type=text", "--id=7")
-    assert (await kvctl(member, "topic", "publish", "orders", "again", "--id=7")).ok() == published.ok()
+    repeated = await kvctl(member, "topic", "publish", "orders", "again", "--id=7")
+    assert repeated.ok() == published.ok()
+    assert "nothing was published" in repeated.error
+    assert not published.error
     assert (await kvctl(member, "topic", "list")).out == b"orders\n"
     assert (await kvctl(member, "subscription", "set", "mail", "--topic=ord*")).code == 0
     async with Client(member.url) as client:

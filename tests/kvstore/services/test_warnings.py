@@ -3,6 +3,7 @@
 import asyncio
 import warnings
 from datetime import timedelta
+from io import BytesIO
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,8 @@ from kvstore.client import CaughtUp, Client, Message, SyncClient, consumer, erro
 from kvstore.client.history import follow_lists
 from kvstore.client.task_ids import new_id
 from kvstore.common.idempotency import warn_of_empty_key
+from kvstore.kvctl.commands.history_export import csv_rows
+from kvstore.kvctl.mirroring import Mirror
 from kvstore.kvctl.session import run_reporting
 from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, PutRequest
@@ -24,6 +27,7 @@ from kvstore.pb.tasks_pb2 import Task
 from kvstore.rpc import FRONTS
 from kvstore.server.maintenance.topic_limits import TopicLimiter
 from kvstore.tasks import App
+from kvstore.tasks.change import Change
 from tests.kvstore.services import test_topic_limits
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.test_unread_messages import both_kinds, prune, publish, read
@@ -358,6 +362,41 @@ async def test_reading_a_ttl_that_an_earlier_step_replaces_warns(member: Running
             with pytest.warns(UserWarning, match="stored TTL"):
                 await change.attl(key)
     await app.client.close()
+
+
+def test_a_nested_comparison_of_a_key_that_an_earlier_step_changes_warns() -> None:
+    change = Change()
+    change.txn([txn.value("a").equals("")])
+    change.put("a")
+    change.delete("b/", prefix=True)
+    change.txn([txn.value("c").equals(""), txn.version("a").equals(0)])
+    for key in ("a", "b/1"):
+        with pytest.warns(UserWarning, match="compares the stored key"):
+            change.txn([txn.value(key).equals("")])
+
+
+async def test_an_id_that_is_not_a_dead_letter_warns(client: Client) -> None:
+    await client.set_subscription("mail", topic="orders")
+    with pytest.warns(UserWarning, match="typo is not a dead letter"):
+        assert not [one async for one in client.dead_letters("mail", "typo")]
+
+
+async def test_a_split_revision_of_a_mirror_warns(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
+    await client.txn(then=[txn.put("a/1", ""), txn.put("a/2", "")])
+    mirror = Mirror(client, client, b"a/", b"b/", 1)
+    revision = await mirror.copy()
+    assert "atomically" not in capsys.readouterr().err
+    await mirror._replicate([(revision, kv, True) for kv in (await client.get("a/", prefix=True)).kvs])
+    assert "atomically" in capsys.readouterr().err
+
+
+async def test_altered_csv_cells_are_reported(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
+    for value in ("-1", "é", "=1"):
+        await client.put("a", value)
+        with csv_rows(BytesIO()) as add:
+            async for change in client.history("a"):
+                add(change)
+        assert ("formulas" in capsys.readouterr().err) == (value == "=1")
 
 
 async def test_a_retention_age_without_automatic_compaction_is_logged(client: Client) -> None:

@@ -222,6 +222,12 @@ class Subscriber:
             return self._redelivery.is_held
         return not self.turn.is_over and self._is_current(change) and _offset(change) > self.turn.offset
 
+    def is_acknowledged(self, change: Change) -> bool:
+        """Return whether an acknowledgement of this turn, sent or not, covers the change."""
+        if change is self._redelivery.change or self.turn.is_over or not self._is_current(change):
+            return False
+        return _offset(change) <= max(self.turn.offset, self.turn.newest_ack)
+
     def _is_current(self, change: Change) -> bool:
         """Return False for a change that was delivered before a seek or a failure.
 
