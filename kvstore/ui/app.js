@@ -1,7 +1,7 @@
 // The frame around the views: navigation, login, keyboard shortcuts, and the footer with the kvctl commands.
 
 import { html, nothing, render } from "./lit-html.js";
-import { forgetAccess, logIn, logOut, session } from "./lib/api.js";
+import { forgetAccess, incomplete, logIn, logOut, session } from "./lib/api.js";
 import { recorded } from "./lib/commands.js";
 import { moment } from "./lib/format.js";
 import { attempt, drawWith, parsed, screen, staleness, update } from "./lib/screen.js";
@@ -32,6 +32,7 @@ let loginError = "";
 async function go() {
   leaving.abort();
   forgetAccess();
+  incomplete.warning = "";
   leaving = new AbortController();
   const { signal } = leaving;
   [name, query] = parsed(location.hash);
@@ -78,6 +79,7 @@ function banners() {
   return html`<div class="banners">
     ${reason ? banner(at ? `Out of date since ${moment(at)}. ${reason}` : reason) : nothing}
     ${screen.problems.map(dismissible)}
+    ${incomplete.warning ? html`<p class="warning banner" role="status">Warning: ${incomplete.warning}</p>` : nothing}
   </div>`;
 }
 

@@ -12,6 +12,9 @@ const INCONCLUSIVE = [1, 2, 4, 13, 14]; // cancelled, unknown, deadline exceeded
 
 export const session = { user: "", token: "", mustLogIn: false, refusal: "" };
 
+/** What a stream of the current view has last said that it may lack. */
+export const incomplete = { warning: "" };
+
 export class ApiError extends Error {
   constructor({ error, message = error, code, grpc_code: grpcCode = code }) {
     super(message);
@@ -51,9 +54,15 @@ export async function* stream(path, request, signal) {
   for await (const piece of chunks(response.body.pipeThrough(new TextDecoderStream()))) {
     const lines = (rest + piece).split("\n");
     rest = lines.pop();
-    for (const line of lines) yield resultOf(JSON.parse(line));
+    for (const line of lines) yield streamed(line);
   }
-  if (rest) yield resultOf(JSON.parse(rest));
+  if (rest) yield streamed(rest);
+}
+
+function streamed(line) {
+  const result = resultOf(JSON.parse(line));
+  incomplete.warning = result.warning || incomplete.warning;
+  return result;
 }
 
 export async function logIn(name, password) {

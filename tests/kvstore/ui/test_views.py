@@ -783,3 +783,23 @@ def test_login_is_required_once_authentication_is_enabled(browser: Browser, memb
     token = post(member, "auth/authenticate", name="root", password="it's")["token"]
     post(member, "auth/disable", token)
     browser.complaints.clear()  # Chromium logs each error response
+
+
+@pytest.mark.long
+def test_a_view_shows_the_warning_of_its_history_query(browser: Browser, client: SyncClient) -> None:
+    first = client.put("before-limited", "").header.revision
+    client.set_topic_limits("limited", max_messages=1)
+    for number in range(5):
+        client.publish("limited", str(number))
+    client.compact(client.put("after-limited", "").header.revision)
+
+    def is_warned() -> bool:
+        go(browser, "#/members")
+        browser.wait_text("leader")
+        assert "may be missing" not in browser.text(".banners")
+        go(browser, f"#/changes?from={first}&internal=1")
+        browser.wait_text("after-limited", "main")
+        return "may be missing" in browser.text(".banners")
+
+    wait_for(is_warned, "the warning about pruned messages")
+    assert is_warned()
