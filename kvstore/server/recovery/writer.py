@@ -111,7 +111,8 @@ class TimelineWriter:
         listed = set(coverage.parts)
         if self.shipped and (others := listed - self._own_parts):
             with suppress(Forbidden):
-                await self._compare(max(others), (), with_body=False)
+                for other in sorted(others)[-2:]:  # the newest may be the one that this member is uploading
+                    await self._compare(other, (), with_body=False)
         self._own_parts = {part for part in coverage.parts if part in listed or part in self._own_parts}
         await self._check_key()
 

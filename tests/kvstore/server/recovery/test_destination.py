@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -180,13 +181,26 @@ def test_copy_does_not_replace_an_idle_cluster_that_went_on_running(folder: Path
     assert restore(tmp_path, folder).keys() == list("ab")
 
 
-def test_cluster_leaves_a_timeline_to_which_a_cloned_machine_has_shipped(folder: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_uploading", [False, True])
+def test_cluster_leaves_a_timeline_to_which_a_cloned_machine_has_shipped(
+    folder: Path, tmp_path: Path, is_uploading: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listing, list_files = threading.Lock(), coverage._newest_files
+
+    def list_alone(*args):
+        with listing:
+            return list_files(*args)
+
+    monkeypatch.setattr(coverage, "_newest_files", list_alone)
     with running(tmp_path / "data", backup_dir=str(folder)) as client:
         for key in "ab":
             put_shipped(client, folder, key)
         (shared,) = timelines(folder)
         part = shared.parts()[-1]
-        shared.write_part(part._replace(time=part.time + 1), PartHeader(shared.name, "", "9/9"), b"", None)
+        with shared.open_part(part, ()) as (own, _), listing:
+            shared.write_part(part._replace(time=part.time + 1), PartHeader(shared.name, "", "9/9"), b"", None)
+            if is_uploading:  # a newer part of this cluster is listed before the member has noted it
+                shared.write_part(part._replace(time=part.time + 2), own, b"", None)
         put_shipped(client, folder, "c", 2)
     assert "--timeline NAME" in restore(tmp_path, folder).refusal()
 
