@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import MISSING, asdict, dataclass, fields
 from fnmatch import fnmatchcase
+from hashlib import sha256
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, Self, final
 
@@ -21,7 +22,7 @@ from kvstore.backup.complete.drivers import Stored, is_fault_of_file
 from kvstore.common.fsync import sync_directory
 
 KIND: Final = "backup"
-FILE_NAME: Final = "kvstore-{}-{}.db"  # the placeholders are the time and the revision
+FILE_NAME: Final = "kvstore-{}-{}.db"  # the placeholders are the time, and the revision with a hash
 UNCOPIED: Final = "uncopied-"  # file name prefix for backups that could not be copied to their destination
 _STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON may contain these code points, but printing them fails
@@ -56,6 +57,15 @@ class Header:
 
     @property
     def file_name(self) -> str:
+        """A name that sorts by time. Its hash differs between jobs, members and clusters that share a destination."""
+        seconds, micros = divmod(self.time_ns // 1000, 10**6)
+        when = time.strftime(f"%Y-%m-%dT%H-%M-%S.{micros:06}Z", time.gmtime(seconds))
+        origin = ascii((self.cluster_id, self.timeline, self.member, self.index, self.job, self.attempt))
+        return FILE_NAME.format(when, f"{self.revision}-{sha256(origin.encode()).hexdigest()[:16]}")
+
+    @property
+    def short_name(self) -> str:
+        """The file name of earlier releases, which stored lineages contain."""
         return FILE_NAME.format(time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime(self.time_ns / 1e9)), self.revision)
 
     def to_json(self) -> dict[str, Any]:

@@ -96,8 +96,8 @@ class File(NamedTuple):
 
     @property
     def source(self) -> str:
-        """The name of this backup in a Lineage: its timeline's name, or its file name if it has no timeline."""
-        return self.header.timeline or self.header.file_name
+        """The name of this backup in a Lineage: its timeline's name, or its short name if it has no timeline."""
+        return self.header.timeline or self.header.short_name
 
     @property
     def end(self) -> Position:

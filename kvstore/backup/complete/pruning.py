@@ -25,6 +25,7 @@ BASES_MIN: Final = 2
 DISK_SHARE: Final = 4  # a shipped log may use 1/DISK_SHARE of the disk space that is available to it
 RESERVE_BYTES_MAX: Final = 2 << 30
 ABANDONED_SECONDS: Final = 600.0
+_CONCURRENT_NS: Final = 60 * 10**9  # a backup that is at most this much newer may be from a job on another member
 _BLOCK_BYTES: Final = 4096  # the disk space that even the smallest file takes
 
 
@@ -71,7 +72,7 @@ def prune_files(
         if header is None or not _is_same_cluster(header, newest):
             continue
         if name.removeprefix(UNCOPIED) > newest.file_name:
-            if header.time_ns > newest.time_ns:
+            if header.time_ns > newest.time_ns + _CONCURRENT_NS:
                 skipped.append(f"{bucket.url(name)} is dated in the future")
             continue
         if not is_uncopied and (schedule := _schedule_of(header)) in schedules:

@@ -184,6 +184,7 @@ def test_pruning_deletes_only_older_readable_backups_of_this_cluster(tmp_path: P
         replace(own, time_ns=20 * DAY, timeline=new_name(1, 5 * DAY)),  # from another cluster with the same ID
         replace(own, time_ns=9 * DAY, timeline=""),  # written by an earlier release, before this cluster existed
         replace(own, time_ns=21 * DAY, timeline="", cluster_id=2),
+        replace(own, time_ns=30 * DAY + 10**6, member="other"),  # from a concurrent job
     ]
     pruned = [replace(own, time_ns=22 * DAY), replace(own, time_ns=11 * DAY, timeline="")]
     folder = Bucket(tmp_path)
@@ -212,3 +213,16 @@ async def test_each_schedule_keeps_its_own_backups(member: LiveMember, tmp_path:
     by_hand = await back_up(member, keep=1)
     expected = {Path(one["file"]).name for one in [*nightly[-keep:], *hourly[-2:], by_hand]}
     assert names(tmp_path / "local") == names(tmp_path / "remote") == expected
+
+
+async def test_backups_of_the_same_time_and_revision_have_different_names(
+    member: LiveMember, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = member.server.agreed_time()
+    monkeypatch.setattr(type(member.server), "agreed_time", lambda _: now)
+    for job in ("daily@1", "hourly@1"):
+        await backup_job.BackupJob(member.server, job, 1).run()
+    first, _ = [one.header for one in list_backups(Bucket(tmp_path / "remote"))]
+    assert replace(first, member="other").file_name != first.file_name
+    by_time = [replace(first, time_ns=DAY + 1000 * number, revision=number).file_name for number in range(20)]
+    assert by_time == sorted(by_time)
