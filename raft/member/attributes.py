@@ -107,7 +107,7 @@ class Attributes:
 def differences(own: Hashes, other: Hashes) -> str:
     """Return why two members' attributes contradict each other, or an empty string if they do not."""
     # A later version may lack an added attribute too, but it declares a new name for it or reports it as UNUSED.
-    may_be_earlier = {*other[VERSION].split()} <= {*own[VERSION].split()}
+    may_be_earlier = {*other[VERSION].split()} <= {*own[VERSION].split(), *own}  # `own` has the dropped names too
     if may_be_earlier and (early := [name for name in own if own[name].startswith(ADDED) and name not in other]):
         return f"commands change the new attributes {early}, which must wait until every member has them"
     names = own.keys() | other.keys() if own[VERSION] == other[VERSION] else own.keys() & other.keys()

@@ -162,6 +162,16 @@ def test_new_member_with_a_renamed_attribute_is_not_taken_for_an_earlier_version
     assert not differences(*[one.hashes(one.dump()[1]) for one in (upgraded, joined)])
 
 
+def test_early_use_of_a_new_attribute_is_found_if_the_upgrade_also_removes_a_default():
+    class Limited(Seats):
+        limit = 10
+
+    upgraded, earlier = Attributes(state := Waiting()), Attributes(Limited())
+    upgraded.restore({"seats": []}, earlier.layout())
+    state.apply("wait")
+    assert "new attributes ['waiting']" in differences(*[one.hashes(one.dump()[1]) for one in (upgraded, earlier)])
+
+
 class Lenient(Renamed):
     def restore(self, dump):
         self.places = dump.get("places", [])
