@@ -1,7 +1,7 @@
 """Frees a quota that topic keys have filled. Otherwise a topic whose keys do not repeat would stay full for ever.
 
 A program may also use a topic's keys as its current state, so the leader deletes as little as it can: only after the
-quota has refused a new key of the topic that fills it, and only the oldest keys that its subscriptions have finished.
+quota has refused new keys of the topics that fill it, and only the oldest finished keys of the largest of them.
 """
 
 import asyncio
@@ -57,7 +57,8 @@ async def _free(replica: Replica, subscriptions: SubscriptionRetention, prefix: 
     pending = {topic: first for topic in topics if topic and (first := await subscriptions.first_pending(topic))}
     sizes = await TopicKeys(replica, prefix=prefix).by_topic(count=lacks_keys) if pending else None
     used = quota.used_keys if lacks_keys else quota.used_bytes  # unlike `sizes`, this includes the ids of messages
-    if sizes and (topic := sizes.most_common(1)[0][0]) in pending and 2 * sizes[topic] >= used:
+    if sizes and 2 * sum([sizes[topic] for topic in pending]) >= used:
+        topic = max(pending, key=sizes.__getitem__)
         keys = TopicKeys(replica, prefix=max(topic, prefix), revision=pending[topic] - 1)
         if count := await keys.delete_oldest(int(FREED_SHARE * await keys.measure())):
             name = topic.decode(errors="replace")

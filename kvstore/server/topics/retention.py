@@ -166,7 +166,8 @@ class SubscriptionRetention:
         budget = self._replica.store.budget()
         held = [at for one in found for at, _ in await self._messages(one.source.name, budget)]  # not in `pending`
         strangers = await unregistered(self._replica.store, self._ledger) if found else []  # they may read any key
-        return min([one.pending for one in found] + held + [next_revision(one.place) for one in strangers], default=0)
+        offsets = [at for one in strangers if (at := next_revision(one.place)) >= self._replica.store.first_revision]
+        return min([one.pending for one in found] + held + offsets, default=0)
 
     def is_behind(self, source: Subscription) -> bool:
         """Whether the revision at which the subscription would resume has been pruned."""

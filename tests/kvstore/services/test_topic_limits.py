@@ -414,3 +414,28 @@ async def test_a_full_quota_keeps_its_keys_if_deleting_them_is_useless_or_unsafe
         member.server.store.feature_level = schema.LEVEL_TASK_INDEX - 1
     await free_full_quotas(member.server, member.server.history.subscriptions)
     assert (await client.get(ORDERS, prefix=True)).count == 8
+
+
+async def test_a_quota_that_several_topics_fill_frees_the_largest(member: RunningMember, client: Client) -> None:
+    sizes = {"a": 4, "b": 5, "c": 4}
+    await client.set_prefix_quota("kvstore/topics/", max_keys=13)
+    for topic, size in sizes.items():
+        async with client.consume(topic, topic=topic) as messages:
+            for number in range(size):
+                await client.publish(topic, "", key=str(number))
+                await messages.done(await anext(aiter(messages)))
+    for topic in sizes:
+        with pytest.raises(errors.QuotaExceeded):
+            await client.publish(topic, "", key="new")
+    await free_full_quotas(member.server, member.server.history.subscriptions)
+    left = {topic: (await client.get(f"kvstore/topics/{topic}/", prefix=True)).count for topic in sizes}
+    assert [topic for topic in sizes if left[topic] < sizes[topic]] == ["b"]
+
+
+async def test_a_pruned_unregistered_offset_does_not_keep_a_quota_full(member: RunningMember, client: Client) -> None:
+    await publish(client, range(8))
+    await read(client, "consume", 8)
+    await client.set_history_retention(1)
+    await prune(member, client)
+    await client.put(offset_key("old"), "1 0")
+    assert await member.server.history.subscriptions.first_pending(ORDERS.encode()) > 8
