@@ -1568,6 +1568,7 @@ class TaskStatus(_message.Message):
     SUBMITTED_MS_FIELD_NUMBER: _builtins.int
     STARTED_MS_FIELD_NUMBER: _builtins.int
     IS_PRUNED_FIELD_NUMBER: _builtins.int
+    IS_PARTIAL_MATCH_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     """The current state."""
     attempt: _builtins.int
@@ -1604,6 +1605,10 @@ class TaskStatus(_message.Message):
     """The task is DONE, and its payload, result and journal were deleted early for lack of space. Its id stays taken
     until `keep_ms` has passed. Only a list with `newest_first` returns such a task.
     """
+    is_partial_match: _builtins.bool
+    """Set only by a list with `text`: each match may be a part of a longer number, email address, or word of a script
+    without spaces. A client that deletes by text must leave such a task.
+    """
     @_builtins.property
     def task(self) -> Global___Task:
         """The definition, as it was submitted."""
@@ -1626,10 +1631,11 @@ class TaskStatus(_message.Message):
         submitted_ms: _builtins.int = ...,
         started_ms: _builtins.int = ...,
         is_pruned: _builtins.bool = ...,
+        is_partial_match: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "has_compensated", b"has_compensated", "is_pruned", b"is_pruned", "is_suspended", b"is_suspended", "progress", b"progress", "result", b"result", "started_ms", b"started_ms", "state", b"state", "status", b"status", "submitted_ms", b"submitted_ms", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "has_compensated", b"has_compensated", "is_partial_match", b"is_partial_match", "is_pruned", b"is_pruned", "is_suspended", b"is_suspended", "progress", b"progress", "result", b"result", "started_ms", b"started_ms", "state", b"state", "status", b"status", "submitted_ms", b"submitted_ms", "task", b"task", "time_ms", b"time_ms", "unread_signals", b"unread_signals", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1678,7 +1684,7 @@ class TaskListRequest(_message.Message):
     until_ms: _builtins.int
     """Only tasks that were submitted before this Unix time. 0: no limit."""
     text: _builtins.str
-    """Only tasks whose id or arguments contain this text as whole words, numbers or email addresses. Case matters,
+    """Only tasks whose id or arguments contain this text as words; see also TaskStatus.is_partial_match. Case matters,
     except in an email address. At most 1,000 characters.
     """
     def __init__(

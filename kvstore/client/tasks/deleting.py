@@ -115,6 +115,7 @@ class DeletingCalls(FindingCalls):
 
         A task or descendant is also refused if it finished after `finished_before`, which defaults to `until` here, or
         if it is a dead letter and `state` names another state. Only `queue` selects a subscription's dead letters.
+        `text` takes only whole matches. A task with `is_partial_match` is refused; delete it by its id.
 
         finished_before: select only tasks that finished before this time, which is given as `until` is.
         everything: allow a call without filters, which deletes all finished tasks.
@@ -352,6 +353,9 @@ class _Deletion:
 
     async def _delete_listed(self, task: TaskInfo) -> None:
         if task.id in self._seen:
+            return
+        if task.is_partial_match:  # not marked as seen, since it may yet go as a part of a whole match
+            self._reasons[task.id] = "the text may be a part of a longer word, number or address; delete the task by id"
             return
         self._seen.add(task.id)
         try:

@@ -89,8 +89,8 @@ class FindingCalls(TaskCallsBase):
         only_workflows: return only workflow runs.
         since, until: return only tasks that were submitted at or after `since`, and before `until`. Each is a
             `datetime` with a time zone, or Unix time in seconds.
-        text: return only tasks whose id or JSON arguments contain this text as whole words, numbers or email
-            addresses. Case matters, except in an email address. No index serves this filter.
+        text: return only tasks whose id or JSON arguments contain this text as words, also within a longer number or
+            email address (`is_partial_match`). Case matters, except in an email address. No index serves this filter.
         """
         only_suspended = (state or "").lower() == "suspended"
         request = pb.TaskListRequest(name=name, parent=parent, text=text, only_workflows=only_workflows)

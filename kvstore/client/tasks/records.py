@@ -57,6 +57,7 @@ class TaskInfo:
     started_ms: int = 0  # Unix time at which the last attempt began, or a workflow run's first; 0 if none is known
     is_pruned: bool = False  # the payload, result and journal were deleted early for lack of space
     group_size: int = 0  # for the final task of a group, the number of the other tasks
+    is_partial_match: bool = False  # the `text` of a list may be only a part of a longer word, number or email address
 
     @property
     def duration(self) -> float | None:
@@ -91,6 +92,7 @@ class TaskInfo:
             started_ms=message.started_ms,
             is_pruned=message.is_pruned,
             group_size=task.waits_for,
+            is_partial_match=message.is_partial_match,
         )
 
 

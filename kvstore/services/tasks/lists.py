@@ -118,6 +118,8 @@ class Lists:
                 looked, looked_bytes = looked + 1, looked_bytes + status.ByteSize() + len(continued)
                 is_own = parent is None or status.task.parent.serial == parent.serial  # not of an earlier run
                 if is_own and status.task.id.startswith(request.prefix) and _matches(request, status, continued):
+                    if request.text:
+                        status.is_partial_match = not contains(status.task, continued, request.text, whole=True)
                     response.tasks.append(status)
                     size += status.ByteSize()
         return response

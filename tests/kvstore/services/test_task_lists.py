@@ -12,7 +12,7 @@ from kvstore.mvcc import schema
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.services.tasks import checks, lists
+from kvstore.services.tasks import checks, lists, text_filter
 from kvstore.state.command import Op
 from kvstore.state.tasks import indexing
 from kvstore.state.tasks.reads import list_tasks
@@ -86,22 +86,42 @@ async def fill(member, client):
             "ann@x.com",
             "a",
             b'[["jo.ann@x.com","jo_ann@x.com","o\'ann@x.com","ann@x.com.au","ann@x.com-a.b"],{}]',
-            False,
+            "partly",
         ),
+        ("ann@x.com", "welcome-ann@x.com", b"", "partly"),
+        ("ann@x.com", "a", b'[["exports/ann@x.com.csv"],{}]', "partly"),
+        ("ann@x.com", "welcome-ann@x.com", b'[["ann@x.com"],{}]', True),
+        ("ann@x.com", "joann@x.com", b"", False),
         ("ann@x.com", "a", b'[["Write to Ann@X.com."],{}]', True),
         ("ann@x.com", "a", b"to='ann@x.com'", True),
         ("aB3", "a", b'[["Ab3"],{}]', False),
-        ("1042", "a", b'[[1042.5,0.1042,-1042,"550e8400-1042-41d4-a716-446655440000"],{}]', False),
+        ("1042", "a", b"[[1042.5,0.1042,-1042],{}]", "partly"),
+        ("1042", "invoice.2026.1042", b"", "partly"),
+        ("1042", "a", b'[["550e8400-1042-41d4-a716-446655440000"],{}]', False),
         ("550e8400-1042-41d4-a716-446655440000", "a-550e8400-1042-41d4-a716-446655440000", b"", True),
         ("1042", "a", b'[["invoice.1042.pdf"],{}]', True),
-        ("张伟", "a", '[["请联系张伟2次"],{}]'.encode(), True),
+        ("张伟", "a", '[["请联系张伟2次"],{}]'.encode(), "partly"),
+        ("张伟", "「张伟」", b"", True),
+        ("สม", "สมุด", b"", "partly"),
         ("1042", "a", '[["订单1042号"],{}]'.encode(), True),
         ("orders/7", "a", b"\xff/orders/7", True),
     ],
 )
 def test_text_matches_whole_words_of_the_id_and_the_arguments(text, id_, payload, matches):
     status = pb.TaskStatus(task=Task(id=id_, payload=payload))
-    assert lists._matches(pb.TaskListRequest(text=text), status) == matches
+    assert lists._matches(pb.TaskListRequest(text=text), status) == bool(matches)
+    assert text_filter.contains(status.task, b"", text, whole=True) == (matches is True)
+
+
+async def test_deletion_refuses_partial_matches_of_the_text(client):
+    for id_ in ("张伟", "张伟明"):
+        await client.tasks.submit([Task(id=id_, queue="a", name="f")])
+        await client.tasks.cancel(id_)
+    for dry_run in (True, False):
+        result = await client.tasks.delete_all(text="张伟", dry_run=dry_run)
+        assert (result.ids, list(result.reasons)) == (("张伟",), ["张伟明"])
+    assert await listed(client, text="张伟") == ["张伟明"]
+    assert (await client.tasks.delete("张伟明")).deleted == 1
 
 
 async def test_each_filter_returns_the_same_tasks_as_a_scan(member, client):

@@ -43,7 +43,7 @@ FinishedBefore = Annotated[
 ]
 Text = Annotated[
     list[str] | None,
-    typer.Option(metavar="WORDS", help="Only tasks whose ID or JSON arguments contain this text as whole words."),
+    typer.Option(metavar="WORDS", help="Only tasks whose ID or JSON arguments contain this text as words."),
 ]
 
 

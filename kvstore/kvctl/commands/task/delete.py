@@ -67,7 +67,8 @@ async def task_delete(
     or a descendant is unfinished, or if --erase finds nothing to delete.
 
     A task or descendant also stays if it finished after --finished-before (or else --until), or if it is a dead letter
-    and --state names another state. Only --queue selects the dead letters of a subscription.
+    and --state names another state. Only --queue selects the dead letters of a subscription. A task stays if --text
+    matches only a part of a longer word, number or email address; delete it by its ID.
 
     --erase rewrites the files of all members, as `kvctl history erase` does. A member that ships its log to a
     --backup-dir loses all earlier points in time there.
