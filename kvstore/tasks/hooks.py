@@ -5,6 +5,7 @@ or a plain function that runs beforehand. Hooks nest in the order of their regis
 """
 
 import inspect
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
@@ -63,6 +64,11 @@ class Hooks:
         self.process: list[Hook] = []
         self.task: list[Hook] = []
         self.outcome: list[Hook] = []
+
+    def for_attempt(self) -> list[Hook]:
+        """Return the task hooks. If Sentry is loaded, the first keeps an attempt's user and tags from other tasks."""
+        scope = getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None)
+        return self.task if scope is None else [lambda *_: scope(), *self.task]
 
     @property
     def modules(self) -> list[str]:

@@ -32,7 +32,7 @@ class Call:
         """Call an ordinary function."""
         running.set(self.attempt)
         on_rate_limit.set(self.attempt._on_outage)
-        hooks = self.app.hooks.task
+        hooks = self.app.hooks.for_attempt()
         try:
             with fresh_connections(), around(hooks, self.function, self.attempt) if hooks else nullcontext():
                 self.context = copy_context() if hooks else None
@@ -50,7 +50,7 @@ class Call:
         attempt, self.attempt._payload = self.attempt, self.payload
         running.set(self.attempt)
         on_rate_limit.set(self.attempt._on_outage)
-        hooks = self.app.hooks.task
+        hooks = self.app.hooks.for_attempt()
         try:
             check_async_connections()
             async with around_async(hooks, self.function, self.attempt) if hooks else nullcontext():

@@ -1,6 +1,9 @@
 """What would lose or skip something without an error works or is reported. Correct use gets no warning."""
 
+import sys
+from contextvars import ContextVar
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import prometheus_client
 import pydantic
@@ -232,3 +235,18 @@ def test_inline_attempt_with_a_false_condition(condition):
     InlineAttempt({"stock": "3"}).run(sell)
     with pytest.warns(UserWarning, match="is false"):
         InlineAttempt().run(sell)
+
+
+async def test_each_attempt_has_its_own_sentry_scope(app, monkeypatch):
+    scope, users = ContextVar("scope"), []
+    scope.set([])
+    monkeypatch.setitem(sys.modules, "sentry_sdk", SimpleNamespace(isolation_scope=lambda: scope.set([])))
+    app.on_outcome(lambda _: users.append(scope.get()))
+
+    async def on_loop():
+        scope.get().append("ann")
+
+    await app.submit(app.task(name="async")(on_loop))
+    await app.submit(app.task(name="sync")(lambda: scope.get().append("bob")))
+    await Worker(app, until_empty=True).run()
+    assert sorted(users) == [["ann"], ["bob"]]
