@@ -69,8 +69,9 @@ def read_runs(found: GetResult) -> list[Run]:
 
 
 def shortened(runs: Sequence[Run]) -> list[Run]:
-    """Drop the tracebacks of all but the last `TRACEBACKS_MAX` runs."""
-    return [*(replace(run, traceback="") for run in runs[:-TRACEBACKS_MAX]), *runs[-TRACEBACKS_MAX:]]
+    """Replace the tracebacks of all but the last `TRACEBACKS_MAX` runs with a note."""
+    older = [replace(run, traceback=run.traceback and "(traceback not kept)") for run in runs[:-TRACEBACKS_MAX]]
+    return [*older, *runs[-TRACEBACKS_MAX:]]
 
 
 def as_enqueued(task: "base.Task[..., Any]", enqueued: Enqueued) -> "base.Task[..., Any]":

@@ -19,7 +19,7 @@ from django.utils import timezone
 from structlog.testing import capture_logs
 
 from kvstore.client import SyncClient
-from kvstore.contrib.django import KvstoreBackend
+from kvstore.contrib.django import KvstoreBackend, records
 from kvstore.contrib.django.api import InvalidTask, base, exceptions, signals, task_backends
 from kvstore.tasks import NonRetryable, Retry, TaskCancelled, TaskFailed, current
 from kvstore.tasks.function import make_task
@@ -316,3 +316,30 @@ def test_hooks_option_registers_an_outcome_hook(configure):
     configure(hooks="missing.function")
     with pytest.raises(CommandError, match=r"hooks.*No module named"):
         work()
+
+
+@base.task
+def produce(size, stock):
+    if stock:
+        current().increment("stock", stock, minimum=0)
+    return "x" * size
+
+
+@pytest.mark.parametrize(
+    ("size", "stock", "status"), [(100_000, 0, "SUCCESSFUL"), (1_700_000, 0, "FAILED"), (1, -1, "FAILED")]
+)
+def test_task_finished_reports_no_success_that_the_cluster_refuses(configure, request, size, stock, status):
+    def receive(task_result, **kwargs):
+        seen.append(task_result.status)
+
+    signals.task_finished.connect(receive)
+    request.addfinalizer(partial(signals.task_finished.disconnect, receive))
+    configure(retries=0)
+    work(produce.enqueue(size, stock))
+    wait_for(lambda: status in seen)
+    assert seen == [status]
+
+
+def test_dropped_traceback_leaves_a_note():
+    runs = records.shortened([records.Run("worker", 0, "ValueError", "text")] * 21)
+    assert [run.traceback for run in runs] == ["(traceback not kept)", *["text"] * 20]
