@@ -266,6 +266,7 @@ class Inbox:
         if not attempt.HasField("change"):
             gap = gap_in(attempt)
             if gap is None:
+                log.warning("dead-lettering a message", id=attempt.task.id, reason=PRUNED)
                 return PRUNED
             self._buffer.append((attempt, PendingGap(gap, self._on_gap, partial(self._pass_gap, attempt))))
             return ""

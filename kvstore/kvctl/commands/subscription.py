@@ -2,18 +2,19 @@
 
 import math
 import os
+from collections import Counter
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from kvstore.cli.options import duration_option
-from kvstore.client.errors import NotFound
+from kvstore.client.errors import NotFound, PreconditionFailed
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import point, when
 from kvstore.kvctl.commands.task.arguments import dead_letter_check
 from kvstore.kvctl.commands.task.output import record_json
 from kvstore.kvctl.commands.topic import message_json, message_line
-from kvstore.kvctl.failures import usage
+from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, present, text_of, write, write_json, write_table
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
@@ -171,6 +172,7 @@ async def subscription_dead_letters(
     if retry and discard:
         raise usage("subscription dead-letters: give either --retry or --discard")
     if_state = await dead_letter_check(session.client) if discard else ""
+    skipped: Counter[str] = Counter()
     async for one in session.client.dead_letters(name, *ids or ()):
         if session.is_json:
             message = message_json(one.message) if one.message else {}
@@ -179,11 +181,16 @@ async def subscription_dead_letters(
             content = message_line(one.message) if one.message else text_of(one.key)
             write(f"{escaped(one.id)}\t{content}\t{escaped(one.error.strip().rpartition(chr(10))[2])}")
         if retry:
-            await session.client.tasks.retry(one.id)
+            try:
+                await session.client.tasks.retry(one.id)
+            except PreconditionFailed as error:
+                skipped[error.message] += 1
         elif if_state:
             await session.client.tasks.dismiss(one.id, if_state=if_state)
         elif discard:
             await session.client.tasks.cancel(one.id)
+    if skipped:
+        raise Failure("; ".join(f"skipped {number}: {reason}" for reason, number in skipped.items()))
 
 
 async def subscription_delete(session: SimpleOrJson, name: Name) -> None:

@@ -2,19 +2,36 @@
 
 from typing import Final, final
 
+from kvstore.auth.table import Identity
+from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import field, is_erased
 from kvstore.mvcc.history.changes import change_of
 from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.store import MvccStore
-from kvstore.pb.tasks_pb2 import Delivery, TaskAttempt
+from kvstore.pb.tasks_pb2 import Delivery, TaskAttempt, TaskState
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.tasks.consumer_groups import is_subscription, message_offset
 from kvstore.state.tasks.index import is_run
 from kvstore.state.tasks.losses import is_suspect
+from kvstore.state.tasks.permissions import refuse_task
+from kvstore.state.tasks.reads import read_status
+from kvstore.state.topics.gaps import GAP_SUB
 from raft.varint import varint
 
 _AWAITS_START: Final = TaskAttempt(awaits_start=True).SerializeToString()
+
+
+def check_redeliverable(store: MvccStore, who: Identity, id_: str) -> None:
+    """Raise KvError for a dead letter whose message is gone. Call it before proposing a retry."""
+    status = read_status(store, id_)
+    if status is None or status.state != TaskState.FAILED or not is_subscription(status.task.queue):
+        return
+    offset = message_offset(id_)
+    if offset is None or offset[1] == GAP_SUB or refuse_task(store.auth, who, status.task, store):
+        return
+    if (event := store.get(schema.event_row(*offset))) is None or is_erased(event):
+        raise KvError(Code.FAILED_PRECONDITION, "kvstore: the message was pruned or erased; discard its dead letter")
 
 
 @final

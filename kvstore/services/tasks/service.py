@@ -24,6 +24,7 @@ from kvstore.server.server import KvServer
 from kvstore.server.tasks.cron import first_time
 from kvstore.services.calls import fail_on_error, parsed
 from kvstore.services.permissions import check, check_unchanged
+from kvstore.services.tasks.attempt_encoder import check_redeliverable
 from kvstore.services.tasks.checks import (
     QUEUES_MAX,
     bad_request,
@@ -160,6 +161,8 @@ class TaskService:
         done = partial(self._writes.respond, call)
         if name == "complete_many" and request.is_ack and server.features.poll(BATCHED_ACKS):
             return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
+        if name == "retry":
+            check_redeliverable(server.store, who, request.id)
         commands = _commands(name, request)
         if server.store.feature_level < schema.LEVEL_NEWEST:
             for command in commands:

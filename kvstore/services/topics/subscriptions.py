@@ -24,6 +24,7 @@ from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.mvcc.watch import EMPTY_RANGE
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.history_pb2 import Change
+from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
@@ -49,6 +50,7 @@ from kvstore.state.topics.subscriptions import NO_KEYS
 SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(SUBSCRIPTION_QUEUE)  # the name is part of a queue's name
 KEY_BYTES_MAX: Final = 4096  # bounded, because every member has all subscriptions in memory
 PAGE: Final = 500  # maximum number of subscriptions per response, and of tasks cancelled per batch
+SAMPLE_KEYS: Final = 16  # how many keys of a new subscription are checked for being older than the history
 SKEW_SECONDS: Final = 2  # how far a start time may lie in the future, since the client's clock may be ahead
 CLEARING_POLL_SECONDS: Final = 0.05
 CLEARING_POLLS: Final = 40  # maximum number of polls while waiting for old messages to be removed
@@ -144,7 +146,12 @@ class SubscriptionService:
             return undated
         if known is not None and has_start(request) and not self._has_level:
             return f"below feature level 2, the messages that {known.name} has queued stay, and may arrive twice"
-        return pruned_warning(self._server.store, request.from_revision, [range_bounds(source.key, source.range_end)])
+        store, keys = self._server.store, range_bounds(source.key, source.range_end)
+        if known is None and not (source.pattern or request.from_revision or request.from_time or request.only_new):
+            sample = [KeyValue.FromString(row) for _, row in store.scan(*schema.latest_rows(*keys)).rows(SAMPLE_KEYS)]
+            if any(kv.mod_revision < store.pruned.highest(*range_bounds(kv.key, b"")) for kv in sample):
+                return f"{wanted.name} omits keys that are older than the history; `get` them, and give it a start"
+        return pruned_warning(store, request.from_revision, [keys])
 
     async def _require_ordered(self, call: Call, name: str) -> None:
         who = self._tasks.identify(call)

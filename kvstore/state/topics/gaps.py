@@ -19,14 +19,14 @@ from kvstore.state.tasks.submission import cancel
 
 # A task that reports a gap (pruned messages) has this sub-revision in its id. No real change uses it, so older clients
 # treat the task as a pruned message.
-_GAP_SUB: Final = 999_999_999
+GAP_SUB: Final = 999_999_999
 _GAP_PRIORITY: Final = 255
 
 
 def message_revision(id_: str) -> int | None:
     """Return the revision of the message with this task id, or None if the task is not a message."""
     found = message_offset(id_)
-    return None if found is None or found[1] == _GAP_SUB else found[0]
+    return None if found is None or found[1] == GAP_SUB else found[0]
 
 
 def row_after(offset: Place) -> bytes:
@@ -106,7 +106,7 @@ def _report(tasks: Lifecycle, source: Subscription, queue: str, gap: Gap, now: i
 
     Its payload is the subscribed key, because a consumer's permissions are checked on that key.
     """
-    id_ = f"{source.name}/{source.id}/gap{source.gaps}/{gap.last_revision}.{_GAP_SUB}"
+    id_ = f"{source.name}/{source.id}/gap{source.gaps}/{gap.last_revision}.{GAP_SUB}"
     task = Task(
         id=id_in_queue(tasks.rows, queue, id_),
         queue=queue,

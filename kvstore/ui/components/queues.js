@@ -5,7 +5,7 @@ import { utf8 } from "../lib/bytes.js";
 import { kvctl, quoted, record } from "../lib/commands.js";
 import { count, plural } from "../lib/format.js";
 import { attempt, messageOf, unfinished, update } from "../lib/screen.js";
-import { Listing, NOT_FOUND, unless } from "../lib/tasks.js";
+import { FAILED_PRECONDITION, Listing, NOT_FOUND, unless } from "../lib/tasks.js";
 import { featureLevel, perform, write } from "../lib/writes.js";
 import { confirmButton } from "./widgets.js";
 
@@ -33,6 +33,7 @@ async function retryAll(queue) {
   retrying.set(queue, 0);
   unfinished.add(queue);
   let compensated = 0;
+  const refusals = [];
   try {
     const [level, ids, listing] = [await featureLevel(), [], new Listing({ queue, state: "FAILED" })];
     await listing.fill(Infinity, Infinity, undefined, () => {
@@ -42,9 +43,14 @@ async function retryAll(queue) {
       }
     });
     for (const id of listing.refusal ? ids : ids.reverse()) {
-      // A dead letter may expire meanwhile.
-      await write("tasks/retry", { id, is_exact: true }, level).catch(unless([NOT_FOUND]));
-      retrying.set(queue, retrying.get(queue) + 1);
+      try {
+        // A dead letter may expire meanwhile.
+        await write("tasks/retry", { id, is_exact: true }, level).catch(unless([NOT_FOUND]));
+        retrying.set(queue, retrying.get(queue) + 1);
+      } catch (error) {
+        if (error.code !== FAILED_PRECONDITION) throw error;
+        refusals.push(messageOf(error));
+      }
       update();
     }
     record(kvctl(["task", "retry", "--all", "--queue", quoted(utf8(queue))]));
@@ -55,6 +61,7 @@ async function retryAll(queue) {
     unfinished.delete(queue);
   }
   if (compensated) throw new Error(`Skipped ${plural(compensated, "run")} with compensation. Open each to resume it.`);
+  if (refusals.length) throw new Error(`Skipped ${plural(refusals.length, "dead letter")}. ${refusals[0]}`);
 }
 
 export function pauseButton(name, paused, reload) {

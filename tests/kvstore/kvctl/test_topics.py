@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
+from kvstore.client.errors import PreconditionFailed
 from tests.kvstore.kvctl.processes import Outcome, run
 from tests.kvstore.services.member import RunningMember
+from tests.kvstore.services.test_unread_messages import prune
 
 pytestmark = pytest.mark.slow
 
@@ -79,3 +81,21 @@ async def test_durations_of_a_subscription_are_seconds_or_have_a_unit(member: Ru
         [found] = await client.tasks.subscriptions()
     assert (found.backoff, found.run_timeout) == (90, 0.5)
     (await kvctl(member, *options, "--backoff=-1")).failed(2, "--backoff", "is not a duration")
+
+
+@pytest.mark.parametrize("kind", ["consume", "subscribe"])
+async def test_dead_letter_without_its_message_is_not_retried(member: RunningMember, kind: str) -> None:
+    async with Client(member.url) as client:
+        async with getattr(client, kind)("mail", topic="orders") as messages:
+            reader = aiter(messages)
+            for value in "12":
+                await client.publish("orders", value)
+                await messages.failed(await anext(reader), "no", final=True)
+        gone, _ = sorted([one.id async for one in client.dead_letters("mail")])
+        await prune(member, client, unchecked=True)
+        with pytest.raises(PreconditionFailed, match="pruned or erased"):
+            await client.tasks.retry(gone)
+        done = await kvctl(member, "subscription", "dead-letters", "mail", "--retry")
+        assert (done.code, "skipped 1" in done.error) == (1, True)
+        done = await kvctl(member, "task", "retry", "--queue=kvstore/subscription/mail", "--all")
+        assert (done.out, "skipped 1" in done.error) == (b"0\n", True)

@@ -19,8 +19,10 @@ from kvstore.kvctl.failures import Failure
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.digest import digest
+from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.history.retention import history_bytes
 from kvstore.mvcc.live import MARK_BYTES
+from kvstore.pb.command_pb2 import EntryRecord, Origin
 from kvstore.server.maintenance.topic_limits import TopicLimiter
 from kvstore.server.topics import message_keys as topic_keys
 from kvstore.server.topics import tally
@@ -439,3 +441,33 @@ async def test_a_pruned_unregistered_offset_does_not_keep_a_quota_full(member: R
     await prune(member, client)
     await client.put(offset_key("old"), "1 0")
     assert await member.server.history.subscriptions.first_pending(ORDERS.encode()) > 8
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_subscriber_warns_of_a_deletion_whose_author_is_unknown(
+    client: Client, monkeypatch: pytest.MonkeyPatch, is_restored: bool
+) -> None:
+    await client.publish("orders", "1")
+    await client.delete(ORDERS)
+    if is_restored:  # the record that backup/etcd/load.py writes
+        monkeypatch.setattr(Records, "of", lambda *_: (EntryRecord(index=1, term=1), Origin()))
+    with capture_logs() as lines:
+        async with client.subscribe("view", topic="orders") as changes:
+            reader = aiter(changes)
+            assert [(await anext(reader)).event.type for _ in range(2)] == ["PUT", "DELETE"]
+    assert any("snapshot file" in line["event"] for line in lines) == is_restored
+
+
+@both_kinds
+@pytest.mark.filterwarnings("error::UserWarning")
+async def test_new_subscription_warns_of_events_that_are_older_than_the_history(
+    member: RunningMember, client: Client, kind: str
+) -> None:
+    await client.append("old/7", "1")
+    await prune(member, client, unchecked=True)
+    await client.append("new/7", "1")
+    with pytest.warns(UserWarning, match="older than the history"):
+        await read(client, kind, 0, topic="", key="old/", prefix=True)
+    for name, key, only_new in [("mail", "old/", False), ("late", "old/", True), ("whole", "new/", False)]:
+        async with getattr(client, kind)(name, key, prefix=True, only_new=only_new):
+            pass

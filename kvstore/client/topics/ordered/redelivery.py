@@ -13,6 +13,7 @@ from typing import Final, final
 
 from kvstore.client import txn
 from kvstore.client.errors import ClientError, PreconditionFailed, StaleAttempt
+from kvstore.client.logs import Logger
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.failures import PRUNED
 from kvstore.client.topics.ordered.turn import Turn
@@ -20,6 +21,8 @@ from kvstore.client.types import Change
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task, TaskAttempt
+
+log = Logger(__name__)
 
 REFUSED_SECONDS: Final = 5.0
 
@@ -58,6 +61,7 @@ class Redelivery:
         assert self.waiting is not None
         self._attempt, self.waiting, self.change, self.is_held = self.waiting, None, None, True
         if not self._attempt.HasField("change"):
+            log.warning("dead-lettering a message", id=self._attempt.task.id, reason=PRUNED)
             await self.fail(PRUNED, is_final=True)
         elif await self._turn.session.run(self._stream.start(self._attempt)):
             self.change = Change.of(self._attempt.change)

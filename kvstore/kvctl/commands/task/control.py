@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -158,13 +159,16 @@ async def _dead_letters(
 async def _handle_dead_letters(
     session: Session, call: Callable[[str], Awaitable[None]], title: str, ids: list[str], every: bool
 ) -> None:
+    skipped: Counter[str] = Counter()
+
     async def handle(one: str) -> bool:
-        """Retry or dismiss one task. Return False if the task is no longer a dead letter."""
+        """Retry or dismiss one task. Return False if the task is gone or the cluster refuses."""
         try:
             await call(one)
         except UpgradeRequired:
             raise
-        except (NotFound, PreconditionFailed):
+        except (NotFound, PreconditionFailed) as error:
+            skipped[error.message] += 1
             return False
         return True
 
@@ -175,4 +179,6 @@ async def _handle_dead_letters(
     else:
         await call(ids[0])
         count = 1
+    for reason, number in skipped.items():
+        say(f"warning: skipped {number}: {reason}")
     session.show({title: count}, str(count))
