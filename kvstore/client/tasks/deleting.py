@@ -36,6 +36,15 @@ def is_django_attempt(key: bytes, prefix: str) -> bool:
     return bool(_TOKEN.fullmatch(key, len(prefix)))
 
 
+async def _without_messages(tasks: AsyncIterator[TaskInfo], spared: set[str]) -> AsyncIterator[TaskInfo]:
+    """Leave out the dead letters of subscriptions, and add their queues to `spared`."""
+    async for task in tasks:
+        if task.queue.startswith(SUBSCRIPTION_QUEUE):
+            spared.add(task.queue)
+        else:
+            yield task
+
+
 class DeletionFilters(TaskFilters, total=False):
     """The arguments of `TaskCalls.delete_all` that select tasks."""
 
@@ -137,14 +146,15 @@ class DeletingCalls(FindingCalls):
             bound_ms = time_ms("until", until)
         if queue.startswith(SUBSCRIPTION_QUEUE):
             selection.setdefault("state", "failed")
-        found = self.find_all(newest_first=True, timeout=timeout, **selection)
-        tasks = (task async for task in found if queue or not task.queue.startswith(SUBSCRIPTION_QUEUE))
+        tasks, spared = self.find_all(newest_first=True, timeout=timeout, **selection), set[str]()
         if bound is not None:
             tasks = (task async for task in tasks if task.state in FINISHED and task.time_ms < bound_ms)
         deletion = await self._begin(dry_run, among, timeout)
         deletion.finished_before_ms, deletion.spares_dead_letters = bound_ms, state not in (pb.UNKNOWN, pb.FAILED)
-        await deletion.delete_each(tasks)
+        await deletion.delete_each(tasks if queue else _without_messages(tasks, spared))
         await deletion.delete_postponed()
+        if names := ", ".join(sorted(spared)[:REASONS_MAX]):
+            warn(f"matching dead letters of subscriptions stay; to delete them, filter by their queue: {names}")
         return deletion.result()
 
     async def _delete_django_errors(self, task: TaskInfo, timeout: float | None) -> None:
