@@ -44,6 +44,12 @@ class Signature:
         if not self._may_shift and self._called.parameters.keys() < self._hints.keys():
             self._declared = self._called  # the wrapper's parameters are the ones that the caller must supply
         self._is_plain = all(map(codec.is_plain, self._hints.values()))
+        positional = self._names(Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+        self._numeric = [  # the parameters for numbers and booleans, with their positions or -1
+            (one, positional.index(one) if one in positional else -1)
+            for one, hint in self._hints.items()
+            if hint in (bool, int, float) and inner is function  # a decorator may convert the text
+        ]
         self._is_result_plain = codec.is_plain(self._result)
         self.returns_none = self._result is NoneType
         self._checked_shape: tuple[object, ...] = ()  # of the last call that fitted; checking a call is slow
@@ -85,6 +91,9 @@ class Signature:
 
     def decode_arguments(self, payload: bytes) -> tuple[list[Any], dict[str, Any]]:
         args, kwargs = _load_arguments(self._name, payload)
+        for name, at in self._numeric:
+            if type(args[at] if 0 <= at < len(args) else kwargs.get(name)) is str:
+                log_once(log, "an argument arrives as text, not as its declared type", name=self._name, argument=name)
         return (args, kwargs) if self._is_plain else self._convert(codec.decode, args, kwargs)
 
     def normalise(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:

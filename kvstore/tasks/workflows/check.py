@@ -6,6 +6,7 @@ from typing import Final, Literal, NamedTuple
 
 from kvstore.client.errors import NotFound
 from kvstore.client.tasks import TaskInfo
+from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb.tasks_pb2 import TaskJournalResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.group_results import group_results
@@ -17,6 +18,7 @@ from kvstore.tasks.workflows.function import WorkflowFunction
 from kvstore.tasks.workflows.replay import describe
 
 PAGE_TASKS: Final = 1000
+_UNFINISHED: Final = ("waiting", "delayed", "running")
 
 
 class Checked(NamedTuple):
@@ -28,17 +30,23 @@ class Checked(NamedTuple):
 
 async def check_runs(app: App, queues: Sequence[str] = ()) -> AsyncIterator[Checked]:
     """Replay each unfinished run in the queues, which are by default those of the app's workflows."""
-    own = {one.queue for one in app.functions.values() if isinstance(one, WorkflowFunction)}
-    for queue in queues or sorted(own):
+    own = {name: one.queue for name, one in app.functions.items() if isinstance(one, WorkflowFunction)}
+    for queue in queues or sorted({*own.values()}):
         after = ""
         while True:  # one scan of all states, since a run changes its state meanwhile
             page, after = await app.client.tasks.find(queue, limit=PAGE_TASKS, after=after)
             for run in page:
-                if run.is_workflow and run.state in ("waiting", "delayed", "running"):
+                if run.is_workflow and run.state in _UNFINISHED:
                     with suppress(NotFound):  # the run has finished and was deleted
                         yield await _check(app, run)
             if not after:
                 break
+    # A run in another queue may belong to another app, so it must not fail the check.
+    others = [] if queues else [one.name for one in await app.client.tasks.queues() if one.name not in own.values()]
+    for queue in [one for one in others if not one.startswith(SUBSCRIPTION_QUEUE)]:
+        async for run in app.client.tasks.find_all(queue=queue):
+            if run.is_workflow and run.name in own and run.state in _UNFINISHED:
+                yield Checked(run.id, run.name, "undecided", f"to replay it, name its queue {queue} in --queues")
 
 
 async def _check(app: App, run: TaskInfo) -> Checked:

@@ -86,6 +86,15 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or error.__context__
 
 
+def lost_parts(error: BaseException, entry: JournalEntry) -> tuple[str, ...]:
+    """Name what the entry lacks of an exception, except for attributes whose use would raise `AttributeError`."""
+    dropped = vars(error).keys() - json.loads(entry.data)["attributes"].keys()
+    lost = [name for name in sorted(dropped) if name[:1] != "_" and hasattr(type(error), name)]
+    if isinstance(error, ExceptionGroup) and len(leaves(restore_error(entry.data, StepFailed))) < len(leaves(error)):
+        lost.append("exceptions")
+    return tuple(lost)
+
+
 def load_error(entry: JournalEntry) -> Exception:
     """Restore the exception of a failed step."""
     error = restore_error(entry.data, StepFailed)

@@ -26,7 +26,7 @@ from kvstore.tasks.signature import Signature
 from kvstore.tasks.workflows.deliveries import Want
 from kvstore.tasks.workflows.dry import Unknown, is_invented
 from kvstore.tasks.workflows.error_records import dump_error
-from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error
+from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error, lost_parts
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Kind
 from kvstore.tasks.workflows.replay import Operation
@@ -204,6 +204,8 @@ class _Step:
             failure = Failure.of(error)
             entry = failed_entry(run, self.operation, error, failure.error)
             wait_ms = self._retry_wait(number, error, failure)
+            if wait_ms is None and (lost := lost_parts(error, entry)):
+                log_once(log, "a step's exception arrives without some of its parts", step=entry.name, lost=lost)
         entry.took_ms = round(1000 * (loop.time() - started))
         if wait_ms is not None:
             entry.kind, entry.data, entry.wait_ms = Kind.RETRY, b"", wait_ms

@@ -181,6 +181,8 @@ class _Cluster:
             elif field.name == "request_txn":
                 raise NotImplementedError("InlineRun has no nested transactions")
         self.keys, self.expiries = keys, expiries
+        ends = [self.ends[task.id].state for task in tasks if task.id in self.ends]
+        _ignores("the reuse of a cancelled task's id", pb.CANCELLED in ends)
         for task in [task for task in tasks if task.id not in self.known]:
             _ignores("groups", task.waits_for)
             _ignores("unique_key", task.unique_key and task.unique_key in [self.known[i].unique_key for i in self.due])
@@ -233,6 +235,7 @@ class _Cluster:
             entry.data = self.values.setdefault((id_, entry.key), entry.data)
         for task in request.tasks if entry.kind == Kind.CHILD else ():
             task.id, task.parent.id, task.parent.key = entry.data.decode(), id_, entry.key
+            _ignores("a child whose id is taken", task.id in self.known)
         if (completed := self._commit(txn_of(request), request.tasks)) and entry.kind:
             self._notify(id_, entry)
         self._may_crash(f"after the commit of {what}", request.token)

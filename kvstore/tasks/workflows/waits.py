@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from typing import Any, TypeVar, overload
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms, time_ms
-from kvstore.client.logs import warn
+from kvstore.client.logs import Logger, log_once, warn
 from kvstore.client.task_ids import check_name
 from kvstore.common import codec
 from kvstore.tasks.workflows.journal import Kind
@@ -14,6 +14,8 @@ from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.threads import awaited
 
 T = TypeVar("T")
+
+log = Logger(__name__)
 
 
 @awaited
@@ -60,6 +62,8 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
     if entry.kind == Kind.TIMEOUT:
         raise run.causes.add(TimeoutError(f"the signal {name} has not arrived in time"), [begun.number, entry.number])
     warn(codec.key_warning(f"the signal {name}", entry.data, kind))
+    if kind in (bool, int, float) and entry.data.startswith(b'"'):
+        log_once(log, "a signal arrives as text, not as its declared type", signal=name, declared=kind.__name__)
     try:
         return codec.decode_untagged(json.loads(entry.data or b"null"), kind)
     except Exception as error:  # a constructor or a validator may raise anything
