@@ -16,11 +16,11 @@ from kvstore.client.calls import Calls
 from kvstore.client.errors import ClientError, Unimplemented
 from kvstore.client.logs import warn
 from kvstore.client.task_ids import is_generated, warn_if_reused
-from kvstore.client.types import Header, SubmitResult, TxnResult
+from kvstore.client.types import Header, IncrementResult, SubmitResult, TxnResult
 from kvstore.common import levels
 from kvstore.common.task_rules import newest_option
 from kvstore.common.transactions import AnyTxn, has_signals, keeps_ttl
-from kvstore.pb.keys_pb2 import KeysTxnRequest
+from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysTxnRequest
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
 
@@ -67,18 +67,33 @@ async def commit(
 
 
 async def checked(calls: Calls, request: AnyTxn | None, result: Result, timeout: float | None) -> Result:
-    """Return the result of a transaction, after a warning if `keep_ttl` has created a key."""
+    """Return the result of a transaction, after a warning if a key lacks the TTL that its write expected."""
     if result is not None and isinstance(request, KeysTxnRequest):
-        await warn_if_created(calls, list(_kept_keys(request, result)), result.header.revision, timeout)
+        kept = []
+        for op, response in _applied_ops(request, result):
+            if isinstance(response, IncrementResult):
+                await warn_if_stuck(calls, op.request_increment, response.value, timeout)
+            elif op.request_put.keep_ttl:
+                kept.append(op.request_put.key)
+        await warn_if_created(calls, kept, result.header.revision, timeout)
     return result
 
 
-def _kept_keys(request: KeysTxnRequest, result: TxnResult) -> Iterator[bytes]:
+def _applied_ops(request: KeysTxnRequest, result: TxnResult) -> Iterator[tuple[KeysOp, object]]:
     for op, response in zip(request.success if result.succeeded else request.failure, result.responses, strict=False):
         if isinstance(response, TxnResult):
-            yield from _kept_keys(op.request_txn, response)
-        elif op.request_put.keep_ttl:
-            yield op.request_put.key
+            yield from _applied_ops(op.request_txn, response)
+        else:
+            yield op, response
+
+
+async def warn_if_stuck(calls: Calls, request: IncrementRequest, value: int, timeout: float | None) -> None:
+    # Only the last increment that fits checks the TTL, so a rate limit pays at most one read per window.
+    if request.ttl_ms and request.by < value <= request.maximum < value + request.by:
+        with suppress(ClientError):  # the increment has succeeded
+            found = await calls.read_small(lambda e: e.keys.TimeToLive, txn.ttl(request.key), timeout)
+            if found.exists and not found.ttl_ms:
+                warn("the counter is at its maximum and has no TTL, because it existed without one; call `expire`")
 
 
 async def warn_if_created(calls: Calls, keys: Sequence[bytes], revision: int, timeout: float | None) -> None:

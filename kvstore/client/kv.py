@@ -7,12 +7,11 @@ from typing import Any, Final, Unpack, cast
 from kvstore.client import txn as ops
 from kvstore.client.calls import BREAKS_MAX, Calls, Stream, with_header
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.commits import commit, of_keys_service, warn_if_created
+from kvstore.client.commits import commit, of_keys_service, warn_if_created, warn_if_stuck
 from kvstore.client.durations import Duration
 from kvstore.client.errors import ClientError, Compacted, Unavailable, Unimplemented
 from kvstore.client.former_names import client_alias
 from kvstore.client.lease import LeaseCalls
-from kvstore.client.logs import warn
 from kvstore.client.txn import DeleteOptions, GetOptions, PutOptions
 from kvstore.client.types import (
     Bytes,
@@ -167,12 +166,7 @@ class KeyCalls:
         self, request: keys_pb2.IncrementRequest, key: str | None, timeout: float | None = None
     ) -> keys_pb2.IncrementResponse:
         response = await of_keys_service(self._calls.mutate(lambda e: e.keys.Increment, request, timeout, key))
-        # Only the last increment that fits checks the TTL, so a rate limit pays at most one read per window.
-        if request.ttl_ms and request.by < response.value <= request.maximum < response.value + request.by:
-            with suppress(ClientError):  # the increment has succeeded
-                found = await self._calls.read_small(lambda e: e.keys.TimeToLive, ops.ttl(request.key), timeout)
-                if found.exists and not found.ttl_ms:
-                    warn("the counter is at its maximum and has no TTL, because it existed without one; call `expire`")
+        await warn_if_stuck(self._calls, request, response.value, timeout)
         return response
 
     async def ttl(self, key: Bytes, *, timeout: float | None = None) -> float | None:

@@ -192,6 +192,8 @@ class Change:
             moves = bool(between) and all(isinstance(one, DeleteRangeRequest) for one in between)
             moves = moves and not isinstance(write, IncrementRequest)
             _check_replaceable(earlier, [] if moves else between, write)
+            if not isinstance(write, IncrementRequest):
+                write.prev_kv |= getattr(earlier, "prev_kv", False)
             self._grow(write.ByteSize() - earlier.ByteSize())
             del self.operations[position]
             self.operations.insert(len(self.operations) if moves else position, write)
@@ -239,10 +241,13 @@ class Change:
 
     async def attl(self, key: Bytes) -> float | None:
         """Like `ttl`, for coroutines."""
-        steps = [one for one in self.operations if isinstance(one, AnyPut | DeleteRangeRequest | ExpireRequest)]
-        if any(_uses(one, to_bytes(key)) and not getattr(one, "keep_ttl", False) for one in steps):
-            warn("`ttl` returns the stored TTL, which an earlier step of the transaction replaces; read it before that")
-        return await self._read(lambda client: client.ttl(key))
+        wanted = to_bytes(key)
+        nested = [op for one in self.operations if isinstance(one, AnyTxn) for op in all_ops(one)]
+        steps = [*self.operations, *(getattr(op, op.WhichOneof("request") or "") for op in nested)]
+        stored = await self._read(lambda client: client.ttl(key))
+        if any(_replaces_ttl(one, stored) and _uses(one, wanted) for one in steps):
+            warn("`ttl` returns the stored TTL, which an earlier step of the transaction may replace; read it first")
+        return stored
 
     async def _read(self, call: Callable[[Client], Awaitable[T]]) -> T:
         if self._app is None:
@@ -290,6 +295,12 @@ def _uses(operation: Any, key: bytes) -> bool:
         return False
     end = getattr(operation, "range_end", b"")
     return bool(operation.key == key or (operation.key < key and (key < end or end == b"\0")))
+
+
+def _replaces_ttl(step: object, stored: float | None) -> bool:
+    if isinstance(step, IncrementRequest):
+        return stored is None and step.ttl_ms > 0
+    return isinstance(step, AnyPut | DeleteRangeRequest | ExpireRequest) and not getattr(step, "keep_ttl", False)
 
 
 def _check_replaceable(earlier: _Write, between: Sequence[ops.AnyRequest], later: _Write) -> None:

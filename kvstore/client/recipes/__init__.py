@@ -19,7 +19,9 @@ class RecipeCalls:
 
         Several locks and elections can share one session.
         """
-        return Session(cast(KeysAndLeases, self), ttl)
+        session = Session(cast(KeysAndLeases, self), ttl)
+        session._logs_loss = True
+        return session
 
     def lock(self, name: Bytes, ttl: int = LOCK_TTL, *, session: Session | None = None) -> Lock:
         """Return a distributed lock, which is granted to one client at a time in order of arrival.

@@ -18,11 +18,11 @@ from typing import Self
 
 from kvstore.client.errors import ClientError, NotLeader
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.logs import Logger
+from kvstore.client.logs import Logger, warn
 from kvstore.client.recipes import lock_queue
 from kvstore.client.recipes.lock_queue import Contender, LockBase
 from kvstore.client.recipes.session import SESSION_TTL, Session
-from kvstore.client.types import Bytes, KeyValue
+from kvstore.client.types import Bytes, KeyValue, to_bytes
 
 log = Logger(__name__)
 
@@ -53,6 +53,10 @@ class Election(LockBase):
 
     async def campaign(self, value: Bytes) -> None:
         """Wait, without a timeout, until this candidate is elected. Raises `SessionExpired` if the lease is lost."""
+        if self._contender is None:
+            if (name := to_bytes(self._name)) in self._session._locks:
+                warn(f"this session already campaigns in {name!r}, so both lead; call `election` with a new session")
+            self._session._locks.append(name)
         contender = self._contender = Contender(self._session, self._name)
         try:
             await contender.win(value)
@@ -70,6 +74,7 @@ class Election(LockBase):
         """Give up leadership to the next candidate. Does nothing if this candidate is not the leader."""
         if self._contender is not None:
             contender, self._contender = self._contender, None
+            self._session._locks.remove(to_bytes(self._name))
             if contender.header is not None and self._session.is_lost and not self._has_told_loss:
                 log.warning("the leadership was lost before resigning; another client may lead", election=self._name)
             await contender.delete()

@@ -13,6 +13,7 @@ from kvstore.client.calls import with_header
 from kvstore.client.errors import CLIENT_CLOSED, ClientError, SessionExpired, Unavailable
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.lease import KeepAlive
+from kvstore.client.logs import Logger
 from kvstore.common.reserved import WORKER_LEASE
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 
@@ -20,6 +21,8 @@ SESSION_TTL: Final = 60  # seconds, as in etcd
 RETRY_SECONDS: Final = 0.1
 
 T = TypeVar("T")
+
+log = Logger(__name__)
 
 
 class Session:
@@ -37,7 +40,8 @@ class Session:
         self._outlasts_outages = outlasts_outages
         self._kept: KeepAlive | None = None
         self._stack = AsyncExitStack()
-        self._locks: list[bytes] = []  # the names of the locks that are held or awaited with this session
+        self._locks: list[bytes] = []  # the names of the locks and elections that use this session
+        self._logs_loss = False  # the program has made this session, and has not been told of its loss
 
     async def __aenter__(self) -> Self:
         self.lease = await self._grant()
@@ -52,6 +56,8 @@ class Session:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        if self._logs_loss and self.is_lost and not self._is_client_closed:
+            log.warning("the session was lost before its block ended; its keys may have expired", lease=self.lease)
         await self._stack.aclose()
 
     async def _grant(self) -> int:
@@ -68,6 +74,8 @@ class Session:
     @property
     def is_lost(self) -> bool:
         """Whether the lease may have expired."""
+        if self._kept is not None and self._kept.is_lost:
+            self._logs_loss = False
         return self._kept is None or self._kept.is_lost
 
     @property
@@ -82,6 +90,7 @@ class Session:
         """Wait until `is_lost` is True. Raises `RuntimeError` after the block, unless it was lost in it."""
         if self._kept is not None:
             await self._kept.lost()
+            self._logs_loss = False
 
     async def run(self, work: Awaitable[T]) -> T:
         """Return the result of `work`, or cancel it and raise `SessionExpired` as soon as the session is lost."""
@@ -92,6 +101,7 @@ class Session:
             if not task.done() or task.cancelled():
                 self._check_client()
             if not task.done():
+                self._logs_loss = False
                 raise SessionExpired("the session expired while waiting")
             return task.result()
         finally:

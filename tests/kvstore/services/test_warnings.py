@@ -350,6 +350,63 @@ async def test_a_full_counter_that_ignored_its_ttl_warns(client: Client) -> None
         assert await client.increment("permanent", maximum=2, ttl=60) == 2
 
 
+async def test_a_full_counter_that_ignored_its_ttl_warns_in_a_transaction(client: Client) -> None:
+    await client.put("permanent", "0")
+    for key in ("expiring", "expiring", "permanent"):
+        await client.txn(then=[txn.increment(key, maximum=2, ttl=60)])
+    with pytest.warns(UserWarning, match="has no TTL"):
+        await client.txn(then=[txn.txn(then=[txn.increment("permanent", maximum=2, ttl=60)])])
+
+
+async def test_two_candidates_of_one_election_and_session_warn(client: Client) -> None:
+    async with client.session() as session, client.election("a", session=session) as second:
+        async with client.election("a", session=session) as first:
+            await first.campaign("1")
+            await first.campaign("2")
+            with pytest.raises(UserWarning, match="both lead"):
+                await second.campaign("3")
+        await second.campaign("3")
+
+
+@pytest.mark.parametrize("look", ["never", "is_lost", "lost", "run"])
+async def test_leaving_a_lost_session_is_logged_unless_the_program_knows(client: Client, look: str) -> None:
+    with capture_logs() as logs:
+        async with client.session():
+            pass
+        async with client.session() as session:
+            assert not session.is_lost
+            assert session._kept is not None
+            session._kept.lose(errors.NotFound("expired"))
+            assert look != "is_lost" or session.is_lost
+            if look == "lost":
+                await session.lost()
+            if look == "run":
+                with pytest.raises(errors.SessionExpired):
+                    await session.run(asyncio.sleep(60))
+    assert sum("session was lost" in one["event"] for one in logs) == (look == "never")
+
+
+async def test_a_merged_write_returns_the_previous_value(client: Client) -> None:
+    await client.put("a", "0")
+    change = Change()
+    change.put("a", "1", prev_kv=True)
+    change.put("a", "2")
+    result: Any = await client.txn(then=change.operations)
+    assert result.responses[0].prev_kv.value == b"0"
+
+
+async def test_reading_a_ttl_that_an_increment_or_a_nested_step_sets_warns(client: Client) -> None:
+    await client.put("old", "1", ttl=60)
+    change = Change(mock.Mock(client=client))
+    change.increment("old", ttl=5)
+    change.increment("new", ttl=5)
+    change.txn(then=[txn.get("old"), txn.put("nested", ttl=5)])
+    assert await change.attl("old")
+    for key in ("new", "nested"):
+        with pytest.warns(UserWarning, match="stored TTL"):
+            await change.attl(key)
+
+
 async def test_reading_a_ttl_that_an_earlier_step_replaces_warns(member: RunningMember, client: Client) -> None:
     await client.put("a", ttl=60)
     app = App(member.url)
