@@ -5,6 +5,7 @@ variable KVSTORE_RPC selects one for a process, `kvstore serve --rpc` for a memb
 single server or channel.
 """
 
+import logging
 import os
 from typing import TYPE_CHECKING, Any, Final
 
@@ -37,6 +38,7 @@ FRONT_VARIABLE: Final = "KVSTORE_RPC"
 _NATIVE_NAMES: Final = ("native", "nghttp2")
 
 _chosen: list[str] = []  # holds the name of this process's default implementation, once it is chosen
+_grpcio_pids: set[int] = set()  # this process and its ancestors, if they have made a channel of grpcio
 
 
 def choose_front(name: str) -> None:
@@ -98,6 +100,9 @@ def make_channel(target: str, options: ChannelOptions | None = None, front: str 
         return Channel(target, options or ChannelOptions())
     from kvstore.rpc.client import grpcio
 
+    if _grpcio_pids and os.getpid() not in _grpcio_pids:
+        logging.getLogger(__name__).warning("grpcio is not fork-safe; create clients only after the fork")
+    _grpcio_pids.add(os.getpid())
     return grpcio.channel(target, options or ChannelOptions())
 
 

@@ -24,7 +24,7 @@ from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, PutRequest
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.rpc import FRONTS
+from kvstore.rpc import FRONTS, make_channel
 from kvstore.server.maintenance.topic_limits import TopicLimiter
 from kvstore.tasks import App
 from kvstore.tasks.change import Change
@@ -384,6 +384,14 @@ async def test_leaving_a_lost_session_is_logged_unless_the_program_knows(client:
                 with pytest.raises(errors.SessionExpired):
                     await session.run(asyncio.sleep(60))
     assert sum("session was lost" in one["event"] for one in logs) == (look == "never")
+
+
+async def test_grpcio_after_a_fork_is_logged_once(member: RunningMember, caplog: pytest.LogCaptureFixture) -> None:
+    with mock.patch("kvstore.rpc._grpcio_pids", set()):
+        for pid, expected in ((1, 0), (1, 0), (2, 1), (2, 1)):
+            with mock.patch("kvstore.rpc.os", getpid=mock.Mock(return_value=pid)):
+                await make_channel(member.url, front="grpcio").close()
+            assert caplog.text.count("not fork-safe") == expected
 
 
 async def test_a_merged_write_returns_the_previous_value(client: Client) -> None:
