@@ -13,6 +13,7 @@ import asyncio
 import base64
 import binascii
 import json
+from contextvars import ContextVar
 from functools import cache
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -27,6 +28,8 @@ log = structlog.get_logger(__name__)
 
 WARNINGS_MAX: Final = 1000  # so that clients cannot fill the log
 _warned: Final[set[str]] = set()  # the unknown fields that have been logged
+# The headers of the HTTP response that is being prepared. The first unknown field adds a warning to them.
+response_headers: Final[ContextVar[dict[bytes, bytes]]] = ContextVar("response_headers")
 IN_PLACE_BYTES: Final = 16 * 1024  # smaller documents are converted on the event loop, in up to about 1 ms
 # Converts URL-safe base64 to standard base64, and removes the line breaks that many tools insert.
 _STANDARD: Final = str.maketrans("-_", "+/", "\r\n")
@@ -104,6 +107,8 @@ def _known(kind: Any, value: dict[str, Any]) -> dict[str, Any]:
             field = f"{kind.name}.{name[:40]!a}"
             if advice := _ELSEWHERE.get(name.replace("_", "").lower()):
                 raise MappingError(f"json: {kind.name} cannot have {name[:40]}; {advice}")
+            if not (headers := response_headers.get({})):
+                headers[b"warning"] = b"299 - " + json.dumps(f"ignored the unknown field {field}").encode()
             if field not in _warned and len(_warned) < WARNINGS_MAX:
                 _warned.add(field)
                 log.warning("ignoring an unknown field in JSON requests", field=field)

@@ -24,7 +24,7 @@ from kvstore.common.memory_budget import ResponseBudget
 from kvstore.common.reserved import FORWARDED_FOR
 from kvstore.errors import STOPPED, UPLOAD_DROPPED, Code, KvError, retry_after
 from kvstore.gateway.json.documents import Documents
-from kvstore.gateway.json.mapping import MappingError, message_of
+from kvstore.gateway.json.mapping import MappingError, message_of, response_headers
 from kvstore.gateway.json.memory import Converter, Dropped, next_chunk, send_counted
 from kvstore.gateway.json.routes import ROUTES, Route
 from kvstore.rpc.server.http1 import WRITE_CHUNK
@@ -122,6 +122,7 @@ class Gateway:
             await self._post(route, scope, receive, send)
 
     async def _post(self, route: Route, scope: Scope, receive: Receive, send: Send) -> None:
+        response_headers.set({})
         body = _Body(receive, BODY_FACTOR * self._message_bytes_max)
         try:
             origin = origin_of(scope)
@@ -135,7 +136,7 @@ class Gateway:
 
     async def _call(self, route: Route, body: "_Body", origin: Origin, send: Send) -> None:
         document = await self.call_unary(route, await body.whole(self._uploads), origin)
-        await _respond(send, 200, document, FROM_GRPC)
+        await _respond(send, 200, document, FROM_GRPC, *response_headers.get().items())
 
     async def _stream(self, route: Route, body: "_Body", origin: Origin, send: Send) -> None:
         requests = self.requests(route, body.chunks())
@@ -146,7 +147,8 @@ class Gateway:
                 async for document in responses:
                     if not has_begun:
                         has_begun = True
-                        await send({"type": "http.response.start", "status": 200, "headers": [JSON, FROM_GRPC]})
+                        headers = [JSON, FROM_GRPC, *response_headers.get().items()]
+                        await send({"type": "http.response.start", "status": 200, "headers": headers})
                     line = document + b"\n"
                     del document
                     await send({"type": "http.response.body", "body": line, "more_body": True})

@@ -542,3 +542,13 @@ async def test_access_is_restricted_by_host_and_origin(methods: Methods) -> None
     status, headers = await ask(Access(None, gateway, origins=frozenset({"http://a:1"})), origin="http://b:1")
     assert (status, headers.get(b"access-control-allow-origin")) == (403, None)
     assert (await ask(open_, method="OPTIONS", path="/nope"))[0] == 200
+
+
+@pytest.mark.parametrize("path", ["/v3/kv/put", "/v3/watch"])
+async def test_each_response_warns_of_an_unknown_field(port: int, path: str) -> None:
+    for body in (b'{"leese": 7}', b'{"leese\\r\\n\\u20ac": 7}', b'{"leese": 7}', b"{}"):
+        reader, writer = await begin(port, path, body)
+        head = await reader.readuntil(b"\r\n\r\n")
+        writer.close()
+        assert head.startswith(b"HTTP/1.1 200")
+        assert (b"warning: 299" in head.lower()) == (b"leese" in head) == (b"leese" in body)
