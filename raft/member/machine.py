@@ -167,6 +167,8 @@ class Machine(FileStateMachine):
             await self._add_digest(self._applied, compute)
         await self._runtime.run_aside(self._store, self._with_sessions(dump))
         self.saved_index = self._applied
+        if self.dump_bytes > STATE_BYTES_MAX:
+            logger.error("the state exceeds %d MiB, so no member can catch up by a snapshot", STATE_BYTES_MAX // MIB)
         if is_slow:
             self.digesting = asyncio.create_task(self._add_digest(self._applied, compute))
 

@@ -552,3 +552,12 @@ def test_stopping_a_member_interrupts_both_holding_and_awaiting_leadership(raft_
         cluster.run(cluster.at(address, cluster.members[address].stop()))
     cluster.sleep(1)
     assert errors == dict.fromkeys([A, B, C], raft.Stopped) | {leader: NotLeader}
+
+
+def test_state_that_is_too_large_for_a_snapshot_is_logged(raft_cluster, caplog):
+    cluster = raft_cluster(Account, size=1)
+    for limit in (machine.STATE_BYTES_MAX, 10):
+        with mock.patch.object(machine, "STATE_BYTES_MAX", limit):
+            cluster.execute(A, 1)
+            cluster.sleep(30)
+        assert ("no member can catch up" in caplog.text) == (limit == 10)
