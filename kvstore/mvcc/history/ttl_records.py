@@ -6,6 +6,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, is_delete
 from kvstore.mvcc.history.time_corrections import date_of, read_corrections
 from kvstore.mvcc.store import EngineReader, MvccStore
+from kvstore.mvcc.ttls import CHANGES_MAX
 from kvstore.pb.history_pb2 import TtlChange, TtlRecord
 from kvstore.pb.kv_pb2 import Event, KeyValue
 
@@ -40,6 +41,8 @@ def ttl_at(store: MvccStore, kv: KeyValue, revision: int, time: int) -> int | No
     TTL changes made after `revision` are ignored. If `time` is not 0, changes made after `time` are ignored too.
     """
     record = TtlRecord.FromString(store.get(schema.ttl_record_row(kv.mod_revision, kv.key)) or b"")
+    if store.feature_level < schema.LEVEL_TASK_INDEX and len(record.changes) == CHANGES_MAX:
+        record.changes[1].follows_gap = True  # these levels do not mark gaps, so any full record may have one
     for change in reversed(dated_changes(store, record)):
         if change.revision <= revision and (not time or change.time <= time):
             return change.ttl_ms
