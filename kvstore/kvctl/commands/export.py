@@ -96,8 +96,10 @@ async def to_lines(file: Path, kvs: Keys, cut: int, progress: Progress) -> int:
 
 async def to_folder(root: Path, kvs: Keys, prefix: bytes, left_out: LeftOut, progress: Progress) -> int:
     inside = _make_root(root)
-    count = 0
+    count, warn = 0, Warnings()
     async for kv, _ in kvs:
+        if kv.lease:
+            warn("leases are not exported to a directory, so imported copies will not expire", quote(kv.key))
         name = kv.key[len(prefix) :]
         reason = refusal(name)
         if not reason:

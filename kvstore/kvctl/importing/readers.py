@@ -13,7 +13,7 @@ from kvstore.kvctl.importing.nested import read_nested
 from kvstore.kvctl.importing.records import Format, Reading, Records, Unreadable
 from kvstore.kvctl.importing.table import find_layout, read_table
 from kvstore.kvctl.importing.text import lines, whole
-from kvstore.kvctl.importing.trees import Node, parse_json, parse_toml, parse_yaml
+from kvstore.kvctl.importing.trees import Node, json_text, parse_json, parse_toml, parse_yaml
 
 _SNIFF_CHARACTERS: Final = 65536  # how much of each line is used to detect the format
 _SUFFIXES: Final = {
@@ -22,6 +22,7 @@ _SUFFIXES: Final = {
 }
 _TOML_TABLE: Final = re.compile(r"""\[\[? *[A-Za-z_"'][^],]*\]\]? *(#.*)?$""")
 _TOML_PAIR: Final = re.compile(r"""[\w."-]+( = (["'[{]|(true|false|[0-9.]+)$)|="{3}|='{3})""")
+_NANOSECONDS: Final = re.compile(r"\d\d:\d\d:\d\d\.\d{6,}[1-9]")
 _YAML_BLOCK: Final = re.compile(r"^---|: *[|>]?-?\n[ -]", re.MULTILINE)
 _YAML_NO_BREAK: Final = re.compile(r"^[^:#\n]*:\xa0", re.MULTILINE)
 _YAML_START: Final = re.compile(r"---|%YAML|- |[^=]*:( |$)")
@@ -55,7 +56,11 @@ def read(text: IO[str], source: Path, reading: Reading) -> Records:
                 rivals = [] if _YAML_BLOCK.search(content) else rivals
                 yield from compared(read_nested(parse_yaml(content), reading), content, rivals, reading)
             case Format.TOML:
-                yield from read_nested(parse_toml(whole(text)), reading)
+                documents = parse_toml(content := whole(text))
+                times = set(_NANOSECONDS.findall(re.sub(r"#.*", "", content)))
+                if times and (cut := times.difference(_NANOSECONDS.findall(json_text(documents[0])))):
+                    reading.warn(f"times such as {min(cut)} are cut to microseconds; quote them to keep all digits")
+                yield from read_nested(documents, reading)
             case _:
                 documents = _json_documents(whole(text))
                 if is_detected and documents:

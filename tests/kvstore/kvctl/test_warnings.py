@@ -52,6 +52,7 @@ async def test_files_and_checks_say_what_they_lack(app: App, kvctl: Kvctl, tmp_p
     assert "empty because they were erased: 1" in (await kvctl(*export)).err
     saved = await kvctl("snapshot", "save", str(tmp_path / "snapshot"))
     assert "no idempotency keys. In etcd, keys with a TTL never expire" in saved.err
+    assert "tasks, schedules and quotas are ignored" in saved.err
     assert "only the periodic check" in (await kvctl("check", "-w", "table")).err
 
 
@@ -124,3 +125,17 @@ async def test_a_backup_by_hand_keeps_as_many_as_the_schedules_do(app: App, kvct
     for name, keep, expected in (("hourly", 3, 7), ("nightly", 30, 30), ("yearly", 0, 0)):
         await kvctl("task", "schedule", name, "backup", f'{{"keep": {keep}}}', "--queue=kvstore/backup", "--every=1h")
         assert await job._default_keep(app.client) == expected
+
+
+async def test_an_export_to_a_directory_warns_of_leases(app: App, kvctl: Kvctl, tmp_path: Path) -> None:
+    await app.client.put("a/plain")
+    assert not (await kvctl("export", "--prefix", "a/", str(tmp_path / "out"))).err
+    async with app.client.lock("a/lock"):
+        assert "leases are not exported" in (await kvctl("export", "--prefix", "a/", str(tmp_path / "out"))).err
+
+
+async def test_an_import_warns_of_toml_times_that_lose_digits(kvctl: Kvctl, tmp_path: Path) -> None:
+    file = tmp_path / "a.toml"
+    for line, is_cut in (("b = 10:00:00.123456000", False), ("b = 2030-01-31T10:00:00.123456789Z", True)):
+        file.write_text(f'a = "11:00:00.123456789"  # 12:00:00.123456789\n{line}\n')
+        assert ("microseconds" in (await kvctl("import", str(file), "--prefix", "a/")).err) == is_cut
