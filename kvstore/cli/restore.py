@@ -279,7 +279,7 @@ def _report(config: ServerConfig, made: "Restored", notes: list[str]) -> None:
         f"(compacted: {loaded.compact_revision}) to {config.data_dir}"
     )
     typer.echo(f"member {made.member_id:x} of cluster {made.cluster_id:x}: start it with the same options")
-    for note in notes:
+    for note in (*notes, *made.notes):
         typer.echo(note, err=note.startswith(WARNING))
 
 

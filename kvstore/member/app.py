@@ -28,7 +28,7 @@ from kvstore.common.event_loop import loop_factory
 from kvstore.common.failpoints import FailpointError, arm_all
 from kvstore.common.memory_budget import ResponseBudget
 from kvstore.gateway.ports import HttpPorts
-from kvstore.member import logs, memory, umask
+from kvstore.member import logs, memory, mounts, umask
 from kvstore.member.exits import FAILED, NeedsRepair, die
 from kvstore.member.exits import explain as explain  # noqa: PLC0414 -- programs import it from here
 from kvstore.member.tls import (
@@ -84,7 +84,7 @@ def run(config: ServerConfig) -> int:
     descriptors.set_store_files(config.store_open_files)
     logs.set_up(config.log_level, config.log_format)
 
-    for note in config.notes:
+    for note in (*config.notes, *mounts.temporary_folder_warnings(config)):
         log.warning(note)
     try:
         arm_all(config.failpoints)

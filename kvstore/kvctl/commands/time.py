@@ -39,6 +39,7 @@ async def time(
     if corrected:
         say(f"warning: tasks that already have a start time now start {corrected:.3f}s before it")
         say("warning: a cron schedule skips the runs that it has already made early")
+        say("warning: in the history, changes that were dated in the future now have the time of this correction")
     if session.is_json:
         write_json(_json(found) | ({} if corrected is None else {"corrected_seconds": corrected}))
         return

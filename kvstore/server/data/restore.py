@@ -12,6 +12,7 @@ earlier, no member can mistake the remains for a data directory, and the next at
 import asyncio
 import os
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
@@ -24,6 +25,7 @@ from kvstore.backup.etcd.file import OnProgress, SnapshotFileError
 from kvstore.common.fsync import sync_directory
 from kvstore.common.room import free_disk_bytes
 from kvstore.mvcc.store import MvccStore, StoreError
+from kvstore.mvcc.ttls import deadline_keys, deadline_row
 from kvstore.server.data.directory import (
     FEATURES_FILE,
     LOCK_FILE,
@@ -69,6 +71,17 @@ class Restored:
     member_id: int
     loaded: load.Loaded
     repeats_tokens: bool = False  # whether a bump had to leave out the fencing tokens of tasks
+    notes: tuple[str, ...] = ()  # for the operator, about a restored snapshot
+
+
+def expiry_notes(store: MvccStore) -> list[str]:
+    """Return a note for the operator if the TTL of a restored key has passed."""
+    now = time.time_ns()
+    scan = store.scan(deadline_row(0), deadline_row(now))
+    while rows := scan.keys(64):
+        if any((kv := store.get_latest(key)) and store.deadline_of(key, kv) < now for key in deadline_keys(rows)):
+            return ["the TTLs of some restored keys have passed, so these keys expire when the cluster starts"]
+    return []
 
 
 def restore(
@@ -91,12 +104,13 @@ def restore(
                 file.verify(path, on_progress)
             _check_room(config.data_dir, part, file.database_bytes(path))
             members = first_members(config)
-            loaded, is_bumped = _build_store(StateFolders(part).state(load.INDEX), members, path, bump, on_progress)
+            folder = StateFolders(part).state(load.INDEX)
+            loaded, is_bumped, notes = _build_store(folder, members, path, bump, on_progress)
         except BboltError as error:
             raise RestoreError(str(file.unusable(path, error))) from error
         cluster = cluster_id([member.id for member in members])
         own = complete_directory(config, part, cluster, load.INDEX, load.TERM)
-    return Restored(cluster, own, loaded, not is_bumped)
+    return Restored(cluster, own, loaded, not is_bumped, tuple(notes))
 
 
 @contextmanager
@@ -184,10 +198,10 @@ def complete_directory(config: ServerConfig, part: Path, cluster: int, index: in
 
 def _build_store(
     folder: Path, members: list[Member], path: Path, bump: int, on_progress: OnProgress
-) -> tuple[load.Loaded, bool]:
+) -> tuple[load.Loaded, bool, list[str]]:
     with file.open_database(path) as reader, closing(MvccStore.open(folder)) as store:
         ClusterTable(store).bootstrap(members)
         loaded = load.load(reader, store, bump, on_progress)
         is_bumped = bump_tokens(store, bump)
         asyncio.run(store.flush())
-    return loaded, is_bumped
+        return loaded, is_bumped, expiry_notes(store)

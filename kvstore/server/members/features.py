@@ -101,8 +101,9 @@ class FeatureGate:
         """Return if a request that uses `feature` may be proposed. Raises KvError otherwise."""
         if not self._is_enabled(feature):
             await self._check_members(feature)
-            if not feature.skips_unreachable:
+            if not feature.skips_unreachable and not self._is_enabled(feature):
                 self._confirmed.add(feature)
+                log.warning(f"enabled {feature.name}; using that prevents a rollback to a build without it")
 
     def when_enabled(self, feature: Feature, proceed: Callable[[], None], refuse: Callable[[KvError], None]) -> None:
         """Like `require`, but with callbacks. If the feature is enabled, `proceed` is called before this returns."""

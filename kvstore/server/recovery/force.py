@@ -116,6 +116,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         peer_urls=list(own.peer_urls),
     )
     if len(before) > 1:
+        log.warning("keep the removed members stopped: a majority of them would continue as a second cluster")
         log.warning(
             f"writes that only the removed members had are lost, and {REPEATS.format(revision=revision)}",
             what_to_do=f"restart all clients, or stop this member and run `kvstore restore --from {path} "

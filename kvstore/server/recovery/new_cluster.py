@@ -1,7 +1,7 @@
 """Makes a store the first state of a new cluster, and builds a member's data directory around it.
 
-Everything that clients have stored is kept, and only the members are replaced. The step reads no clock and no random
-number, so all members that restore the same source get the same state. The cluster's id depends on that state.
+Everything that clients have stored is kept, and only the members are replaced. No clock or random number affects
+that, so all members that restore the same source get the same state. The cluster's id depends on that state.
 Members that were restored from different states by mistake therefore refuse each other instead of diverging.
 """
 
@@ -25,7 +25,7 @@ from kvstore.pb.command_pb2 import EntryRecord, Origin
 from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.server.data.directory import first_members
 from kvstore.server.data.folders import StateFolders
-from kvstore.server.data.restore import Restored, RestoreError, complete_directory, new_directory
+from kvstore.server.data.restore import Restored, RestoreError, complete_directory, expiry_notes, new_directory
 from kvstore.server.recovery.replay import opened
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster import alarms
@@ -86,7 +86,7 @@ async def _build(
         group.commit(index, term)
         is_bumped = bump_tokens(store, bump)
         loaded = _summary(store)
-        notes += _alarm_notes(store)
+        notes += _alarm_notes(store) + expiry_notes(store)
     folder.rename(StateFolders(part).state(index))
     own = complete_directory(config, part, cluster, index, term)
     return Restored(cluster, own, loaded, not is_bumped), notes

@@ -75,6 +75,7 @@ async def test_a_correction_of_the_time_warns_of_start_times(kvctl: Kvctl) -> No
         warnings = (await kvctl("time", "--correct")).err
     assert "now start 90.000s before it" in warnings
     assert "a cron schedule skips" in warnings
+    assert "now have the time of this correction" in warnings
 
 
 async def test_import_warns_when_it_repeats_a_put(

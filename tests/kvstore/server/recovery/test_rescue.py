@@ -4,6 +4,7 @@ import asyncio
 import re
 import subprocess
 import sys
+import time
 from contextlib import closing
 from pathlib import Path
 
@@ -318,6 +319,21 @@ def test_a_recovery_that_reuses_revisions_warns(source: Path, tmp_path: Path, ca
         client.member_add(["http://127.0.0.1:1"], learner=True)
     with running(source, force_new_cluster="true"):
         assert warning in caplog.text
+        assert "would continue as a second cluster" in caplog.text
+
+
+@pytest.mark.parametrize("keeps_ttl", [True, False])
+def test_restore_reports_expired_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keeps_ttl: bool) -> None:
+    with running(tmp_path / "old") as client:
+        client.put("later", "x", ttl=7200)
+        client.put("soon", "x", ttl=600)
+        if not keeps_ttl:
+            client.put("soon", "y")
+        (tmp_path / "snapshot").write_bytes(b"".join(part.blob for part in client.snapshot()))
+    in_an_hour = time.time_ns() + 3600 * 10**9
+    monkeypatch.setattr(time, "time_ns", lambda: in_an_hour)
+    for name in ("snapshot", "old"):
+        assert ("expire when the cluster starts" in restore(tmp_path, tmp_path / name).said) == keeps_ttl
 
 
 def test_bump_revision_also_skips_the_fencing_tokens_of_tasks(tmp_path: Path) -> None:
