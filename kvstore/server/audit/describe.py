@@ -16,7 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.redaction import redact_urls
-from kvstore.common.reserved import BACKUP_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
+from kvstore.common.reserved import BACKUP_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE, TOPIC_KEYS
 from kvstore.common.topics import pattern_prefix
 from kvstore.errors import Code, KvError
 from kvstore.pb import POOL
@@ -55,6 +55,11 @@ _HEXADECIMAL: Final = frozenset(("ID", "memberID", "targetID", "member", "lease"
 _WITH_TASK_ID: Final = frozenset(
     ("SignalRequest", *[f"Task{name}Request" for name in ("Cancel", "Retry", "Get", "Journal", "Complete", "Fail")])
 )
+_WHOLE_PREFIX: Final = {  # requests that may concern anything under a prefix, without naming it
+    **{f"Task{name}Request": QUEUE_KEYS for name in ("Names", "Queues", "Schedules", "DeleteSchedule")},
+    "TaskSubscriptionsRequest": SUBSCRIPTION_KEYS,
+    "TopicsRequest": TOPIC_KEYS,
+}
 _READING_OPS: Final = frozenset(("Compare", "RangeRequest", "TimeToLiveRequest"))
 
 _FIXED_TEXTS: Final = frozenset(one.message for one in vars(errors).values() if isinstance(one, KvError))
@@ -216,10 +221,15 @@ class Description:
                 self.ranges.append(("read", *bounds))
         if type_name == "PutManyRequest":
             self.ranges += [(kind, *range_bounds(one, b"")) for one in message.keys[:MESSAGES_MAX]]
-        elif type_name == "LeaseRevokeRequest":  # it deletes keys that it does not name, and these may be anywhere
-            self.ranges.append((kind, b"", None))
-        elif "Subscription" in type_name and isinstance(key, str):
-            self.ranges.append((kind, *range_bounds(SUBSCRIPTION_KEYS + key.encode(), b"")))
+        elif type_name == "LeaseRevokeRequest" or (type_name == "LeaseTimeToLiveRequest" and message.keys):
+            self.ranges.append((kind, b"", None))  # the keys of a lease may be anywhere
+        elif type_name == "TaskSetQueueRequest" or (type_name == "TaskQueuesRequest" and message.names):
+            names = getattr(message, "names", None) or [message.name]
+            self.ranges += [(kind, *range_bounds(permission_key(one), b"")) for one in names[:MESSAGES_MAX]]
+        elif prefix := _WHOLE_PREFIX.get(type_name):
+            self.ranges.append((kind, prefix, prefix[:-1] + b"0"))
+        elif type_name in ("TaskDeleteSubscriptionRequest", "TaskSkipPrunedRequest", "TaskAddDeadLetterRequest"):
+            self.ranges.append((kind, *range_bounds(SUBSCRIPTION_KEYS + message.name.encode(), b"")))
         for queue in [getattr(message, "queue", None), *getattr(message, "queues", ())[:MESSAGES_MAX]]:
             if isinstance(queue, str):
                 # Without a name, a task goes to the default queue and a list covers all queues.

@@ -298,6 +298,29 @@ async def test_rule_for_a_queue_covers_attempts_and_signals(tmp_path: Path) -> N
     assert all('"queue": "mail"' in json.dumps(one) for one in found)
 
 
+@pytest.mark.parametrize(
+    ("message", "covered", "other"),
+    [
+        (tasks_pb2.TaskSetQueueRequest(name="mail", paused=True), "tasks/mail", "tasks/other"),
+        (tasks_pb2.TaskQueuesRequest(names=["mail"]), "tasks/mail", "tasks/other"),
+        (tasks_pb2.TaskQueuesRequest(), "tasks/mail", "topics/"),
+        (tasks_pb2.TaskNamesRequest(), "tasks/mail", "topics/"),
+        (tasks_pb2.TaskSchedulesRequest(), "tasks/mail", "topics/"),
+        (tasks_pb2.TaskDeleteScheduleRequest(name="nightly"), "tasks/mail", "topics/"),
+        (tasks_pb2.TaskSkipPrunedRequest(name="mail"), "subscriptions/mail", "subscriptions/other"),
+        (tasks_pb2.TaskAddDeadLetterRequest(name="mail", key=b"k"), "subscriptions/mail", "subscriptions/other"),
+        (tasks_pb2.TaskSubscriptionsRequest(), "subscriptions/mail", "tasks/"),
+        (keys_pb2.TopicsRequest(), "topics/orders/", "tasks/"),
+        (pb.LeaseTimeToLiveRequest(ID=1, keys=True), "topics/orders/", None),
+    ],
+)
+def test_rule_with_a_prefix_covers_requests_without_its_key(message: Any, covered: str, other: str | None) -> None:
+    ranges = Description(type(message), message.SerializeToString(), "write").ranges
+    for prefix in filter(None, (covered, other)):
+        rule = AuditRule(prefixes=(f"kvstore/{prefix}".encode(),))
+        assert any(rule.matches(kind, "", low, high) for kind, low, high in ranges) == (prefix == covered)
+
+
 async def test_refused_token_names_its_user_and_expiry_of_a_stream_is_no_denial(tmp_path: Path) -> None:
     signer, user = Signer("https://127.0.0.1:1"), f"oidc:{SUBJECT}"
     auth = AuthSettings(bcrypt_cost=4, oidc=OidcOptions(signer.url, ("kvstore",)))
