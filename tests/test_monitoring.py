@@ -40,7 +40,8 @@ NO_JOB = 'job=""'  # selects KvstoreNotScraped
 
 # Maps a regular expression for series, such as `name{instance="m1",...}`, to their value: a number, or a function of
 # the time in seconds. None stands for an absent series, and a member whose `up` is 0 has no other series.
-Values = dict[str, float | Callable[[int], float | None] | None]
+# "_" is a minute without a sample.
+Values = dict[str, float | Callable[[int], float | str | None] | None]
 
 HEALTHY: Values = {
     "^up|has_leader": 1,
@@ -109,6 +110,8 @@ SCENARIOS = {
     "the store is compacted at its quota": Scenario("", {"db_total_size_in_bytes": during(3, 5, 1.9e9, 1.5e9)}),
     "a subscription lost messages long ago": Scenario("", {"subscription_gaps": 3}),
     "a member was removed": Scenario("", {'known_peers.*Remote="l2"': 0, "l2": None}),
+    "a learner is no target": Scenario("MemberNotScraped", {'instance="l2"': None}),
+    "scrapes are rare": Scenario("ScrapedRarely", {"^up": lambda at: "_" if at // MINUTE % 2 else 1}, minutes=70),
     "a voter is down": Scenario("MemberDown MembersDisconnected", down("m3")),
     "a voter and the learners are down": Scenario("MemberDown MembersDisconnected", down("m3", "l1", "l2")),
     "only Prometheus cannot reach a majority": Scenario("MemberDown", {"^up.*(m2|m3|l1)": 0}),
@@ -312,8 +315,9 @@ def stored(scenario: Scenario, real: dict[str, dict[str, float]]) -> dict[str, s
 def needed_series(series: dict[str, str], healthy: dict[str, str]) -> dict[str, str]:
     """To save time, omit the input of rules that would see the same values as in the healthy scenario."""
     changed = {metric(name) for name, values in series.items() if not healthy[name].startswith(values)}
-    # Always keep the input of the rules that read `up`, because they would fire without it.
-    needed = set().union(*[read for read in rule_words() if not changed or read & {"up", *changed}])
+    # Always keep the input of the rules that read `up` or the peers, because they would fire without it.
+    kept = {"up", "etcd_network_known_peers", *changed}
+    needed = set().union(*[read for read in rule_words() if not changed or read & kept])
     return {name: values for name, values in series.items() if metric(name) in needed}
 
 

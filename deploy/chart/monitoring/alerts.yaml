@@ -41,6 +41,26 @@ groups:
           action: "Check the members with `kvctl endpoint health`, then check that Prometheus has a job named kvstore."
           runbook: docs/operations/monitoring.md#alerts
 
+      - alert: KvstoreMemberNotScraped
+        expr: |
+          min by (namespace, job) (sum by (namespace, job, instance) (etcd_network_known_peers{job=~"kvstore.*"}))
+            > count by (namespace, job) (up{job=~"kvstore.*"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has {{ $value }} members but fewer targets, so some members raise no alerts"
+          action: "Make each member of `kvctl member list` a target of this job, including the learners."
+          runbook: docs/operations/monitoring.md#alerts
+
+      - alert: KvstoreScrapedRarely
+        expr: max by (namespace, job) (count_over_time(up{job=~"kvstore.*"}[20m])) < 18
+        for: 40m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} is scraped less than once a minute, so other alerts may not fire"
+          action: "Set `scrape_interval` and `evaluation_interval` to 1m or less."
+          runbook: docs/operations/monitoring.md#alerts
+
       - alert: KvstoreMemberDown
         expr: up{job=~"kvstore.*"} == 0
         for: 2m
