@@ -17,6 +17,7 @@ from kvstore.client.former_names import client_alias
 from kvstore.client.logs import warn
 from kvstore.client.types import Bytes, to_bytes
 from kvstore.common import levels
+from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.pb import quota_pb2 as pb
 from kvstore.pb.rpc_pb2 import AuthUserGetRequest
 
@@ -117,6 +118,8 @@ class QuotaCalls:
         _check_limits(64, max_bytes=max_bytes, max_keys=max_keys)
         quota = pb.PrefixQuota(prefix=to_bytes(prefix), max_bytes=max_bytes, max_keys=max_keys)
         found = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(prefix=quota), timeout)
+        if max_bytes and (meant := quota.prefix + b"/") in (QUEUE_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS):
+            warn(f"this quota limits only keys, not tasks, backlogs or dead letters; use the prefix {meant.decode()}")
         return PrefixQuota.of(found.prefix)
 
     async def set_user_quota(

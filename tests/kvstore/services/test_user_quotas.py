@@ -335,3 +335,10 @@ async def test_each_user_has_a_share_beyond_the_limit_of_leases(
         await bob.lease_revoke(granted[-1].id)
         outcomes = await asyncio.gather(bob.lease_grant(60), bob.lease_grant(60), return_exceptions=True)
         assert [isinstance(one, errors.QuotaExceeded) for one in outcomes].count(True) == 1
+
+
+async def test_a_quota_that_misses_a_backlog_by_its_slash_warns(tmp_path: Path) -> None:
+    async with RunningMember(tmp_path) as member, Client(member.url) as client:
+        for prefix in ("kvstore/tasks", "kvstore/topics", "kvstore/subscriptions"):
+            with pytest.warns(UserWarning, match=f"use the prefix {prefix}/"):
+                await client.set_prefix_quota(prefix, max_bytes=1000)
