@@ -3,6 +3,7 @@
 import { html, nothing } from "../lit-html.js";
 import { call } from "../lib/api.js";
 import { utf8 } from "../lib/bytes.js";
+import { kvctl, record } from "../lib/commands.js";
 import { count, duration, moment, shownText } from "../lib/format.js";
 import { address, attempt, update } from "../lib/screen.js";
 import { durationOf } from "../lib/tasks.js";
@@ -28,6 +29,7 @@ let state = null;
 
 /** The samples are read once, because they are too many for a poll. */
 export async function open(_, signal) {
+  record(kvctl(["task", "list", "-w", "table", "--state", "completed"]));
   const own = (state = { names: null, rows: new Map(), now: Date.now(), signal, isReading: false });
   ({ names: own.names = [], more: own.isCut } = await call("tasks/names", {}, signal));
   await read(own);

@@ -17,7 +17,7 @@ const COLUMNS = {
   Task: "",
   Queue: "",
   "Next run": "",
-  "Last run": "",
+  "Last submitted": "",
   Skipped: "number",
   "": "actions",
 };
