@@ -36,14 +36,12 @@ log = Logger(__name__)
 RETRIES: Final = 3  # the cluster's default
 # Extra TTL for an attempt's record, which must outlive its task even if the task finishes much later.
 RUN_SLACK_SECONDS: Final = 86400
-LARGE_BYTES: Final = 64 * 1024  # a larger result may exceed the request limit, which only the members know
 
 
 def worker_app(backend: KvstoreBackend) -> App:
     """Return an app with which a `Worker` runs the backend's tasks."""
     app = backend.settings.new_app()
-    deferred: set[tuple[str, int]] = set()  # the attempts whose signal waits for their completion, by id and number
-    app.functions = _Functions(backend, deferred)
+    app.functions = _Functions(backend)
 
     def send_finished(id_: str) -> None:
         try:
@@ -54,11 +52,9 @@ def worker_app(backend: KvstoreBackend) -> App:
             connections.close_all()
 
     @app.on_outcome
-    def report_outcome(outcome: AttemptOutcome) -> None:
-        """Send the signal for a task whose function could not know how it would finish."""
-        is_confirmed = outcome.state == "done" and (outcome.id, outcome.number) in deferred
-        deferred.discard((outcome.id, outcome.number))
-        if is_confirmed or (outcome.state in ("failed", "cancelled") and outcome.kind != "raised"):
+    def report_interruption(outcome: AttemptOutcome) -> None:
+        """Send the signal for a task that has failed for a reason that its function has not seen."""
+        if outcome.state in ("failed", "cancelled") and outcome.kind != "raised":
             threading.Thread(target=send_finished, args=[outcome.id], daemon=False).start()  # a hook must not block
 
     if backend.settings.hooks:
@@ -74,10 +70,9 @@ def worker_app(backend: KvstoreBackend) -> App:
 class _Functions(dict[str, TaskFunction[..., Any]]):
     """Imports each task when it first arrives, because Django has no registry of tasks."""
 
-    def __init__(self, backend: KvstoreBackend, deferred: set[tuple[str, int]]) -> None:
+    def __init__(self, backend: KvstoreBackend) -> None:
         super().__init__()
         self._backend = backend
-        self._deferred = deferred
 
     def __contains__(self, name: object) -> bool:
         if isinstance(name, str) and not super().__contains__(name):
@@ -87,15 +82,14 @@ class _Functions(dict[str, TaskFunction[..., Any]]):
             except (Exception, SystemExit) as error:
                 log.warning("could not import task", name=name, error=repr(error))
                 return False
-            self[name] = TaskFunction(_Function(self._backend, task, self._deferred).run, name, options={})
+            self[name] = TaskFunction(_Function(self._backend, task).run, name, options={})
         return super().__contains__(name)
 
 
 @final
 class _Function:
-    def __init__(self, backend: KvstoreBackend, task: "base.Task[..., Any]", deferred: set[tuple[str, int]]) -> None:
+    def __init__(self, backend: KvstoreBackend, task: "base.Task[..., Any]") -> None:
         self._backend = backend
-        self._deferred = deferred
         self._task = task
 
     def run(self, /, *args: Any, **keywords: Any) -> Any:
@@ -114,7 +108,6 @@ class _Function:
         context = [base.TaskContext(task_result=started)] if task.takes_context else []
         try:
             value = normalize_json(task.call(*context, *args, **kwargs))
-            may_be_refused = len(json.dumps(value)) > LARGE_BYTES or attempt.tasks or attempt.request() is not None
         except BaseException as error:
             if attempt.is_cancelled:  # the worker has already decided this attempt's outcome
                 raise
@@ -125,9 +118,7 @@ class _Function:
             # Send the signal inside `except`, because its receivers look for the exception in `sys.exc_info()`.
             signals.task_finished.send_robust(sender, task_result=result("FAILED", time.time()))
             raise NonRetryable(failure.error.rstrip().rpartition("\n")[2]) from error
-        if may_be_refused and not attempt.is_cancelled:
-            self._deferred.add((attempt.id, attempt.number))
-        elif not attempt.is_cancelled:
+        if not attempt.is_cancelled:
             signals.task_finished.send_robust(sender, task_result=result("SUCCESSFUL", time.time(), value))
         return {"value": value, "runs": [asdict(run) for run in runs.complete()]}
 

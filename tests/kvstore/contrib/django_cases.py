@@ -318,28 +318,6 @@ def test_hooks_option_registers_an_outcome_hook(configure):
         work()
 
 
-@base.task
-def produce(size, stock):
-    if stock:
-        current().increment("stock", stock, minimum=0)
-    return "x" * size
-
-
-@pytest.mark.parametrize(
-    ("size", "stock", "status"), [(100_000, 0, "SUCCESSFUL"), (1_700_000, 0, "FAILED"), (1, -1, "FAILED")]
-)
-def test_task_finished_reports_no_success_that_the_cluster_refuses(configure, request, size, stock, status):
-    def receive(task_result, **kwargs):
-        seen.append(task_result.status)
-
-    signals.task_finished.connect(receive)
-    request.addfinalizer(partial(signals.task_finished.disconnect, receive))
-    configure(retries=0)
-    work(produce.enqueue(size, stock))
-    wait_for(lambda: status in seen)
-    assert seen == [status]
-
-
 def test_dropped_traceback_leaves_a_note():
     runs = records.shortened([records.Run("worker", 0, "ValueError", "text")] * 21)
     assert [run.traceback for run in runs] == ["(traceback not kept)", *["text"] * 20]
