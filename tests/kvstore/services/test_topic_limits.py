@@ -418,7 +418,10 @@ async def test_a_full_quota_keeps_its_keys_if_deleting_them_is_useless_or_unsafe
     assert (await client.get(ORDERS, prefix=True)).count == 8
 
 
-async def test_a_quota_that_several_topics_fill_frees_the_largest(member: RunningMember, client: Client) -> None:
+@pytest.mark.parametrize(("refused", "freed"), [("abc", ["b"]), ("ac", [])])
+async def test_a_quota_that_several_topics_fill_frees_only_the_largest(
+    member: RunningMember, client: Client, refused: str, freed: list[str]
+) -> None:
     sizes = {"a": 4, "b": 5, "c": 4}
     await client.set_prefix_quota("kvstore/topics/", max_keys=13)
     for topic, size in sizes.items():
@@ -426,12 +429,12 @@ async def test_a_quota_that_several_topics_fill_frees_the_largest(member: Runnin
             for number in range(size):
                 await client.publish(topic, "", key=str(number))
                 await messages.done(await anext(aiter(messages)))
-    for topic in sizes:
+    for topic in refused:
         with pytest.raises(errors.QuotaExceeded):
             await client.publish(topic, "", key="new")
     await free_full_quotas(member.server, member.server.history.subscriptions)
     left = {topic: (await client.get(f"kvstore/topics/{topic}/", prefix=True)).count for topic in sizes}
-    assert [topic for topic in sizes if left[topic] < sizes[topic]] == ["b"]
+    assert [topic for topic in sizes if left[topic] < sizes[topic]] == freed
 
 
 async def test_a_pruned_unregistered_offset_does_not_keep_a_quota_full(member: RunningMember, client: Client) -> None:
