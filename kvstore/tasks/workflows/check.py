@@ -2,11 +2,11 @@
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
+from itertools import product
 from typing import Final, Literal, NamedTuple
 
-from kvstore.client.errors import NotFound
+from kvstore.client.errors import ClientError, NotFound
 from kvstore.client.tasks import TaskInfo
-from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb.tasks_pb2 import TaskJournalResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.group_results import group_results
@@ -42,11 +42,11 @@ async def check_runs(app: App, queues: Sequence[str] = ()) -> AsyncIterator[Chec
             if not after:
                 break
     # A run in another queue may belong to another app, so it must not fail the check.
-    others = [] if queues else [one.name for one in await app.client.tasks.queues() if one.name not in own.values()]
-    for queue in [one for one in others if not one.startswith(SUBSCRIPTION_QUEUE)]:
-        async for run in app.client.tasks.find_all(queue=queue):
-            if run.is_workflow and run.name in own and run.state in _UNFINISHED:
-                yield Checked(run.id, run.name, "undecided", f"to replay it, name its queue {queue} in --queues")
+    with suppress(ClientError):  # below feature level 7, no index finds them
+        for name, state in product(() if queues else own, _UNFINISHED):
+            async for run in app.client.tasks.find_all(name=name, state=state):
+                if run.is_workflow and run.queue not in own.values():
+                    yield Checked(run.id, name, "undecided", f"to replay it, name its queue {run.queue} in --queues")
 
 
 async def _check(app: App, run: TaskInfo) -> Checked:
