@@ -341,3 +341,11 @@ def test_upgrade_is_blocked_if_it_would_restart_a_pod_while_a_lower_ordinal_is_d
                 [sys.executable, flag, script, *addresses], capture_output=True, text=True, check=False
             )
             assert (done.returncode, down in done.stderr) == (code, bool(code)), done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed")
+@pytest.mark.parametrize("revision", [1, 2])
+def test_only_the_named_revision_skips_the_readiness_hook(revision: int) -> None:
+    text = subprocess.check_output(["helm", "template", "kvstore", CHART, f"--set=uncheckedRevision={revision}"])
+    assert (b"templates/ready.yaml" in text, b"templates/fewer.yaml" in text) == (revision != 1, True)

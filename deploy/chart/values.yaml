@@ -6,6 +6,9 @@ image:
 # Number of members; prefer an odd number. A new member joins automatically and becomes a voter once it has all data.
 replicas: 3
 
+# The Helm revision whose upgrade may restart members while another one is down. It is a number so that it lapses by itself.
+uncheckedRevision: 0
+
 storage:
   size: 10Gi # five times the quota
   className: "" # default: the cluster's default class; it must honour fsync

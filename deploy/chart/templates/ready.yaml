@@ -1,7 +1,7 @@
 {{- /* Kubernetes restarts Parallel pods from the highest down, and does not look at lower ones. So this hook stops an
 upgrade or a rollback that would restart a healthy member while a lower one is down. Pods that do not exist yet are the
 highest, so they stop nothing. It needs no credentials. */}}
-{{- if gt (int .Values.replicas) 1 }}
+{{- if and (gt (int .Values.replicas) 1) (ne (int .Values.uncheckedRevision) (int .Release.Revision)) }}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -37,7 +37,7 @@ spec:
                   else:
                       if down:
                           sys.exit(f"{'; '.join(down)}. Restarting {pod} now could lose the quorum. "
-                                   "Bring the member back first, or pass --no-hooks.")
+                                   "Bring the member back first, or upgrade with --set uncheckedRevision=NEXT_REVISION.")
           args:
             {{- range $n := until (int .Values.replicas) }}
             - {{ $.Release.Name }}-{{ $n }}.{{ $.Release.Name }}-peers.{{ $.Release.Namespace }}.svc:2381
