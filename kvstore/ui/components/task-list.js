@@ -172,7 +172,7 @@ export class TaskList {
     const others = tasks.filter(({ task }) => task.id !== exact?.task.id);
     const isById = refusal || (this.group !== null && filters.state !== "FAILED");
     const refresh = html`As of ${moment(this.readAt)}. <button @click=${() => attempt(this.reload)}>Refresh</button>`;
-    const hint = filters.text ? " The search looks for whole words in IDs and in the JSON of arguments." : "";
+    const hint = filters.text ? " The search looks for words in IDs and in the JSON of arguments." : "";
     return html`
       ${refusal ? html`<p class="warning">These ${noun}s are in the order of their IDs, and the time filters do not apply: ${refusal}</p>` : nothing}
       ${

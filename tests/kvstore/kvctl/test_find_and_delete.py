@@ -478,3 +478,9 @@ async def test_deleting_a_task_deletes_only_keys_of_django_attempts_and_only_if_
         await app.client.tasks.delete_all(name="shop.send")
     assert [kv.key.decode() for kv in (await app.client.get("django/", prefix=True)).kvs] == kept
     assert sum(isinstance(call.args[1], DeleteRangeRequest) for call in mutate.call_args_list) == 1
+
+
+async def test_list_warns_of_partial_matches(app: App, kvctl: Kvctl) -> None:
+    await app.client.tasks.submit([Task(id="ann@x.com"), Task(id="jo.ann@x.com")])
+    assert "in 1 of these tasks" in (await kvctl("task", "list", "--text=ann@x.com")).err
+    assert not (await kvctl("task", "list", "--text=jo.ann@x.com")).err

@@ -67,17 +67,20 @@ async def task_list(
             raise usage("task list: --order id works only with --queue and with a --state other than suspended")
         order = Order.NEWEST
     rows: list[tuple[str, ...]] = []
-    count = 0
+    count = partial = 0
     async for task in _find(session, order, limit + 1 if limit else 0, filters):
         count += 1
         if count > limit > 0:
             continue
+        partial += task.is_partial_match
         if session.is_for_people:
             rows.append(output.readable_row(task))
         else:
             output.show_record(session, task, "\t".join(output.task_row(task)))
     if session.is_for_people:
         output.write_readable(session, output.TASK_TITLES, rows)
+    if partial:
+        say(f"warning: in {partial} of these tasks, the text is only a part of a longer word, number or address")
     if count > limit > 0:
         say("there are more tasks; see --limit")
 
