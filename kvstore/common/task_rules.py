@@ -5,6 +5,7 @@ import re
 import time
 from collections.abc import Iterable
 from hashlib import blake2b
+from functools import lru_cache
 from typing import Final
 from zlib import crc32
 
@@ -55,8 +56,14 @@ def new_id() -> str:
 
 def is_generated_at(id_: str, time_ns: int, age_ns_max: int = GENERATED_NS_MAX) -> bool:
     """Whether the id comes from a call of `new_id` at about this time, and was not chosen by the program."""
+    made = _time_of(id_)
+    return made is not None and abs(time_ns - made) <= age_ns_max
+
+
+@lru_cache(maxsize=1)  # creating a task asks twice
+def _time_of(id_: str) -> int | None:
     found = GENERATED_ID.fullmatch(id_)
-    return found is not None and abs(time_ns - (int(found[1], 16) << 8)) <= age_ns_max
+    return None if found is None else int(found[1], 16) << 8
 
 
 def handler_problem(handler: Task) -> str:

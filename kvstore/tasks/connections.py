@@ -74,7 +74,7 @@ class Connections:
             return Client(self._endpoints(), **self._options)
         if (borrow := getattr(loop, "borrow", None)) is not None:  # the loop of a workflow run has no sockets
             return cast(Client, borrow(self._loop_client))
-        return self._loop_client()
+        return self._loop_client(loop)
 
     def enter(self) -> None:
         self._loop_client().blocks += 1
@@ -88,8 +88,8 @@ class Connections:
                 del self._clients[_key()]
                 await client.close()
 
-    def _loop_client(self) -> _LoopClient:
-        key, endpoints = _key(), self._endpoints()
+    def _loop_client(self, running: asyncio.AbstractEventLoop | None = None) -> _LoopClient:
+        key, endpoints = (os.getpid(), running or asyncio.get_running_loop()), self._endpoints()
         client = self._clients.get(key)
         if client is None or client.given_endpoints != endpoints:
             for pid, loop in self._clients.copy():  # other threads may change the dictionary

@@ -77,6 +77,8 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         with tracing.sending(request, self._calls):
             response = await write(lambda e: e.tasks.Submit, request, timeout)
         ids = tuple(response.ids[:])
+        if txn is None and len(tasks) == 1 and ids == (tasks[0].id,) and not (response.repeated or response.duplicates):
+            return Submitted(ids, False, None)
         # Below feature level 4, the response does not list the duplicates.
         duplicates = [tasks[at].id for at in response.duplicates] or [
             task.id for task, id_ in zip(tasks, ids, strict=False) if response.repeated or not id_.endswith(task.id)

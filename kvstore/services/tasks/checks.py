@@ -169,7 +169,8 @@ def _fill_in_task(task: Task) -> None:
         raise bad_request(f"ids that begin with {QUALIFIED_ID} are reserved for the cluster")
     check_size("a task's name", task.name, FUNCTION_BYTES_MAX)
     task.DiscardUnknownFields()
-    _check_options(task)
+    if len(task.ListFields()) > 2 + bool(task.name) + bool(task.payload):  # the id and the queue are always set
+        _check_options(task)
 
 
 def _check_options(task: Task) -> None:

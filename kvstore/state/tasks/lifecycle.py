@@ -192,7 +192,7 @@ class Lifecycle:
 
     def offer(self, task: Task, now: int, at: int) -> None:
         delivery = new_delivery(task)
-        if delivery.listing and not task.payload:  # `read_options` may have left out a large one
+        if not task.payload and delivery.listing:  # `read_options` may have left out a large one
             delivery.listing = listing_of(task, definition_bytes(self.rows, task.id), task.submitted)
         if task.waits_for:
             self.index_blocked(task, None)
@@ -450,9 +450,9 @@ def _outcome_bytes(queue: str, end: TaskEnd) -> int:
 
 
 def new_delivery(task: Task) -> Delivery:
-    delivery = Delivery(
-        queue=task.queue, item=task.id, priority=task.priority, hold_ms=task.run_timeout_ms, order=task.order
-    )
+    delivery = Delivery(queue=task.queue, item=task.id)
+    if task.priority or task.run_timeout_ms or task.order:
+        delivery.priority, delivery.hold_ms, delivery.order = task.priority, task.run_timeout_ms, task.order
     if task.heartbeat_timeout_ms or task.keep_ms or task.unique_key or task.then:
         note = TaskDelivery(
             heartbeat_ms=task.heartbeat_timeout_ms, keep_ms=task.keep_ms, unique_key=task.unique_key, then=task.then

@@ -183,7 +183,7 @@ class Ledger:
             self._assign(delivery, queue, worker, now)
             return
         queue.add_waiting(self._rows, delivery)
-        self._index(delivery, WAITING, b"")
+        write_rows(self._rows, delivery.listing, queue.name, delivery.item, WAITING, b"")
         self.write(delivery)
 
     def offer_new(self, name: str, items: list[str], hold_ms: int, now: int) -> None:
