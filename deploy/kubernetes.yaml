@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ 29f5219af0aadcbd
+# Written by `make manifests` from chart/ a996653a1feedeae
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

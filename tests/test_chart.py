@@ -344,8 +344,7 @@ def test_upgrade_is_blocked_if_it_would_restart_a_pod_while_a_lower_ordinal_is_d
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed")
-@pytest.mark.parametrize("revision", [1, 2])
-def test_only_the_named_revision_skips_the_readiness_hook(revision: int) -> None:
-    text = subprocess.check_output(["helm", "template", "kvstore", CHART, f"--set=uncheckedRevision={revision}"])
-    assert (b"templates/ready.yaml" in text, b"templates/fewer.yaml" in text) == (revision != 1, True)
+@pytest.mark.parametrize(("revision", "hooks"), [(1, "pre-rollback"), (2, "pre-upgrade,pre-rollback")])
+def test_only_the_named_upgrade_skips_the_readiness_hook(tmp_path: Path, revision: int, hooks: str) -> None:
+    job = rendered(tmp_path, "ready.yaml", {}, f"--set=uncheckedRevision={revision}")["Job"]
+    assert job["metadata"]["annotations"]["helm.sh/hook"] == hooks

@@ -1,14 +1,14 @@
 {{- /* Kubernetes restarts Parallel pods from the highest down, and does not look at lower ones. So this hook stops an
 upgrade or a rollback that would restart a healthy member while a lower one is down. Pods that do not exist yet are the
 highest, so they stop nothing. It needs no credentials. */}}
-{{- if and (gt (int .Values.replicas) 1) (ne (int .Values.uncheckedRevision) (int .Release.Revision)) }}
+{{- if gt (int .Values.replicas) 1 }}
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ .Release.Name }}-ready
   labels: {{- include "kvstore.labels" . | nindent 4 }}
   annotations:
-    helm.sh/hook: pre-upgrade,pre-rollback
+    helm.sh/hook: {{ if ne (int .Values.uncheckedRevision) (int .Release.Revision) }}pre-upgrade,{{ end }}pre-rollback
     helm.sh/hook-weight: "-1" # before members are removed
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
