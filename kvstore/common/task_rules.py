@@ -4,8 +4,8 @@ import os
 import re
 import time
 from collections.abc import Iterable
-from hashlib import blake2b
 from functools import lru_cache
+from hashlib import blake2b
 from typing import Final
 from zlib import crc32
 

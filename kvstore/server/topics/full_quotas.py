@@ -57,7 +57,10 @@ async def _free(replica: Replica, subscriptions: SubscriptionRetention, prefix: 
     pending = {topic: first for topic in topics if topic and (first := await subscriptions.first_pending(topic))}
     sizes = await TopicKeys(replica, prefix=prefix).by_topic(count=lacks_keys) if pending else None
     used = quota.used_keys if lacks_keys else quota.used_bytes  # unlike `sizes`, this includes the ids of messages
-    if sizes and (topic := sizes.most_common(1)[0][0]) in pending and 2 * sum([sizes[one] for one in pending]) >= used:
+    if not sizes or 2 * sum([sizes[one] for one in pending]) < used:
+        return
+    topic = max(pending, key=sizes.__getitem__)
+    if sizes[topic] == max(sizes.values()):
         keys = TopicKeys(replica, prefix=max(topic, prefix), revision=pending[topic] - 1)
         if count := await keys.delete_oldest(int(FREED_SHARE * await keys.measure())):
             name = topic.decode(errors="replace")

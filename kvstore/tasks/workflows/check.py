@@ -2,10 +2,9 @@
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from itertools import product
 from typing import Final, Literal, NamedTuple
 
-from kvstore.client.errors import ClientError, NotFound
+from kvstore.client.errors import NotFound, PreconditionFailed
 from kvstore.client.tasks import TaskInfo
 from kvstore.pb.tasks_pb2 import TaskJournalResponse
 from kvstore.tasks.app import App
@@ -42,10 +41,10 @@ async def check_runs(app: App, queues: Sequence[str] = ()) -> AsyncIterator[Chec
             if not after:
                 break
     # A run in another queue may belong to another app, so it must not fail the check.
-    with suppress(ClientError):  # below feature level 7, no index finds them
-        for name, state in product(() if queues else own, _UNFINISHED):
-            async for run in app.client.tasks.find_all(name=name, state=state):
-                if run.is_workflow and run.queue not in own.values():
+    with suppress(PreconditionFailed):  # below feature level 7, no index finds them
+        for name in () if queues else own:
+            async for run in app.client.tasks.find_all(name=name):
+                if run.is_workflow and run.state in _UNFINISHED and run.queue not in own.values():
                     yield Checked(run.id, name, "undecided", f"to replay it, name its queue {run.queue} in --queues")
 
 
