@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvstore.server.recovery import shipper
+from kvstore.server.recovery import shipper, writer
 
 
 @pytest.fixture(scope="module")
@@ -12,4 +12,5 @@ def quick() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         for name in ("SHIP_SECONDS", "CHECK_SECONDS", "RETRY_SECONDS_MAX", "RENEW_RETRY_SECONDS_MAX"):
             patch.setattr(shipper, name, 0.01)
+        patch.setattr(writer, "COUNT_SECONDS", 30.0)  # or a stall would ship an earlier count of keys
         yield

@@ -37,16 +37,18 @@ def folder(lost: Path, tmp_path: Path) -> Path:
     return shutil.copytree(lost / "backups", tmp_path / "backups")
 
 
-def ship(data: Path, folder: Path, key: str, **settings: str) -> None:
-    """Run a cluster that starts a new timeline, and put one key."""
+def ship(data: Path, folder: Path, *keys: str, **settings: str) -> None:
+    """Run a cluster that starts a new timeline, and put each key."""
     number = len(timelines(folder)) + 1
     with running(data, backup_dir=str(folder), **settings) as client:
-        put_shipped(client, folder, key, number)
+        for key in keys:
+            put_shipped(client, folder, key, number)
 
 
 def test_restore_requires_a_timeline_choice_once_after_a_cluster_restarted_empty(folder: Path, tmp_path: Path) -> None:
     before = files_of(folder)
-    ship(tmp_path / "empty", folder, "stray", backup_log_retention="1ms")
+    # The key is written twice, because a base backup counts the keys just before it copies the store.
+    ship(tmp_path / "empty", folder, "stray", "stray", backup_log_retention="1ms")
     assert before.items() <= files_of(folder).items()
     old, empty = [one.name for one in timelines(folder)]
     for options in ([], ["--at=now"], ["--at=2"], ["--before-index=99"]):
