@@ -3,9 +3,10 @@
     python -m bench.soak [--minutes N] [--rate CALLS] [--megabytes MIB_PER_SECOND] [--quota MIB]
 
 Clients put, get, change and list a fixed set of keys, while others watch them and renew leases. Programs use documents,
-TTLs, tasks and a topic (soak_programs.py), and the log is shipped. Nobody compacts, so the members must free space by
-themselves; the documents are written fast enough that they have to within a quarter of an hour. An hour needs
-about 30 GB of disk, most of it for the shipped log. A soak cannot be resumed.
+TTLs, tasks, a topic, workflows, locks and the history (soak_programs.py). The log is shipped, and writes are audited.
+Nobody compacts, so the members must free space by themselves; the documents are written fast enough that they have to
+within a quarter of an hour. An hour needs about 30 GB of disk, most of it for the shipped log.
+A soak cannot be resumed.
 
 The exit code is 0 only if nothing failed and every resource that can level off has done so (soak_verdict.py).
 """
@@ -13,6 +14,7 @@ The exit code is 0 only if nothing failed and every resource that can level off 
 import argparse
 import asyncio
 import json
+import os
 import random
 import signal
 import sys
@@ -164,7 +166,7 @@ async def soak(members: Members, backups: Path, options: argparse.Namespace, kee
 
     async def sample(phase: str, **more: float) -> None:
         found = {"phase": phase, "minute": (time.monotonic() - began) / 60, **more, **await look(members, backups)}
-        keep(found | {"finished_tasks": programs.done["tasks"]})
+        keep(found | {"finished_tasks": programs.done["tasks"] + 2 * programs.done["runs"]})
         check_shipping(found)
 
     await sample("before")
@@ -223,6 +225,7 @@ def main() -> int:
     async def measure(backups: Path) -> None:
         # Other benchmarks raise the quota; a value of 0 restores the default.
         flags = [f"--quota-backend-bytes={options.quota * MIB}", f"--backup-url={backups.as_uri()}"]
+        flags.append(f"--audit-log={os.devnull}")
         async with cluster("kvstore", admin=True, flags=flags) as (members, _):
             try:
                 await soak(members, backups, options, keep)

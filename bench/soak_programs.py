@@ -1,4 +1,4 @@
-"""The programs of the soak test that use the Python client: documents, keys with a TTL, tasks and a topic.
+"""The soak test's programs on the Python client: documents, TTLs, tasks, a topic, workflows, locks and the history.
 
 They leave what is stored to the defaults, so their writes have idempotency keys and finished tasks are kept for a day.
 """
@@ -14,14 +14,17 @@ from typing import Final
 from bench.measure import RefusedError
 from kvstore.client import Client
 from kvstore.tasks import App, Worker, current
+from kvstore.tasks.workflows import child, sleep, step, wait_for
 
 DOCUMENTS: Final = 250
 DOCUMENT_BYTES: Final = 128 << 10
-RATE: Final = 25.0  # writes per second of each kind of program, except documents
+RATE: Final = 25.0  # keys with a TTL, tasks and messages per second, each
+LOW_RATE: Final = 2.0  # workflow runs, locks and history queries per second, each
 WRITERS: Final = 20  # for each kind of program; enough that slow responses do not lower the rate
 TTL_SECONDS: Final = 10.0
 SESSIONS: Final = "sessions/"
 TOPIC: Final = "orders"
+SHIPPED: Final = "shipped"
 TOPIC_KEYS: Final = 1000
 BACKLOG_MAX: Final = int(60 * RATE)
 DRAIN_SECONDS: Final = 60.0
@@ -33,11 +36,23 @@ async def invoice(number: int) -> int:
     return number
 
 
+async def ship() -> None:
+    current().increment(SHIPPED)
+
+
+@App().workflow
+async def order(number: int) -> None:
+    await sleep(1)
+    await wait_for("paid")
+    await (await child(invoice, number)).result()
+    await step(ship)
+
+
 class Programs:
     def __init__(self, urls: list[str], bytes_per_second: float) -> None:
         self._app, self._client = App(urls), Client(urls)
         self._open = AsyncExitStack()
-        self._app.functions[invoice.name] = invoice
+        self._app.functions.update({invoice.name: invoice, order.name: order})
         self._worker = Worker(self._app, concurrency=WRITERS)
         self._document_rate = bytes_per_second / DOCUMENT_BYTES
         self._numbers = itertools.count()
@@ -49,9 +64,16 @@ class Programs:
     async def start(self) -> None:
         await self._open.enter_async_context(self._app)
         await self._open.enter_async_context(self._client)
-        kinds = {"documents": self._document, "TTLs": self._session, "tasks": self._submit, "messages": self._publish}
-        for name, write in kinds.items():
-            rate = self._document_rate if name == "documents" else RATE
+        kinds = {
+            "documents": (self._document, self._document_rate),
+            "TTLs": (self._session, RATE),
+            "tasks": (self._submit, RATE),
+            "messages": (self._publish, RATE),
+            "runs": (self._order, LOW_RATE),
+            "locks": (self._lock, LOW_RATE),
+            "history queries": (self._history, LOW_RATE),
+        }
+        for name, (write, rate) in kinds.items():
             self._writers += [asyncio.create_task(self._repeat(name, write, rate / WRITERS)) for _ in range(WRITERS)]
         self._readers = [asyncio.create_task(one) for one in (self._worker.run(), self._consume(), self._subscribe())]
 
@@ -76,6 +98,19 @@ class Programs:
 
     async def _publish(self, number: int) -> None:
         await self._client.publish(TOPIC, str(number), key=str(number % TOPIC_KEYS), id=str(number))
+
+    async def _order(self, number: int) -> None:
+        run = await self._app.submit(order, number)
+        await run.signal("paid")
+        await run.result()
+
+    async def _lock(self, number: int) -> None:
+        async with self._client.lock("locks/report"):
+            await self._client.put("report", str(number))
+
+    async def _history(self, number: int) -> None:
+        async for _ in self._client.history(f"invoices/{number % TOPIC_KEYS}"):
+            self.done["changes read"] += 1
 
     async def _consume(self) -> None:
         async with self._client.consume("group", topic=TOPIC, prefetch=100) as messages:
@@ -116,6 +151,8 @@ class Programs:
             if asyncio.get_running_loop().time() > end:
                 raise RefusedError(f"left at the end: {left}")
             await asyncio.sleep(1)
+        if (shipped := int((await self._client.get(SHIPPED)).value or 0)) != self.done["runs"]:
+            raise RefusedError(f"{self.done['runs']} runs have shipped {shipped} times")
 
     async def close(self) -> None:
         for task in (*self._writers, *self._readers):
