@@ -1,6 +1,6 @@
 """After very many changes and a compaction, the state at random revisions matches a model.
 
-This command prints the CPU times that docs/reference/history.md reports:
+This command prints the CPU times of the queries:
 
 CHANGES=1000000 pytest -s -m long tests/kvstore/mvcc/test_history_large.py
 """
