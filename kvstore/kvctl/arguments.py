@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 import typer
 
 from kvstore.client.types import key_range
-from kvstore.kvctl.failures import usage
+from kvstore.kvctl.failures import as_usage, usage
 
 if TYPE_CHECKING:
     from kvstore.client.txn import Order, SortBy
@@ -60,10 +60,8 @@ def value_bytes(value: str | None) -> bytes:
 
 
 def json_value(subcommand: str, text: str) -> object:
-    try:
+    with as_usage(f"{subcommand}: {text!r} is not JSON: "):
         return json.loads(text)
-    except ValueError as error:
-        raise usage(f"{subcommand}: {text!r} is not JSON: {error}") from None
 
 
 def parse_headers(subcommand: str, headers: list[str] | None) -> dict[str, str]:

@@ -11,7 +11,7 @@ from kvstore.client.types import Change
 from kvstore.common import times
 from kvstore.common.times import EXAMPLES, last_nanosecond, shown_ns
 from kvstore.kvctl import printers
-from kvstore.kvctl.failures import usage
+from kvstore.kvctl.failures import as_usage, usage
 from kvstore.kvctl.formats import flush, say, text_of, write, write_fields, write_json, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
@@ -42,10 +42,8 @@ def listed_range(subcommand: str, key: str, *, prefix: bool) -> dict[str, Any]:
 
 def parse_point(text: str, now: datetime) -> int | datetime:
     """Parse a revision or a time relative to `now`, which needs a time zone. Raises Failure."""
-    try:
+    with as_usage():
         return times.parse_point(text, now)
-    except ValueError as error:
-        raise usage(str(error)) from None
 
 
 def point(name: str, text: str, *, is_state: bool = False) -> dict[str, Any]:

@@ -40,6 +40,15 @@ def usage(message: str) -> Failure:
     return Failure(message, ExitCode.USAGE)
 
 
+@contextmanager
+def as_usage(prefix: str = "") -> Iterator[None]:
+    """Turn a ValueError into a usage error, whose message follows `prefix`."""
+    try:
+        yield
+    except ValueError as error:
+        raise usage(f"{prefix}{error}") from None
+
+
 _NEXT_STEPS: Final[dict[type[errors.ClientError], str]] = {
     errors.NotConnected: "nothing was sent; check --endpoints, and that the members are running",
     errors.DeadlineExceeded: "raise --command-timeout, or see `kvctl endpoint health --cluster`",

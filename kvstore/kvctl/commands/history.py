@@ -29,7 +29,7 @@ from kvstore.kvctl.changes import (
     revision_text,
     when,
 )
-from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.failures import Failure, as_usage, usage
 from kvstore.kvctl.formats import (
     base64_text,
     counted,
@@ -468,10 +468,8 @@ def _write_retention(session: Session, found: "HistoryRetention") -> None:
 
 def parse_size(text: str, what: str = "--size") -> int:
     """Parse a size such as 10GB or 500MiB into bytes. Raises Failure."""
-    try:
+    with as_usage(f"{what} "):
         return parse_bytes(text)
-    except ValueError as error:
-        raise usage(f"{what} {error}") from None
 
 
 def parse_age(text: str, what: str = "--age") -> timedelta:

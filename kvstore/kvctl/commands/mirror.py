@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import typer
 
 from kvstore.common.client_urls import parse_endpoints
-from kvstore.kvctl.failures import usage
+from kvstore.kvctl.failures import as_usage, usage
 from kvstore.kvctl.formats import flush, write
 from kvstore.kvctl.session import Session
 
@@ -52,10 +52,8 @@ async def make_mirror(
     if no_dest_prefix and dest_prefix is not None:
         raise usage("make-mirror: give either --dest-prefix or --no-dest-prefix")
     target_prefix = "" if no_dest_prefix else prefix if dest_prefix is None else dest_prefix
-    try:
+    with as_usage("make-mirror: "):
         url = parse_endpoints(destination, has_tls=bool(dest_cacert or dest_cert))
-    except ValueError as error:
-        raise usage(f"make-mirror: {error}") from None
     if not url.endpoints:
         raise usage("make-mirror: name an endpoint of the other cluster, such as 10.0.1.1:2379")
     if (dest_cert is None) != (dest_key is None):

@@ -12,7 +12,7 @@ from kvstore.common.topics import foreign_syntax, topic_key
 from kvstore.kvctl.arguments import Headers, parse_headers, value_bytes
 from kvstore.kvctl.changes import iso_time, point, when
 from kvstore.kvctl.commands.quota import BYTES_MAX, byte_limit
-from kvstore.kvctl.failures import usage
+from kvstore.kvctl.failures import as_usage, usage
 from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, say, size, text_of, write, write_json
 from kvstore.kvctl.session import SimpleOrJson
 
@@ -51,11 +51,9 @@ async def topic_publish(
     """
     headers = parse_headers("topic publish", header)
     name, _, key = topic.partition("/")
-    try:
+    with as_usage("topic publish: "):
         client, data = session.client, value_bytes(value)
         done = await client.publish(name, data, key=os.fsencode(key), headers=headers, id=id_, expected=expected)
-    except ValueError as error:
-        raise usage(f"topic publish: {error}") from None
     if done.repeated and not session.is_json:
         say(f"warning: nothing was published, because the message of revision {done.revision} has the same ID")
     session.show({"revision": done.revision, "repeated": done.repeated}, str(done.revision))
@@ -74,10 +72,8 @@ async def topic_follow(
 
     kvctl topic follow orders --from "10m ago" -w json
     """
-    try:
+    with as_usage("topic follow: "):
         key = topic_key(topic)
-    except ValueError as error:
-        raise usage(f"topic follow: {error}") from None
     if foreign_syntax(topic) and not (await session.client.get(key, prefix=True, limit=1, keys_only=True)).kvs:
         raise usage(f"topic follow: there is no topic {topic!r}, and this command does not take patterns")
     begin = point("from_", from_)
