@@ -104,19 +104,6 @@ def _key_fields(result: OpResult) -> dict[str, Any]:
     return {"exists": result.exists} | ({"ttl": result.ttl} if isinstance(result, TtlResult) else {})
 
 
-def _key_line(result: OpResult) -> str:
-    if isinstance(result, SignalResult):
-        return "OK"
-    assert isinstance(result, IncrementResult | ExpireResult | TtlResult)
-    if isinstance(result, IncrementResult):
-        return str(result.value)
-    if not result.exists:
-        return "no such key"
-    if isinstance(result, ExpireResult):
-        return "OK"
-    return "no TTL" if result.ttl is None else str(result.ttl)
-
-
 def header_fields(header: Header, **more: object) -> None:
     write_fields(ClusterID=header.cluster_id, MemberID=header.member_id, Revision=header.revision)
     write_fields(RaftTerm=header.raft_term, **more)
@@ -151,28 +138,32 @@ def result_fields(result: OpResult) -> None:
 
 def result_simple(result: OpResult) -> None:
     if isinstance(result, GetResult):
-        for kv in result.kvs:
-            kv_simple(kv)
+        kvs_simple(*result.kvs)
     elif isinstance(result, PutResult):
         write("OK")
-        if result.prev_kv is not None:
-            kv_simple(result.prev_kv)
+        kvs_simple(result.prev_kv)
     elif isinstance(result, DeleteResult):
         write(str(result.deleted))
-        for kv in result.prev_kvs:
-            kv_simple(kv)
-    elif not isinstance(result, TxnResult):
-        write(_key_line(result))
-    else:
+        kvs_simple(*result.prev_kvs)
+    elif isinstance(result, TxnResult):
         write("SUCCESS" if result.succeeded else "FAILURE")
         for op in result.responses:
             write()
             result_simple(op)
+    elif isinstance(result, IncrementResult):
+        write(str(result.value))
+    elif isinstance(result, ExpireResult | TtlResult) and not result.exists:
+        write("no such key")
+    elif isinstance(result, TtlResult):
+        write("no TTL" if result.ttl is None else str(result.ttl))
+    else:
+        write("OK")
 
 
-def kv_simple(kv: KeyValue) -> None:
-    write(kv.key)
-    write(kv.value)
+def kvs_simple(*kvs: KeyValue | None) -> None:
+    for kv in filter(None, kvs):
+        write(kv.key)
+        write(kv.value)
 
 
 def write_result(result: OpResult, write_out: WriteOut) -> None:
@@ -238,9 +229,7 @@ def watch_simple(response: WatchResponse) -> None:
         write(f"progress notify: {response.header.revision}")
     for event in response.events:
         write(event.type)
-        if event.prev_kv is not None:
-            kv_simple(event.prev_kv)
-        kv_simple(event.kv)
+        kvs_simple(event.prev_kv, event.kv)
         if event.expired:  # reported on stderr, so that stdout matches etcdctl's
             say(f"{quote(event.kv.key)} has expired")
 
