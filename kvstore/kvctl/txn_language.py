@@ -19,7 +19,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final, NoReturn
 
 from kvstore.client import txn
@@ -75,18 +75,13 @@ def stdin_lines(*, prompt: bool) -> Iterator[str]:
         if not sys.stdin.isatty():
             restore.callback(os.set_blocking, sys.stdin.fileno(), os.get_blocking(sys.stdin.fileno()))
             os.set_blocking(sys.stdin.fileno(), False)
-            for line in islice(sys.stdin, _REST_LINES_MAX):
-                rest.append(line)
+            rest.extend(islice(sys.stdin, _REST_LINES_MAX))
     yield from rest
 
 
 def part(lines: Iterator[str]) -> Iterator[str]:
     """Yield the lines up to the next blank line, which is consumed, or to the end of the input."""
-    for line in lines:
-        stripped = line.strip()
-        if not stripped:
-            return
-        yield stripped
+    return takewhile(bool, map(str.strip, lines))
 
 
 def compare(line: str) -> rpc_pb2.Compare:

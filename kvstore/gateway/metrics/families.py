@@ -4,6 +4,7 @@ The functions with a plural name take several samples, keyed by their label valu
 """
 
 from collections.abc import Mapping, Sequence
+from itertools import accumulate
 from typing import TypeVar
 
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -70,12 +71,8 @@ def histograms(name: str, text: str, labels: Sequence[str], measured: Mapping[La
 
 def _buckets(measured: Histogram, unit: int = 1) -> list[tuple[str, float]]:
     """Return cumulative buckets, as Prometheus expects."""
-    found: list[tuple[str, float]] = []
-    count = 0
-    for bound, here in zip([*measured.bounds, float("inf")], measured.counts, strict=True):
-        count += here
-        found.append(("+Inf" if bound == float("inf") else _as_go(bound * unit), count))
-    return found
+    bounds = [_as_go(bound * unit) for bound in measured.bounds]
+    return list(zip([*bounds, "+Inf"], accumulate(measured.counts), strict=True))
 
 
 def _as_go(value: float) -> str:
