@@ -3,13 +3,14 @@
 import asyncio
 import json
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import IO, TYPE_CHECKING, Final, TypeVar
 
 from kvstore.cli.progress import Progress
 from kvstore.client import errors
-from kvstore.client.types import KeyValue, PutResult, prefix_end
+from kvstore.client.types import PutResult, prefix_end
 from kvstore.kvctl.copying import TTLS_UNSUPPORTED, Warnings
 from kvstore.kvctl.failures import LeftOut
 from kvstore.kvctl.formats import base64_text, size
@@ -47,17 +48,12 @@ class Import:
         """Load the journal, and find out which of its keys the cluster still has."""
         first = await self._with_retries(lambda: self.client.get(prefix, prefix=True, limit=1, keys_only=True))
         self.done = self.journal.load(first.header.cluster_id, resume)
-        if self.done:
-            self.revisions = {kv.key: kv.mod_revision async for kv in self._keys(prefix)}
-
-    async def _keys(self, prefix: bytes) -> AsyncIterator[KeyValue]:
+        if not self.done:
+            return
         key, end = prefix or b"\0", prefix_end(prefix)
         while True:
-            page = await self._with_retries(
-                lambda key=key: self.client.get(key, end, limit=PAGE_KEYS, keys_only=True)  # type: ignore[misc]
-            )
-            for kv in page.kvs:
-                yield kv
+            page = await self._with_retries(partial(self.client.get, key, end, limit=PAGE_KEYS, keys_only=True))
+            self.revisions |= {kv.key: kv.mod_revision for kv in page.kvs}
             if not page.more:
                 return
             key = page.kvs[-1].key + b"\0"
