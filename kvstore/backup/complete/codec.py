@@ -20,6 +20,8 @@ from pathlib import Path
 from struct import Struct
 from typing import IO, Any, Final, final
 
+from xxhash import xxh3_64_intdigest
+
 PIECE_BYTES: Final = 1 << 20
 BLOCK_BYTES_MAX: Final = 4 << 20  # a header must fit into one block
 _VERSION: Final = 1
@@ -110,21 +112,6 @@ def _joined(pieces: Iterable[bytes]) -> Iterator[memoryview]:
 
 
 @final
-class _Chain:
-    """Computes the checksums of a file's blocks, each seeded with the checksum before it."""
-
-    def __init__(self, first_line: bytes) -> None:
-        from xxhash import xxh3_64_intdigest
-
-        self._hash = xxh3_64_intdigest
-        self.last = self._hash(first_line)
-
-    def next(self, data: bytes) -> int:
-        self.last = self._hash(data, self.last)
-        return self.last
-
-
-@final
 class Encoder:
     """Builds a file from compressed data. The caller writes out `start`, the `add` results, then `finish()`."""
 
@@ -133,7 +120,7 @@ class Encoder:
         text = json.dumps({**header, "encrypted": key is not None}, separators=(",", ":")).encode()
         if len(text) > BLOCK_BYTES_MAX:
             raise BackupError(f"the header of the {kind} has {len(text)} bytes, and the limit is {BLOCK_BYTES_MAX}")
-        self._chain = _Chain(first_line)
+        self._checksum = xxh3_64_intdigest(first_line)
         self._encryptor = None
         if key is not None:
             from cryptography.cobblestone import Cobblestone256Encryptor
@@ -151,7 +138,8 @@ class Encoder:
         return b"".join([self._block(data[at : at + BLOCK_BYTES_MAX]) for at in range(0, len(data), BLOCK_BYTES_MAX)])
 
     def _block(self, data: bytes) -> bytes:
-        return _BLOCK_HEAD.pack(len(data), self._chain.next(data)) + data
+        self._checksum = xxh3_64_intdigest(data, self._checksum)
+        return _BLOCK_HEAD.pack(len(data), self._checksum) + data
 
 
 @final
@@ -171,7 +159,7 @@ class Decoder:
         if int(found[2]) != _VERSION:
             raise BackupError(f"{name} has format {int(found[2])}, which this version cannot read; use a newer one")
         self.offset = len(first_line)  # how much of the file has been read
-        self._chain = _Chain(first_line)
+        self.checksum = xxh3_64_intdigest(first_line)  # of everything that has been read
         text = self.next_block()
         self._context = first_line + text
         try:
@@ -198,11 +186,6 @@ class Decoder:
             yield data
         if self.file.read(1):
             raise self.corrupt(f"it goes on after its end at byte {self.offset}")
-
-    @property
-    def checksum(self) -> int:
-        """The checksum of everything that has been read."""
-        return self._chain.last
 
     def corrupt(self, cause: str) -> BackupError:
         return Corrupt(f"{self.name} is corrupt: {cause}; copy it again, or use another file")
@@ -234,8 +217,9 @@ class Decoder:
         """Read one block and verify its checksum. An empty block marks the end of the file."""
         start = self.offset
         size, checksum = _BLOCK_HEAD.unpack(self._read(_BLOCK_HEAD.size))
-        if size > BLOCK_BYTES_MAX or self._chain.next(data := self._read(size)) != checksum:
+        if size > BLOCK_BYTES_MAX or xxh3_64_intdigest(data := self._read(size), self.checksum) != checksum:
             raise self.corrupt(f"the block at byte {start} does not match its checksum")
+        self.checksum = checksum
         return data
 
     def _read(self, size: int) -> bytes:

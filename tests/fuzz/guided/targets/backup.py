@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cryptography.cobblestone import Cobblestone256Encryptor
+from xxhash import xxh3_64_intdigest
 from zstandard import ZstdCompressor
 
 from kvstore.backup.complete import archive, codec, timeline
@@ -80,9 +81,11 @@ def _file(flags: int, header: bytes, body: bytes) -> bytes:
     if flags & ENCRYPT:
         encryptor = Cobblestone256Encryptor(KEY, first_line + header)
         body = encryptor.update(body) + encryptor.finalize()
-    chain = codec._Chain(first_line)
-    blocks = [header, *chunks(body, 200), b""]
-    return first_line + b"".join(codec._BLOCK_HEAD.pack(len(one), chain.next(one)) + one for one in blocks)
+    file, checksum = bytearray(first_line), xxh3_64_intdigest(first_line)
+    for block in (header, *chunks(body, 200), b""):
+        checksum = xxh3_64_intdigest(block, checksum)
+        file += codec._BLOCK_HEAD.pack(len(block), checksum) + block
+    return bytes(file)
 
 
 def _read_backup(folder: Path, content: bytes) -> bytes:
