@@ -38,7 +38,6 @@ from kvstore.settings.values import (
 )
 
 MEMBER_NAME_MAX: Final = 256
-GRPC_OVERHEAD_BYTES: Final = 512 * 1024  # how far a gRPC message may exceed --max-request-bytes
 SNAPSHOT_PACE_MIN: Final = 64 * 1024  # bytes per second; at a lower rate a snapshot would never finish
 STORE_CACHE_BYTES_MIN: Final = 1 << 20  # a lower number was probably meant as megabytes
 STORE_OPEN_FILES_MIN: Final = 20  # RocksDB's minimum
@@ -158,11 +157,6 @@ class ServerConfig:
     def request_timeout(self) -> float:
         """The request timeout in seconds. As in etcd, it is 5 seconds for the disk plus two election timeouts."""
         return 5.0 + 2 * self.election_timeout / 1000
-
-    @property
-    def receive_bytes_max(self) -> int:
-        """The largest message that gRPC accepts."""
-        return self.max_request_bytes + GRPC_OVERHEAD_BYTES
 
 
 def resolve(

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.rpc.options import REQUEST_OVERHEAD_BYTES
 from kvstore.settings.compatible import COMPATIBLE
 from kvstore.settings.config import ServerConfig, TlsFiles, resolve
 from kvstore.settings.flags import _SERVED, SETTINGS
@@ -16,7 +17,7 @@ def test_default_config_is_one_member_with_etcds_defaults() -> None:
     assert config == ServerConfig()
     assert config.initial_cluster == (("default", ("http://localhost:2380",)),)
     assert config.request_timeout == 7.0
-    assert config.receive_bytes_max == 2 * 1024 * 1024
+    assert config.max_request_bytes + REQUEST_OVERHEAD_BYTES == 2 * 1024 * 1024
 
 
 def test_precedence_is_flag_then_kvstore_variable_then_etcd_variable_then_file(tmp_path: Path) -> None:

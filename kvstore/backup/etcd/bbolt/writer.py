@@ -44,11 +44,6 @@ class BboltWriter:
         self._last = b""  # the key that was added last
         self.ready_bytes = 0  # the size of what `take` would return
 
-    @property
-    def size_bytes(self) -> int:
-        """The size of the file so far."""
-        return self._pages * PAGE_BYTES
-
     def begin(self, bucket: bytes) -> None:
         """Begin a bucket: rows that are added from now on belong to it."""
         if bucket in self._roots or bucket == self._bucket:

@@ -55,12 +55,13 @@ def test_written_file_passes_bbolts_consistency_check(tmp_path: Path, count: int
 def test_memory_does_not_grow_with_the_file() -> None:
     writer = BboltWriter()
     writer.begin(b"b")
+    size = 0
     for number in range(200_000):
         writer.add(b"%09d" % number, b"value")
         if number % 100 == 0:
-            writer.take()
+            size += len(writer.take())
             assert sum(len(level.items) for level in writer._levels) < 1000
-    assert writer.size_bytes > 5_000_000
+    assert size > 5_000_000
 
 
 @pytest.mark.parametrize("keys", [[b""], [b"b", b"a"], [b"a", b"a"]])
