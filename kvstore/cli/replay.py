@@ -6,25 +6,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvstore.cli.worker import find_app
+from kvstore.cli.worker import AppName, Endpoints, find_app
 
 if TYPE_CHECKING:
     from kvstore.tasks import App
 
 
 def replay(
-    app: Annotated[
-        str, typer.Argument(metavar="MODULE:APP", help="The app to load: tasks:app is the variable `app` in tasks.py.")
-    ],
+    app: AppName,
     queues: Annotated[
         str, typer.Option(help="Queues to check, comma-separated. Default: the queues of the app's workflows.")
     ] = "",
-    endpoints: Annotated[
-        str,
-        typer.Option(
-            envvar="KVSTORE_ENDPOINTS", help="Members to connect to, comma-separated. Default: the app's endpoints."
-        ),
-    ] = "",
+    endpoints: Endpoints = "",
 ) -> None:
     """Replay the unfinished workflow runs with this code, without running any step.
 

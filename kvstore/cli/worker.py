@@ -19,6 +19,16 @@ if TYPE_CHECKING:
 GC_THRESHOLD: Final = 10_000  # with the default of 700, a worker spends a sixth of its time on collections
 LOG_LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "warning": "warn", "error": "error"}
 
+AppName = Annotated[
+    str, typer.Argument(metavar="MODULE:APP", help="The app to load: tasks:app is the variable `app` in tasks.py.")
+]
+Endpoints = Annotated[
+    str,
+    typer.Option(
+        envvar="KVSTORE_ENDPOINTS", help="Members to connect to, comma-separated. Default: the app's endpoints."
+    ),
+]
+
 
 def _size(text: str) -> int:
     try:
@@ -34,19 +44,12 @@ def _level(text: str) -> str:
 
 
 def worker(
-    app: Annotated[
-        str, typer.Argument(metavar="MODULE:APP", help="The app to load: tasks:app is the variable `app` in tasks.py.")
-    ],
+    app: AppName,
     queues: Annotated[
         str, typer.Option(help="Queues to consume, comma-separated. Default: the queues of the app's functions.")
     ] = "",
     concurrency: Annotated[int, typer.Option(min=1, max=1000, help="Number of tasks to run concurrently.")] = 8,
-    endpoints: Annotated[
-        str,
-        typer.Option(
-            envvar="KVSTORE_ENDPOINTS", help="Members to connect to, comma-separated. Default: the app's endpoints."
-        ),
-    ] = "",
+    endpoints: Endpoints = "",
     grace: Annotated[float, duration_option("Time for running tasks to finish after SIGTERM, such as 90s.")] = 30.0,
     prefetch: Annotated[
         int,
