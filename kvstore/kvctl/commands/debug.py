@@ -68,11 +68,7 @@ async def debug_log(
 def _log_summary_lines(summary: dict[str, Any]) -> Iterator[str]:
     for name, value in summary.items():
         if name != "problems":
-            yield f"# {name:<14} {_groups(value) if name == 'configuration' else value}"
-
-
-def _groups(configuration: dict[str, list[str]]) -> str:
-    return " ".join(f"{name}={','.join(ids)}" for name, ids in configuration.items())
+            yield f"# {name:<14} {_fields(value) if name == 'configuration' else value}"
 
 
 def _record_line(record: dict[str, Any]) -> str:
@@ -91,7 +87,7 @@ def _entry_lines(entry: dict[str, Any]) -> Iterator[str]:
         yield f"    {request['op']:<14} {fields}   [{origin}]"
     if "configuration" in entry:
         change = " ".join(f"{name}={_shown(value)}" for name, value in entry["change"].items())
-        yield f"    {_groups(entry['configuration'])}   [{change}]"
+        yield f"    {_fields(entry['configuration'])}   [{change}]"
     if "undecoded" in entry:
         yield f"    cannot be decoded: {entry['undecoded']}"
 

@@ -65,16 +65,14 @@ async def history_erase(
     for line in _plan_lines(plan):
         say(line)
     if dry_run:
-        if session.is_json:
-            write_json(_result_json(plan))
+        session.show(_result_json(plan))
         return
     if not yes:
         typer.confirm("Erase permanently?", abort=True, err=True)
     result = await session.client.erase_history(raw, prefix=prefix, revision=plan.erasure.revision)
     number = result.erasure.number
     found = await wait_for_erasure(session.client, number, wait_seconds)
-    if session.is_json:
-        write_json(_result_json(result) | members_json(found, number))
+    session.show(_result_json(result) | members_json(found, number))
     report(session, found, number)
     if result.kept:
         say(f"The current value of {counted(result.kept, 'key')} was not erased, even if it equals a past one.")

@@ -1,11 +1,11 @@
 """`kvctl lease`. The output matches etcdctl's."""
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from kvstore.client.errors import NotFound
-from kvstore.client.types import Header, LeaseGrant, LeaseKept
+from kvstore.client.types import LeaseGrant, LeaseKept
 from kvstore.kvctl.arguments import lease_id
 from kvstore.kvctl.formats import base64_text, flush, write, write_fields, write_json
 from kvstore.kvctl.printers import header_fields, header_json, response_json
@@ -95,7 +95,8 @@ async def lease_timetolive(
     result = await session.client.lease_time_to_live(number, keys=keys)
     if session.is_json:
         found = [base64_text(key) for key in result.keys] or None
-        write_flat(result.header, id=result.id, ttl=result.ttl, **{"granted-ttl": result.granted_ttl}, keys=found)
+        fields = {"id": result.id, "ttl": result.ttl, "granted-ttl": result.granted_ttl, "keys": found}
+        write_json(header_json(result.header) | fields)
     elif session.write_out is WriteOut.FIELDS:
         header_fields(result.header, ID=result.id, TTL=result.ttl, GrantedTTL=result.granted_ttl)
         for key in result.keys:
@@ -115,21 +116,13 @@ async def lease_list(session: NoTable) -> None:
     kvctl lease list
     """
     result = await session.client.leases(only_readable=True)
-    if session.is_json:
-        write_flat(result.header, leases=[{"id": lease} for lease in result.ids])
-    elif session.write_out is WriteOut.FIELDS:
+    if session.write_out is WriteOut.FIELDS:
         header_fields(result.header)
         for lease in result.ids:
             write_fields(ID=lease)
     else:
-        write(f"found {len(result.ids)} leases")
-        for lease in result.ids:
-            write(f"{lease:016x}")
-
-
-def write_flat(header: Header, **more: Any) -> None:
-    """Print JSON with the header's fields at the top level."""
-    write_json({**header_json(header), **more})
+        document = header_json(result.header) | {"leases": [{"id": lease} for lease in result.ids]}
+        session.show(document, f"found {len(result.ids)} leases", *(f"{lease:016x}" for lease in result.ids))
 
 
 def _show_renewal(session: Session, kept: LeaseKept) -> None:

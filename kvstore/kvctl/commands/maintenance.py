@@ -61,8 +61,7 @@ async def defrag(session: SimpleOrJson, cluster: Cluster = False) -> None:
     if failed:
         text = f"{len(failed)} of {len(urls)} members were not defragmented ({'; '.join(failed)})"
         raise Failure(f"{text}; try again, with a longer --command-timeout", ExitCode.ERROR)
-    if session.is_json:
-        write_json({})
+    session.show({})
 
 
 async def alarm_list(session: Session) -> None:

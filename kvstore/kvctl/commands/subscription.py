@@ -12,7 +12,7 @@ from kvstore.client.errors import NotFound, PreconditionFailed
 from kvstore.kvctl.arguments import Prefix
 from kvstore.kvctl.changes import point, when
 from kvstore.kvctl.commands.task.arguments import dead_letter_check
-from kvstore.kvctl.commands.task.output import record_json
+from kvstore.kvctl.commands.task.output import last_line, record_json
 from kvstore.kvctl.commands.topic import message_json, message_line
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, present, text_of, write, write_json, write_table
@@ -179,7 +179,7 @@ async def subscription_dead_letters(
             write_json(present(id=one.id, error=one.error, attempts=one.attempts) | message)
         else:
             content = message_line(one.message) if one.message else text_of(one.key)
-            write(f"{escaped(one.id)}\t{content}\t{escaped(one.error.strip().rpartition(chr(10))[2])}")
+            write(f"{escaped(one.id)}\t{content}\t{escaped(last_line(one.error))}")
         if retry:
             try:
                 await session.client.tasks.retry(one.id)
