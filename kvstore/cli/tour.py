@@ -83,15 +83,14 @@ class Tour:
         self._step += 1
         self._console.print(f"\n{self._step}. {text}", style="bold")
 
-    def _arguments(self, subcommand: str) -> list[str]:
+    async def _start(self, subcommand: str) -> asyncio.subprocess.Process:
         line = f"{self._kvctl} --endpoints={self._cluster.endpoints} {subcommand}"
         self._console.print(f"$ {line}", style="bold cyan", markup=False)
         executable = [sys.executable, "-m", "kvstore.kvctl.main"] if " -m " in self._kvctl else [self._kvctl]
-        return [*executable, f"--endpoints={self._cluster.endpoints}", *shlex.split(subcommand)]
-
-    async def _start(self, subcommand: str) -> asyncio.subprocess.Process:
         return await asyncio.create_subprocess_exec(
-            *self._arguments(subcommand),
+            *executable,
+            f"--endpoints={self._cluster.endpoints}",
+            *shlex.split(subcommand),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -6,7 +6,6 @@ kvstore/mvcc/store.py), by the RPC servers (kvstore/rpc/server/counts.py), or in
 Some totals are gauges (proposals_committed_total, keys_total), as in etcd, because dashboards rely on that.
 """
 
-import contextlib
 import os
 import resource
 import shutil
@@ -434,7 +433,7 @@ class Metrics(Collector):
         )
 
     def _process(self) -> Iterable[Metric]:
-        with contextlib.suppress(OSError):  # some systems have no /proc
+        with suppress(OSError):  # some systems have no /proc
             yield gauge("os_fd_used", "The number of used file descriptors.", len(os.listdir("/proc/self/fd")))
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         yield gauge("os_fd_limit", "The file descriptor limit.", limit)

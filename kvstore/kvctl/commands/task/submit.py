@@ -17,7 +17,6 @@ from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.settings.values import seconds
 
 if TYPE_CHECKING:
-    from kvstore.client import Client
     from kvstore.client.tasks import TaskInfo
 
 
@@ -120,17 +119,17 @@ async def task_submit(
     if duplicate:
         print(f"no task was created: this is a duplicate of {escaped(made)}", file=sys.stderr)
     if wait:
-        await _print_result(session, session.client, made)
+        await _print_result(session, made)
     else:
         session.show(present(id=made, duplicate=duplicate), made)
 
 
-async def _print_result(session: Session, client: "Client", id_: str) -> None:
+async def _print_result(session: Session, id_: str) -> None:
     print(f"waiting for task {escaped(id_)}", file=sys.stderr)  # so that the user can look up the task after Ctrl-C
     task: TaskInfo | None = None
     while task is None or task.state not in FINISHED:
         try:
-            task = await client.tasks.get(id_, wait=True, timeout=WAIT_SECONDS)
+            task = await session.client.tasks.get(id_, wait=True, timeout=WAIT_SECONDS)
         except Unavailable:  # the task is stored, so an outage only delays its result
             await asyncio.sleep(POLL_SECONDS)
     if session.is_json:
