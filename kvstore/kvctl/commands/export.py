@@ -133,10 +133,10 @@ def refusal(name: bytes) -> str:
 def _write_file(root: str, name: bytes, value: bytes) -> None:
     path = os.path.join(root, os.fsdecode(name))
     parent = os.path.dirname(path)
-    os.makedirs(parent, exist_ok=True)
     # `refusal` checks only the name. An existing symbolic link could still lead out of the folder.
     if os.path.commonpath((root, os.path.realpath(parent))) != root:
         raise OSError("a symbolic link leads out of the folder")
+    os.makedirs(parent, exist_ok=True)
     with replacing(path) as out:
         out.write(value)
 

@@ -98,7 +98,7 @@ def test_export_skips_keys_that_would_escape_the_folder(cluster: Cluster, tmp_pa
     out = tmp_path / "out"
     (out / "sub").mkdir(parents=True)
     (out / "leads out").symlink_to(tmp_path)
-    for key in ("e/../up", "e//abs", "e/", "e/a", "e/a/b", "e/leads out/x", "e/sub", "e/ok/../../x"):
+    for key in ("e/../up", "e//abs", "e/", "e/a", "e/a/b", "e/leads out/x/y", "e/sub", "e/ok/../../x"):
         kvctl(cluster, "put", key, "v").ok()
     outcome = kvctl(cluster, "export", "--prefix=e/", str(out), "-w", "json")
     outcome.failed(5, "7 keys were skipped")
