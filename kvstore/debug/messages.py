@@ -5,7 +5,7 @@ from typing import Any, Final
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-VALUES: Final = frozenset({"value"})  # fields that are shown only on request
+VALUES: Final = frozenset({"value", "payload", "result", "data"})  # fields that are shown only on request
 SECRETS: Final = frozenset({"password", "hashedPassword", "hashed_password", "token"})  # never shown
 IDS: Final = frozenset({"ID", "member", "instance", "member_id", "cluster_id"})  # fields shown in hexadecimal
 
@@ -36,8 +36,10 @@ def _one(field: FieldDescriptor, value: Any, show_values: bool) -> Any:
         return plain(value, show_values)
     if field.name in SECRETS:
         return "<hidden>"
+    if field.name in VALUES and isinstance(value, bytes | str) and not show_values:
+        return f"<{len(value.encode() if isinstance(value, str) else value)}B>"
     if isinstance(value, bytes):
-        return text(value) if show_values or field.name not in VALUES else f"<{len(value)}B>"
+        return text(value)
     if field.enum_type is not None:
         found = field.enum_type.values_by_number.get(value)
         return found.name if found is not None else value

@@ -28,6 +28,8 @@ KINDS: Final = {  # the name of each kind of row, by the first byte of the row's
     schema.DEADLINE: "deadlines of keys",
     schema.RECEIPT: "idempotency keys",
     schema.QUOTA: "quotas",
+    schema.TASK: "tasks and subscriptions",
+    schema.AUTH: "users and roles",
     schema.META: "meta",
 }
 _CHUNK: Final = 4096

@@ -5,10 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.debug.messages import plain
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import MemberChange
+from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.pb.rpc_pb2 import Member as MemberMessage
+from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCompleteRequest, TaskHeader
 from kvstore.state.applier import Applier
 from kvstore.state.cluster.members import ClusterTable, Member
 from raft.core.membership import encode_configuration
@@ -101,6 +104,18 @@ def test_debug_log_prints_a_range_of_entries_as_json(data: Path) -> None:
     assert "\\x00\\xff" in shown
 
 
+def test_data_of_tasks_and_workflows_is_shown_only_on_request() -> None:
+    for message in (
+        Task(payload=b"s3cret"),
+        TaskHeader(value="s3cret"),
+        TaskCompleteRequest(result=b"s3cret"),
+        SignalRequest(data=b"s3cret"),
+        JournalEntry(data=b"s3cret"),
+    ):
+        assert list(plain(message, show_values=False).values()) == ["<6B>"]
+        assert list(plain(message, show_values=True).values()) == ["s3cret"]
+
+
 def test_debug_log_records_include_overwritten_entries(data: Path) -> None:
     records = objects(run("kvctl", "debug", "log", str(data), "--records", "-w", "json"))[1:]
     assert [record["type"] for record in records] == ["reset", "state", *["entry"] * 5, "truncate", "state"] + [
@@ -154,6 +169,7 @@ async def test_debug_state_prints_a_summary_and_keys_without_writing(data: Path)
         run("kvctl", "debug", "state", str(data), "--keys", "--prefix=config/", "--show-values", "-w", "json")
     )
     assert summary["applied"] == "2@1"
+    assert {"tasks and subscriptions", "users and roles"} <= set(summary["rows"])
     assert key == {"key": "config/a", "create_revision": 2, "mod_revision": 4, "version": 2, "value": "new"}
 
 
