@@ -6,6 +6,7 @@ import operator
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, ParamSpec, TypeVar, cast, final
+from zlib import crc32
 
 from kvstore.client.logs import warn
 from kvstore.client.tasks import new_id
@@ -92,17 +93,24 @@ class InlineAttempt(Attempt):
             self._check(compare)
 
     def _check(self, compare: Compare) -> None:
-        test, value = (operator.eq, operator.gt, operator.lt, operator.ne)[compare.result], self._keys.get(compare.key)
         number = compare.version or compare.create_revision or compare.mod_revision
         if compare.range_end or number or compare.target == Compare.LEASE:
             warn(f"InlineAttempt cannot evaluate the condition on {compare.key!r:.200}; test this with a real member")
-            return
-        if compare.target == Compare.VALUE:
-            holds = value is not None and test(value, compare.value)
-        else:
-            holds = test(int(value is not None), 0)
-        if not holds:
+        elif not holds(compare, self._keys):
             warn(f"the condition on {compare.key!r:.200} is false, so a worker would commit nothing")
+
+
+def holds(compare: Compare, keys: Mapping[bytes, bytes]) -> bool:
+    """Evaluate a condition on one of a unit test's keys."""
+    test = (operator.eq, operator.gt, operator.lt, operator.ne)[compare.result]
+    if compare.target == Compare.VALUE:
+        return compare.key in keys and test(keys[compare.key], compare.value)
+    return bool(test(fake_revision(compare.key, keys), compare.mod_revision or compare.version))
+
+
+def fake_revision(key: bytes, keys: Mapping[bytes, bytes]) -> int:
+    """Return a checksum in place of a revision. It tells whether a key exists, and whether it has changed."""
+    return crc32(keys[key]) + 1 if key in keys else 0
 
 
 def _call(function: TaskFunction[..., Any], args: Any, kwargs: Any) -> Any:

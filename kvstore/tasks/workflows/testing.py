@@ -2,7 +2,6 @@
 
 import asyncio
 import inspect
-import operator
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -10,7 +9,6 @@ from contextvars import copy_context
 from copy import copy
 from math import inf
 from typing import Any, ParamSpec, TypeVar, cast, final
-from zlib import crc32
 
 from kvstore.client import errors, txn
 from kvstore.client.durations import Duration, duration_ms
@@ -26,6 +24,7 @@ from kvstore.tasks import Attempt, TaskCancelled, TaskFailed, TaskFunction
 from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, Success
 from kvstore.tasks.connections import in_inline_run
+from kvstore.tasks.inline import fake_revision, holds
 from kvstore.tasks.workflows.journal import Kind
 
 P = ParamSpec("P")
@@ -197,14 +196,7 @@ class _Cluster:
         is_ordered = compare.result in (Compare.GREATER, Compare.LESS) and compare.mod_revision
         is_number = compare.version or compare.create_revision or compare.lease or is_ordered
         _ignores("ranges, versions, revisions and leases in conditions", compare.range_end or is_number)
-        test = (operator.eq, operator.gt, operator.lt, operator.ne)[compare.result]
-        if compare.target == Compare.VALUE:
-            return compare.key in self.keys and test(self.keys[compare.key], compare.value)
-        return bool(test(self._revision(compare.key), compare.mod_revision or compare.version))
-
-    def _revision(self, key: bytes) -> int:
-        """Return a checksum in place of a revision. It tells whether a key exists, and whether it has changed."""
-        return crc32(self.keys[key]) + 1 if key in self.keys else 0
+        return holds(compare, self.keys)
 
     def _may_crash(self, where: str, token: int) -> None:
         self.points.append(where)
@@ -215,7 +207,7 @@ class _Cluster:
     # The calls that an attempt makes
 
     async def get(self, key: bytes) -> GetResult:
-        found = [KeyValue(value=self.keys[key], mod_revision=self._revision(key))] if key in self.keys else []
+        found = [KeyValue(value=self.keys[key], mod_revision=fake_revision(key, self.keys))] if key in self.keys else []
         return GetResult.of(RangeResponse(kvs=found))
 
     async def cancel(self, id_: str, *, exact: bool) -> None:
