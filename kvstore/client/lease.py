@@ -137,10 +137,7 @@ class KeepAlive:
                 await self._renewed.wait()
         except TimeoutError:
             self.close()
-            reason = self._hub.resumption.last_failure
-            raise Unavailable(
-                f"no member renewed the lease within {self._timeout:.1f} s" + (f": {reason}" if reason else "")
-            ) from None
+            raise self._hub.resumption.timeout_error("no member renewed the lease", self._timeout) from None
         except asyncio.CancelledError:
             self.close()
             raise

@@ -20,8 +20,8 @@ from types import TracebackType
 from typing import Final, Literal, Self, TypedDict
 
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool
-from kvstore.client.calls.resumption import STREAM_METADATA, Resumption
-from kvstore.client.errors import ClientError, Compacted, Unavailable, WatchCanceled, from_status
+from kvstore.client.calls.resumption import STREAM_METADATA, Resumption, requests_from
+from kvstore.client.errors import ClientError, Compacted, WatchCanceled, from_status
 from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
 from kvstore.errors import INVALID_AUTH_TOKEN, Code, KvError
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -95,11 +95,8 @@ class Watch:
             async with asyncio.timeout(self._timeout):
                 await self._created.wait()
         except TimeoutError:
-            reason = self._hub.resumption.last_failure
             self.close()
-            raise Unavailable(
-                f"no member created the watch within {self._timeout:.1f} s" + (f": {reason}" if reason else "")
-            ) from None
+            raise self._hub.resumption.timeout_error("no member created the watch", self._timeout) from None
         except asyncio.CancelledError:
             self.close()
             raise
@@ -207,10 +204,6 @@ class _Stream:
         for watch_id in [i for i, w in self.by_id.items() if w is watch]:
             self.cancel(watch_id)
 
-    async def requests(self) -> AsyncIterator[rpc_pb2.WatchRequest]:
-        while True:
-            yield await self.outbox.get()
-
 
 class WatchHub:
     def __init__(self, pool: EndpointPool, dial_timeout: float) -> None:
@@ -265,7 +258,7 @@ class WatchHub:
         for watch in self._watches:
             if not watch.paused:
                 stream.create(watch)
-        call = endpoint.watch.Watch(stream.requests(), metadata=STREAM_METADATA)
+        call = endpoint.watch.Watch(requests_from(stream.outbox), metadata=STREAM_METADATA)
         try:
             async with aclosing(self.resumption.messages(call)) as messages:
                 async for message in messages:

@@ -1,9 +1,9 @@
 """How a long-lived stream reconnects: that of the watches, that of the keep-alives, and a worker's or consumer's."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, final
+from typing import Any, Final, TypeVar, final
 
 import grpc.aio
 
@@ -12,6 +12,8 @@ from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_clien
 from kvstore.client.errors import ClientError, NoSpace, Overloaded, QuotaExceeded, RateLimited, Unavailable
 from kvstore.common.reserved import HEARTBEAT_SECONDS, HEARTBEATS
 from kvstore.errors import TOKEN_EXPIRED, Code
+
+T = TypeVar("T")
 
 OUTAGE_SECONDS: Final = 2.0  # a shorter interruption, such as a proxy's reset or an election, is no outage
 LATE_TOKEN_SECONDS: Final = 60.0  # how long a stream that has worked waits for its expired token file to be replaced
@@ -95,6 +97,10 @@ class Resumption:
             with suppress(Exception):  # the channel or its event loop may be closed
                 call.cancel()
 
+    def timeout_error(self, problem: str, seconds: float) -> Unavailable:
+        reason = f": {self.last_failure}" if self.last_failure else ""
+        return Unavailable(f"{problem} within {seconds:.1f} s{reason}")
+
     def pick(self) -> Endpoint:
         self._endpoint = self._pool.pick()
         return self._endpoint
@@ -137,3 +143,8 @@ class Resumption:
             self._failed_at = self._failed_at or now
             self.on_outage(error)
         return is_late and now < self._refused_at + LATE_TOKEN_SECONDS
+
+
+async def requests_from(outbox: asyncio.Queue[T]) -> AsyncIterator[T]:
+    while True:
+        yield await outbox.get()
