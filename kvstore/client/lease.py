@@ -9,16 +9,16 @@ renewal. The server may have revoked it by then, so the holder of a lock must st
 """
 
 import asyncio
-import functools
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Final, Self, TypeAlias
+from typing import Any, Final, Self, cast
 
 import grpc.aio
 
 from kvstore.client.calls import Calls
+from kvstore.client.calls.attempts import Method
 from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error
 from kvstore.client.calls.resumption import Resumption
 from kvstore.client.errors import ClientError, LeaseNotFound, NotFound, Unavailable, Unimplemented
@@ -30,7 +30,6 @@ RENEWALS_PER_TTL: Final = 3
 RESPONSE_SECONDS_MAX: Final = 2.0  # maximum time to wait for a response before trying another member
 POLL_SECONDS: Final = 0.25
 BLOCK_ENDED: Final = "`lost` would wait for ever, because its `with` block has ended"
-_Once: TypeAlias = Callable[..., Awaitable[rpc_pb2.LeaseKeepAliveResponse]]
 
 
 class LeaseCalls:
@@ -89,7 +88,7 @@ class LeaseCalls:
         """
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
         # Renewal is idempotent, so it is retried like a read.
-        kept = LeaseKept.of(await self._calls.read(keep_alive_once, request, timeout))
+        kept = LeaseKept.of(await self._calls.read(_keep_alive_once, request, timeout))
         if not kept.ttl:
             raise LeaseNotFound(LEASE_NOT_FOUND.message)
         return kept
@@ -216,7 +215,6 @@ class KeepAlive:
         self._error = error
         self.close()
         self._lost.set()
-        self._renewed.set()
 
     @property
     def waits(self) -> bool:
@@ -325,28 +323,20 @@ async def _requests(outbox: "asyncio.Queue[int]") -> AsyncIterator[rpc_pb2.Lease
         yield rpc_pb2.LeaseKeepAliveRequest(ID=await outbox.get())
 
 
-def keep_alive_once(endpoint: Endpoint) -> _Once:
+def _keep_alive_once(endpoint: Endpoint) -> Method[rpc_pb2.LeaseKeepAliveRequest, rpc_pb2.LeaseKeepAliveResponse]:
     """Return LeaseKeepAlive as a unary method, which opens a stream for a single request."""
-    return functools.partial(_renew_once, endpoint)
 
+    async def renew(request: rpc_pb2.LeaseKeepAliveRequest, /, **options: Any) -> rpc_pb2.LeaseKeepAliveResponse:
+        call = endpoint.lease.LeaseKeepAlive(iter([request]), **options)
+        try:
+            response: Any = await call.read()
+        finally:
+            call.cancel()
+        if response is EOF:
+            raise Unavailable(f"{endpoint.url} closed the lease stream")
+        return cast(rpc_pb2.LeaseKeepAliveResponse, response)
 
-async def _renew_once(
-    endpoint: Endpoint,
-    request: rpc_pb2.LeaseKeepAliveRequest,
-    /,
-    *,
-    timeout: float | None = None,
-    metadata: Any = None,
-) -> rpc_pb2.LeaseKeepAliveResponse:
-    call = endpoint.lease.LeaseKeepAlive(iter([request]), timeout=timeout, metadata=metadata)
-    try:
-        response: Any = await call.read()
-    finally:
-        call.cancel()
-    if response is EOF:
-        raise Unavailable(f"{endpoint.url} closed the lease stream")
-    kept: rpc_pb2.LeaseKeepAliveResponse = response
-    return kept
+    return renew
 
 
 def _now() -> float:

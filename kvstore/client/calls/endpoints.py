@@ -282,9 +282,8 @@ class EndpointPool:
     def pick(self, avoid: Collection[Endpoint] = ()) -> Endpoint:
         """Return the next endpoint that is not backing off, or else the one whose backoff ends first."""
         preferred = self.endpoints[self._preferred]
-        return self._pick_in_turn(avoid) if preferred.retry_at or avoid else preferred
-
-    def _pick_in_turn(self, avoid: Collection[Endpoint]) -> Endpoint:
+        if not (preferred.retry_at or avoid):
+            return preferred
         now, turn = _now(), self._in_turn(avoid)
         return next((e for e in turn if e.retry_at <= now), min(turn, key=lambda e: e.retry_at))
 

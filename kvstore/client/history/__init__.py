@@ -314,7 +314,7 @@ class HistoryCalls:
             serializable=serializable,
         )
         timeout = timeout or self._calls.timeout
-        kvs = Past(self._calls, lambda e: e.history.StateAt, request, timeout, _kvs)
+        kvs = Past(self._calls, lambda e: e.history.StateAt, request, timeout, lambda m: map(KeyValue.of, m.kvs))
         head = await kvs.open()
         request.revision, request.time = head.revision, 0
         return PastKeys(head.revision, head.time, kvs)
@@ -530,10 +530,6 @@ async def follow_lists(
         except Unavailable:
             if calls.is_closed:
                 raise
-
-
-def _kvs(message: pb.StateAtResponse) -> Iterable[KeyValue]:
-    return map(KeyValue.of, message.kvs)
 
 
 def _differences(message: pb.DiffResponse) -> Iterable[Difference]:

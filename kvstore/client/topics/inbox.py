@@ -247,8 +247,13 @@ class Inbox:
         for attempt in response.attempts:
             if attempt.token not in self._assigned:  # assignments are resent after a reconnect
                 self._assigned[attempt.token] = attempt.task.id
-                if error := self._add(attempt):
-                    await self.fail(attempt.task.id, attempt.token, error, is_final=True)
+                if attempt.HasField("change"):
+                    self._buffer.append((attempt, None))
+                elif (gap := gap_in(attempt)) is not None:
+                    self._buffer.append((attempt, PendingGap(gap, self._on_gap, partial(self._pass_gap, attempt))))
+                else:
+                    log.warning("dead-lettering a message", id=attempt.task.id, reason=PRUNED)
+                    await self.fail(attempt.task.id, attempt.token, PRUNED, is_final=True)
         for token in response.cancelled:
             if token == self._current:
                 self._is_stalled = True
@@ -260,18 +265,6 @@ class Inbox:
             for attempt in waiting:
                 self.forget(attempt.token)
             await asyncio.gather(*[self.fail(one.task.id, one.token, is_released=True) for one in waiting])
-
-    def _add(self, attempt: TaskAttempt) -> str:
-        """Buffer a message or gap and return "". If the message can never be handled, return the reason instead."""
-        if not attempt.HasField("change"):
-            gap = gap_in(attempt)
-            if gap is None:
-                log.warning("dead-lettering a message", id=attempt.task.id, reason=PRUNED)
-                return PRUNED
-            self._buffer.append((attempt, PendingGap(gap, self._on_gap, partial(self._pass_gap, attempt))))
-            return ""
-        self._buffer.append((attempt, None))
-        return ""
 
 
 def _decode(attempt: TaskAttempt) -> Message | str:
