@@ -172,10 +172,7 @@ class Call(Generic[Q, R]):
         since = self._loop.time() if begun is None else begun.since
         hedge = Hedge(self, endpoint, self._loop, self._pool.timers, since + slow_seconds(self._timeout))
         try:
-            try:
-                response = await self._start(endpoint, self._left, begun)
-            except grpc.aio.AioRpcError as failure:
-                raise self._convert(failure, endpoint) from None
+            response = await self._send(endpoint, self._left, begun)
         except BaseException as error:
             is_interrupted = hedge.stop_waiting()
             is_unsettled = isinstance(error, ClientError) and not self.is_outcome(error)
@@ -185,7 +182,6 @@ class Call(Generic[Q, R]):
             return cast(R, await hedge.task)
         else:
             hedge.stop_waiting()
-            self._pool.succeeded(endpoint)
             return response
         finally:
             if hedge.task is not None:
