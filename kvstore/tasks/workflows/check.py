@@ -16,7 +16,6 @@ from kvstore.tasks.workflows.dry import Finding
 from kvstore.tasks.workflows.function import WorkflowFunction
 from kvstore.tasks.workflows.replay import describe
 
-PAGE_TASKS: Final = 1000
 _UNFINISHED: Final = ("waiting", "delayed", "running")
 
 
@@ -31,15 +30,11 @@ async def check_runs(app: App, queues: Sequence[str] = ()) -> AsyncIterator[Chec
     """Replay each unfinished run in the queues, which are by default those of the app's workflows."""
     own = {name: one.queue for name, one in app.functions.items() if isinstance(one, WorkflowFunction)}
     for queue in queues or sorted({*own.values()}):
-        after = ""
-        while True:  # one scan of all states, since a run changes its state meanwhile
-            page, after = await app.client.tasks.find(queue, limit=PAGE_TASKS, after=after)
-            for run in page:
-                if run.is_workflow and run.state in _UNFINISHED:
-                    with suppress(NotFound):  # the run has finished and was deleted
-                        yield await _check(app, run)
-            if not after:
-                break
+        # One scan of all states, since a run changes its state meanwhile.
+        async for run in app.client.tasks.find_all(queue=queue):
+            if run.is_workflow and run.state in _UNFINISHED:
+                with suppress(NotFound):  # the run has finished and was deleted
+                    yield await _check(app, run)
     # A run in another queue may belong to another app, so it must not fail the check.
     with suppress(PreconditionFailed):  # below feature level 7, no index finds them
         for name in () if queues else own:
