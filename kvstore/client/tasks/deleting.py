@@ -28,8 +28,8 @@ PRUNED: Final = "kvstore: the task has completed"  # how the error begins for a 
 _TOKEN: Final = re.compile(rb"[0-9a-f]{16}")  # how the key of a Django task's attempt ends
 
 
-def django_prefix(id_: str) -> str:
-    return f"{DJANGO_KEYS}{quote(id_, safe='')}/"
+def django_prefix(id_: str, root: str = DJANGO_KEYS) -> str:
+    return f"{root}{quote(id_, safe='')}/"
 
 
 def is_django_attempt(key: bytes, prefix: str) -> bool:

@@ -18,6 +18,7 @@ from kvstore.client.blocking import loop_thread
 from kvstore.client.durations import DURATION_SECONDS_MAX, InvalidOption
 from kvstore.client.errors import InvalidRequest, NotFound, RequestTooLarge
 from kvstore.client.tasks import TaskInfo
+from kvstore.client.tasks.deleting import django_prefix
 from kvstore.contrib.django import records
 from kvstore.contrib.django.api import (
     BaseTaskBackend,
@@ -139,7 +140,7 @@ class KvstoreBackend(BaseTaskBackend):
         try:
             info = await client.tasks.get(id_)
             if info.state != "done":
-                runs = records.read_runs(await client.get(records.runs_prefix(self.settings.prefix, id_), prefix=True))
+                runs = records.read_runs(await client.get(django_prefix(id_, self.settings.prefix), prefix=True))
                 if info.attempt and not runs and (again := await client.tasks.get(id_)).state == "done":
                     info = again  # the task completed between the two reads, which deleted its attempt records
         except (NotFound, InvalidRequest, UnicodeError):

@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Final
-from urllib.parse import quote
 
 from django.conf import settings
 from django.core.exceptions import SuspiciousOperation
@@ -58,10 +57,6 @@ def find_task(path: str, id_: str) -> "base.Task[..., Any]":
     if not isinstance(task, base.Task):
         raise SuspiciousOperation(f"Task {id_} does not point to a Task ({path})")
     return task
-
-
-def runs_prefix(prefix: str, id_: str) -> str:
-    return f"{prefix}{quote(id_, safe='')}/"
 
 
 def read_runs(found: GetResult) -> list[Run]:

@@ -21,7 +21,9 @@ from kvstore.client import txn
 from kvstore.client.blocking import loop_thread
 from kvstore.client.errors import ClientError
 from kvstore.client.logs import Logger, log_once
+from kvstore.client.tasks.deleting import django_prefix
 from kvstore.client.types import GetResult
+from kvstore.common.task_rules import RETRIES
 from kvstore.contrib.django import records
 from kvstore.contrib.django.api import base, normalize_json, signals
 from kvstore.contrib.django.backend import KvstoreBackend
@@ -33,7 +35,6 @@ from kvstore.tasks.attempt.outcome import Failure
 
 log = Logger(__name__)
 
-RETRIES: Final = 3  # the cluster's default
 # Extra TTL for an attempt's record, which must outlive its task even if the task finishes much later.
 RUN_SLACK_SECONDS: Final = 86400
 
@@ -150,7 +151,7 @@ class _Runs:
     def __init__(self, options: Options, attempt: Attempt) -> None:
         self._options = options
         self._attempt = attempt
-        self._prefix = records.runs_prefix(options.prefix, attempt.id)
+        self._prefix = django_prefix(attempt.id, options.prefix)
         self._key = f"{self._prefix}{attempt.token:016x}"
         self._is_saved = False
         self.all = [Run(f"{socket.gethostname()[:50]}:{os.getpid()}", time.time())]
