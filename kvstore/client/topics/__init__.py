@@ -250,7 +250,7 @@ def _check_expected(expected: object) -> None:
 
 
 def _event_key(stream: str, number: int) -> bytes:
-    return to_bytes(f"{stream}/{number:0{_EVENT_DIGITS}}")
+    return to_bytes(stream) + f"/{number:0{_EVENT_DIGITS}}".encode()
 
 
 __getattr__ = client_alias(__name__)  # provides `TopicClient`

@@ -39,6 +39,12 @@ async def test_deleting_events_does_not_change_the_version(client: Client, delet
     assert await client.append("s", "d", expected=3) == 4
 
 
+async def test_a_stream_is_the_same_whether_its_name_is_text_or_bytes(client: Client) -> None:  # noqa: F811
+    await client.append("s", "a")
+    await client.append(b"s", "b")
+    assert [kv.value for kv in (await client.get("s/", prefix=True)).kvs] == [b"a", b"b"]
+
+
 async def test_concurrent_appends_get_distinct_numbers(client: Client) -> None:  # noqa: F811
     assert sorted(await asyncio.gather(*[client.append("s", "x") for _ in range(10)])) == list(range(1, 11))
 
