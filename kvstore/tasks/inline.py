@@ -105,6 +105,8 @@ def holds(compare: Compare, keys: Mapping[bytes, bytes]) -> bool:
     test = (operator.eq, operator.gt, operator.lt, operator.ne)[compare.result]
     if compare.target == Compare.VALUE:
         return compare.key in keys and test(keys[compare.key], compare.value)
+    if compare.target == Compare.LEASE:
+        return bool(test(0, compare.lease))
     return bool(test(fake_revision(compare.key, keys), compare.mod_revision or compare.version))
 
 

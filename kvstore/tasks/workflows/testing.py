@@ -210,6 +210,10 @@ class _Cluster:
         found = [KeyValue(value=self.keys[key], mod_revision=fake_revision(key, self.keys))] if key in self.keys else []
         return GetResult.of(RangeResponse(kvs=found))
 
+    async def ttl(self, key: Bytes) -> float | None:
+        expiry_ms = self.expiries.get(to_bytes(key), inf)
+        return (expiry_ms - self.now_ms) / 1000 if to_bytes(key) in self.keys and expiry_ms < inf else None
+
     async def cancel(self, id_: str, *, exact: bool) -> None:
         if self.journals[id_]:
             self._notify(id_, Kind(kind=Kind.CANCEL))

@@ -354,3 +354,21 @@ def test_what_is_not_simulated_causes_a_warning(offline, what, action):
 
     with pytest.warns(UserWarning, match=f"does not simulate.* {what}"):
         InlineRun().run(acts)
+
+
+def test_a_step_reads_ttls_and_finds_that_keys_have_no_lease(offline):
+    def look():
+        current().when(txn.lease("kept").equals(0))
+        return [current().ttl(key) for key in ("session", "kept", "expired", "missing")]
+
+    def write():
+        current().put("session", ttl=30)
+        current().put("expired", ttl=5)
+
+    @offline.workflow
+    async def looks():
+        await once(write)
+        await wf.sleep(10)
+        return await once(look)
+
+    assert InlineRun({"kept": "1"}).run(looks) == [pytest.approx(20, abs=0.01), None, None, None]
