@@ -48,6 +48,7 @@ from kvstore.rpc.server.interface import RpcServer
 from kvstore.rpc.server.sockets import can_listen
 from kvstore.server.audit.record import audit_stream, report_gap
 from kvstore.server.auth import jwt_tokens
+from kvstore.server.background import is_set_within
 from kvstore.server.data.directory import BootstrapError, Identity, OpenMember, open_member
 from kvstore.server.data.repair import mark
 from kvstore.server.lag import LoopLag, wants_lag
@@ -278,9 +279,7 @@ async def _start(
     await server.start()
     own = server.peers.own
     if own is None or not own.instance:  # the member has never been ready, so its store may be far behind
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(NEW_MEMBER_SECONDS):
-                await server.published.wait()
+        await is_set_within(server.published, NEW_MEMBER_SECONDS)
     urls = await rpc.start(list(config.listen_client_urls))
     http_urls = await http.start_clients()
     umask.admit_clients([*urls, *http_urls, *metrics_urls])

@@ -1,4 +1,4 @@
-"""Background tasks that belong to one component and are cancelled with it."""
+"""Background tasks that belong to one component and are cancelled with it, and a timed wait for an event."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -22,3 +22,12 @@ class Background:
         for task in list(self._running):
             task.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
+
+
+async def is_set_within(event: asyncio.Event, seconds: float) -> bool:
+    """Wait for the event, and return False if the wait times out."""
+    try:
+        async with asyncio.timeout(seconds):
+            return await event.wait()
+    except TimeoutError:
+        return False

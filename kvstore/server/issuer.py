@@ -7,7 +7,6 @@ is kept in the data directory, so a member serves on while the issuer is down, e
 import asyncio
 import json
 import ssl
-from contextlib import suppress
 from functools import partial
 from http.client import HTTPException
 from pathlib import Path
@@ -20,6 +19,7 @@ from kvstore.auth.oidc import UNKNOWN_KEY, OidcTokens, Verified
 from kvstore.auth.settings import OidcOptions
 from kvstore.common.fsync import replace_durably
 from kvstore.errors import NOT_APPLIED, Code, KvError
+from kvstore.server.background import is_set_within
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 
 log = structlog.get_logger(__name__)
@@ -76,7 +76,7 @@ class Issuer:
     async def refreshed(self) -> None:
         """Request a fetch, and wait for it briefly."""
         self._wanted.set()
-        await _wait(self._next_fetch, WAIT_SECONDS)
+        await is_set_within(self._next_fetch, WAIT_SECONDS)
 
     async def run(self) -> None:
         while True:
@@ -86,7 +86,7 @@ class Issuer:
             self._is_fetching = False
             fetched.set()
             await asyncio.sleep(PAUSE_SECONDS)
-            await _wait(self._wanted, RETRY_SECONDS if self._problem else REFRESH_SECONDS)
+            await is_set_within(self._wanted, RETRY_SECONDS if self._problem else REFRESH_SECONDS)
 
     async def _refresh(self) -> None:
         before, self._problem = self._problem, ""
@@ -103,12 +103,6 @@ class Issuer:
             self._problem = str(error) or "the issuer did not respond in time"
             if self._problem != before:
                 log.warning("cannot refresh the keys of the OIDC issuer; keeping the known ones", reason=self._problem)
-
-
-async def _wait(event: asyncio.Event, seconds: float) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
 
 
 def _fetch_keys(options: OidcOptions) -> Any:

@@ -8,7 +8,6 @@ disks fill up. History that a subscription has not read is kept beyond the polic
 
 import asyncio
 import shutil
-from contextlib import suppress
 from typing import Final, final
 
 import structlog
@@ -22,6 +21,7 @@ from kvstore.mvcc.history.size import HistorySize
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
+from kvstore.server.background import is_set_within
 from kvstore.server.maintenance.space_quota import DEFAULT_BYTES
 from kvstore.server.members.features import PREFIX_RETENTION, RETENTION, FeatureGate
 from kvstore.server.replica import Replica
@@ -111,9 +111,7 @@ class HistoryPruner:
             log.info("indexing history that an earlier version compacted", up_to_revision=compacted)
         warned_at = -WARN_SECONDS
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_SECONDS):
-                    await self._compacted.wait()
+            await is_set_within(self._compacted, CHECK_SECONDS)
             self._compacted.clear()
             if self._replica.leads:
                 await self.prune()

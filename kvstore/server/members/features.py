@@ -28,7 +28,7 @@ from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel, Request
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import recording
-from kvstore.server.background import Background
+from kvstore.server.background import Background, is_set_within
 from kvstore.server.members.leader_calls import MEMBERS, LeaderCalls, query
 from kvstore.server.members.level_needs import needed_level, refuse_raising
 from kvstore.server.members.peers import Peers
@@ -151,11 +151,8 @@ class FeatureGate:
 
     async def catch_up(self) -> None:
         """Wait until this member has caught up after its start, so that it knows the feature level. Raises KvError."""
-        try:
-            async with asyncio.timeout(self._replica.config.request_timeout):
-                await self._published.wait()
-        except TimeoutError:
-            raise NO_LEADER.fresh() from None
+        if not await is_set_within(self._published, self._replica.config.request_timeout):
+            raise NO_LEADER.fresh()
 
     # Raising the level of an existing cluster
 

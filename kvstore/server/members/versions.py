@@ -11,7 +11,6 @@ beyond ROLLBACK_VERSION only if it is created at the newest feature level, or if
 """
 
 import asyncio
-from contextlib import suppress
 from typing import Final, final
 
 import structlog
@@ -20,6 +19,7 @@ from kvstore.errors import CLUSTER_VERSION_UNAVAILABLE, NO_INFLIGHT_DOWNGRADE, N
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import ClusterVersion
 from kvstore.pb.rpc_pb2 import DowngradeInfo, DowngradeRequest, DowngradeResponse
+from kvstore.server.background import is_set_within
 from kvstore.server.members.features import query_members
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.peers import Peers
@@ -83,11 +83,8 @@ class ClusterVersions:
 
         Call it before proposing a request that older releases do not know.
         """
-        try:
-            async with asyncio.timeout(self._replica.config.request_timeout):
-                await self._decided.wait()
-        except TimeoutError:
-            raise NOT_CAPABLE.fresh() from None
+        if not await is_set_within(self._decided, self._replica.config.request_timeout):
+            raise NOT_CAPABLE.fresh()
 
     async def downgrade(self, request: DowngradeRequest) -> DowngradeResponse:
         """Serve the Downgrade RPC, and return the response without its header. Raises KvError."""
@@ -125,9 +122,7 @@ class ClusterVersions:
             self._changed.clear()
             await self.poll()
             undecided = self.state.cluster is None
-            with suppress(TimeoutError):
-                async with asyncio.timeout(RETRY_SECONDS if undecided else POLL_SECONDS):
-                    await self._changed.wait()
+            await is_set_within(self._changed, RETRY_SECONDS if undecided else POLL_SECONDS)
 
     async def poll(self) -> None:
         store = self._replica.store
