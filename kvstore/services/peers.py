@@ -82,16 +82,13 @@ class PeersService(PeersServicer):
         )
 
     async def RaiseFeatureLevel(self, request: pb.RaiseFeatureLevelRequest, context: Any) -> pb.FeaturesResponse:
-        await check_root(self._server, context)
-        await self._server.features.require_level(
-            f"feature level {schema.LEVEL_NEWEST}", user=identify(self._server, context).user
-        )
+        who = await check_root(self._server, context)
+        await self._server.features.require_level(f"feature level {schema.LEVEL_NEWEST}", user=who.user)
         await self._server.versions.advance()
         return await self.Features(pb.FeaturesRequest(), context)
 
     async def CorrectTime(self, request: pb.CorrectTimeRequest, context: Any) -> pb.CorrectTimeResponse:
-        await check_root(self._server, context)
-        who = identify(self._server, context)
+        who = await check_root(self._server, context)
         corrected = await self._server.clocks.correct(who.user, who.revision)
         return pb.CorrectTimeResponse(header=self._server.header_message(0), corrected=corrected)
 
@@ -100,8 +97,8 @@ class PeersService(PeersServicer):
 
     async def SetAccess(self, request: AccessSettings, context: Any) -> pb.AccessResponse:
         server = self._server
-        await check_root(server, context)
-        who, raw = identify(server, context), request.SerializeToString()
+        who = await check_root(server, context)
+        raw = request.SerializeToString()
         await server.features.require_level("access settings", schema.LEVEL_TASK_INDEX, who.user)
         tag = idempotency_tag_of(ContextCaller(context), bytes([Op.ACCESS]), raw)
         await server.propose_one(Op.ACCESS, raw, who.user, who.revision, tag=tag)

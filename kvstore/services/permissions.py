@@ -97,14 +97,14 @@ def is_only_learner(server: KvServer) -> bool:
     return server.is_learner and not (server.peers.forwards_as_learner and server.published.is_set())
 
 
-async def check_root(server: KvServer, context: Any) -> None:
-    """Check that the caller is root. Use this for requests that the applier does not authorise. Raises KvError.
+async def check_root(server: KvServer, context: Any) -> Identity:
+    """Return the caller, who must be root. Use this for requests that the applier does not authorise. Raises KvError.
 
     A read barrier comes first, because a lagging member might not even know that authentication is enabled.
     """
     await server.linearizable()
-    if server.auth.is_on:
-        check(server.auth.table.refuse_root(identify(server, context)))
+    check(server.auth.table.refuse_root(who := identify(server, context)))
+    return who
 
 
 async def check_user(server: KvServer, context: Any) -> Identity:

@@ -43,7 +43,7 @@ from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.server import KvServer
 from kvstore.server.user_quotas import client_of
 from kvstore.services.history.follow import follow
-from kvstore.services.permissions import check, check_user, identify
+from kvstore.services.permissions import check, check_root, check_user, identify
 
 T = TypeVar("T")
 
@@ -226,9 +226,7 @@ class HistoryService(HistoryServicer):
     async def Erase(self, request: pb.EraseRequest, context: Any) -> pb.EraseResponse:
         server, store = self._server, self._server.store
         _check_erase(request)
-        await server.linearizable()
-        who = identify(server, context)
-        check(store.auth.refuse_root(who))
+        who = await check_root(server, context)
         if request.revision > store.current_revision:
             raise FUTURE_REVISION.fresh()
         wanted = pb.Erasure(
@@ -244,8 +242,7 @@ class HistoryService(HistoryServicer):
 
     async def Erasures(self, request: pb.ErasuresRequest, context: Any) -> pb.ErasuresResponse:
         server, store = self._server, self._server.store
-        await server.linearizable()
-        check(store.auth.refuse_root(identify(server, context)))
+        await check_root(server, context)
         newest = min(request.before - 1, store.erasures) if request.before else store.erasures
         return pb.ErasuresResponse(
             header=server.header_message(store.current_revision),
