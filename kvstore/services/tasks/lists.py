@@ -58,10 +58,9 @@ Pages = Callable[[str, int], list[TaskStatus]]  # given an id and a count, retur
 
 @final
 class Lists:
-    def __init__(self, server: KvServer, identify: Callable[[Call], Identity]) -> None:
+    def __init__(self, server: KvServer) -> None:
         self._server = server
         self._store = server.store
-        self._identify = identify
         self._cursors = Cursors()
 
     async def tasks(self, call: Call, request: TaskListRequest) -> TaskListResponse:
@@ -70,7 +69,7 @@ class Lists:
         if len(request.text) > TEXT_LENGTH_MAX:
             raise bad_request(f"the text to search for can have at most {TEXT_LENGTH_MAX} characters")
         await self._server.linearizable()
-        auth, who = self._store.auth, self._identify(call)
+        auth, who = self._store.auth, self._server.auth.identify(call)
         check(refuse_queue(auth, who, request.queue) if request.queue else auth.refuse_stale(who))
         response = await (self._newest_first if is_newest_first else self._by_id)(call, request, who)
         check_unchanged(self._server, auth)
@@ -84,7 +83,7 @@ class Lists:
     async def _readable_queues(self, who: Identity) -> Callable[[str], bool]:
         """Return a test for the queues that the user may see. Raises KvError if the index cannot be used."""
         auth = self._store.auth
-        check(auth.refuse_stale(who) if auth.enabled else None)
+        check(auth.refuse_stale(who))
         if self._store.feature_level < schema.LEVEL_TASK_INDEX:
             remedy = "once all members are upgraded, run `kvctl feature-level --raise`"
             raise _no_index(f"they need feature level {schema.LEVEL_TASK_INDEX}; {remedy}")
@@ -127,7 +126,7 @@ class Lists:
     async def names(self, call: Call) -> TaskNamesResponse:
         await self._server.linearizable()
         auth, budget, names = self._store.auth, self._store.budget(), set[str]()
-        may_read = await self._readable_queues(self._identify(call))
+        may_read = await self._readable_queues(self._server.auth.identify(call))
         async with search(self._server) as found:
             for state in (DONE + index.PRUNABLE, DONE, FAILED):
                 for _, queue, position in found.stored_series(index.state_rows(state) + index.BY_NAME):

@@ -78,7 +78,7 @@ class TaskService:
         self._writes = writes
         self._waiting: dict[str, list[Waiter]] = {}  # by task id: the calls that wait for the task to finish
         self._waiter_count = 0  # the number of calls in `_waiting`
-        self._lists = Lists(server, self.identify)
+        self._lists = Lists(server)
         self._background = background
         server.tasks.on_events.append(self._on_events)
         server.store.on_swap.append(self._swapped)
@@ -157,7 +157,9 @@ class TaskService:
 
     def _proposals(self, name: str, call: Call, request: Any) -> list[Proposal]:
         """Return what a request puts into the log. Raises KvError."""
-        server, who, request_id = self._server, self.identify(call), request_id_of(call)
+        server = self._server
+        who = server.auth.identify(call) if server.store.auth.enabled else NOBODY
+        request_id = request_id_of(call)
         done = partial(self._writes.respond, call)
         if name == "complete_many" and request.is_ack and server.features.poll(BATCHED_ACKS):
             return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
@@ -177,9 +179,6 @@ class TaskService:
             Proposal(Op.TASK, command.SerializeToString(), partial(answer, at), who.user, who.revision, request_id)
             for at, command in enumerate(commands)
         ]
-
-    def identify(self, call: Call) -> Identity:
-        return self._server.auth.identify(call) if self._server.store.auth.enabled else NOBODY
 
     # -- queries -------------------------------------------------------------------------------------
 
@@ -225,11 +224,11 @@ class TaskService:
     async def _journal(self, call: Call, request: pb.TaskJournalRequest) -> None:
         await self._server.linearizable()
         store = self._server.store
-        rows, request.id = TaskRows(store), id_to_read(store, self.identify(call), request.id)
+        rows, request.id = TaskRows(store), id_to_read(store, self._server.auth.identify(call), request.id)
         head = read_head(rows, request.id)
         if head is None or store.auth.enabled:
             queue = queue_of(rows, request.id)
-            check(NO_TASK if queue is None else refuse_queue(store.auth, self.identify(call), queue))
+            check(NO_TASK if queue is None else refuse_queue(store.auth, self._server.auth.identify(call), queue))
         if head is None:
             raise no_journal(rows, request.id).fresh()
         entries = read_entries(rows, head.serial, request.after, PAGE_BYTES) if request.after < head.last else []
@@ -251,7 +250,7 @@ class TaskService:
 
     async def _schedules(self, call: Call, request: pb.TaskSchedulesRequest) -> None:
         await self._server.linearizable()
-        store, who = self._server.store, self.identify(call)
+        store, who = self._server.store, self._server.auth.identify(call)
         check((table := store.auth).refuse_stale(who))
         found, more = await visible_schedules(store, who, request)
         check_unchanged(self._server, table)
@@ -265,7 +264,7 @@ class TaskService:
         table, ledger = self._server.store.auth, self._server.tasks.ledger
         if len(request.names) > QUEUES_MAX:
             raise bad_request(f"{len(request.names)} names of queues; at most {QUEUES_MAX} are allowed")
-        check(table.refuse_stale(who := self.identify(call)))
+        check(table.refuse_stale(who := self._server.auth.identify(call)))
         for name in request.names:
             check(refuse_queue(table, who, name))
         known = ledger.queues.keys() | (ledger.usage.stored if request.with_finished else ())

@@ -81,7 +81,7 @@ class SubscriptionService:
 
     async def _propose(self, call: Call, *commands: TaskCommand) -> list[AppliedResult]:
         """Propose the commands together. Raises the KvError of the first one that is refused."""
-        who = self._tasks.identify(call)
+        who = self._server.auth.identify(call)
         answers: list[asyncio.Future[Any]] = [asyncio.get_running_loop().create_future() for _ in commands]
         self._server.propose(
             [
@@ -119,7 +119,7 @@ class SubscriptionService:
             else:
                 self._complete_for_older_members(request)
         command = TaskCommand(set_subscription=request)
-        check_early(server.store, server.tasks.ledger, command, self._tasks.identify(call))
+        check_early(server.store, server.tasks.ledger, command, self._server.auth.identify(call))
         warning = pb.TaskSetSubscriptionResponse(warning=self._warning(request)).SerializeToString()
         [result] = await self._propose(call, command)
         await self._wait_cleared(wanted.name)
@@ -154,7 +154,7 @@ class SubscriptionService:
         return pruned_warning(store, request.from_revision, [keys])
 
     async def _require_ordered(self, call: Call, name: str) -> None:
-        who = self._tasks.identify(call)
+        who = self._server.auth.identify(call)
         check(refuse_change(self._server.store.auth, who, SUBSCRIPTION_QUEUE + name))
         await self._server.features.require_level(_ORDERED, schema.LEVEL_DELIVERY, who.user)
 
@@ -181,7 +181,7 @@ class SubscriptionService:
         store, wanted, ledger = self._server.store, request.subscription, self._server.tasks.ledger
         if store.auth.enabled:  # check permissions first, because the errors below reveal something about the keys
             command = TaskCommand(set_subscription=request)
-            check(refuse(store.auth, command, self._tasks.identify(call), TaskRows(store), ledger))
+            check(refuse(store.auth, command, self._server.auth.identify(call), TaskRows(store), ledger))
         known, has_offset = self._known(wanted.name), stored_offset(store, wanted.name) is not None
         is_new_pattern = not has_offset if known is None else known.pattern != wanted.pattern
         if is_new_pattern and (error := foreign_syntax(wanted.pattern)) and not self._has_topic(wanted):
@@ -273,7 +273,7 @@ class SubscriptionService:
         await self._server.linearizable()
         store, ledger, queue = self._server.store, self._server.tasks.ledger, SUBSCRIPTION_QUEUE + request.name
         if store.auth.enabled:
-            check(refuse_work_isolated(store.auth, [queue], self._tasks.identify(call), ledger))
+            check(refuse_work_isolated(store.auth, [queue], self._server.auth.identify(call), ledger))
         source = ledger.sources.get(queue)
         if source is None or not source.is_ordered:
             raise NO_SUBSCRIPTION.fresh()
@@ -286,7 +286,7 @@ class SubscriptionService:
 
     async def _list(self, call: Call, request: pb.TaskSubscriptionsRequest) -> None:
         await self._server.linearizable()
-        table, who = self._server.store.auth, self._tasks.identify(call)
+        table, who = self._server.store.auth, self._server.auth.identify(call)
         check(table.refuse_stale(who))
         found = await self._lag.measure(
             lambda name: name > request.after and refuse_queue(table, who, SUBSCRIPTION_QUEUE + name) is None, PAGE + 1
