@@ -36,13 +36,11 @@ class WorkerCleanup:
     def closed(self, worker: int, stream: int) -> None:
         """Stop assigning tasks to a worker whose stream has closed. Its tasks are reassigned unless it returns soon."""
         later = partial(asyncio.get_running_loop().call_later, GONE_SECONDS, self._gone, worker, stream)
-        self._propose_for_stream(pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), later)
+        self._close(worker, stream, later)
 
     def denied(self, worker: int, stream: int) -> None:
         """Stop assigning tasks to a worker that has lost access, and release its tasks without using up retries."""
-        self._propose_for_stream(
-            pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True), partial(self._release, worker, stream)
-        )
+        self._close(worker, stream, partial(self._release, worker, stream))
 
     def check_all(self) -> None:
         """On the leader, call `denied` for each worker that has lost access.
@@ -67,9 +65,7 @@ class WorkerCleanup:
     def _gone(self, worker: int, stream: int) -> None:
         holder = self.holder(worker, stream)
         if holder is not None and holder.held:
-            self._propose_for_stream(
-                pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True, is_gone=True), lambda: None
-            )
+            self._close(worker, stream, lambda: None, is_gone=True)
 
     def _release(self, worker: int, stream: int) -> None:
         holder = self.holder(worker, stream)
@@ -81,10 +77,9 @@ class WorkerCleanup:
             pb.TaskCommand(fail=request), lambda: request.token in self._server.tasks.ledger.held, lambda: None
         )
 
-    def _propose_for_stream(self, request: pb.TaskWorkRequest, then: Callable[[], object]) -> None:
-        self._repeat(
-            pb.TaskCommand(work=request), lambda: self.holder(request.worker, request.stream) is not None, then
-        )
+    def _close(self, worker: int, stream: int, then: Callable[[], object], *, is_gone: bool = False) -> None:
+        request = pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True, is_gone=is_gone)
+        self._repeat(pb.TaskCommand(work=request), lambda: self.holder(worker, stream) is not None, then)
 
     def _repeat(self, command: pb.TaskCommand, is_needed: Callable[[], bool], then: Callable[[], object]) -> None:
         """Propose a command again and again until it is applied.

@@ -244,8 +244,8 @@ class WorkerStream:
             self._is_told = True
             self._workers.connected(self._worker, self)
             self._report_deleted_groups()
-            if self._held():
-                self.send_attempts(self._held())
+            if held := self._held_by_token():
+                self.send_attempts(list(held.values()))
             else:  # the first response confirms the registration
                 body = pb.TaskWorkResponse(is_missing=self._lacks_group()).SerializeToString()
                 self.stream.send([self._server.header(self._server.store.current_revision) + body])
@@ -254,9 +254,6 @@ class WorkerStream:
     def _lacks_group(self) -> bool:
         holder = self._workers.cleanup.holder(self._worker, self._number)
         return holder is not None and any(is_subscription(one) and one not in self._groups for one in holder.queues)
-
-    def _held(self) -> list[Delivery]:
-        return list(self._held_by_token().values())
 
     def _held_by_token(self) -> dict[int, Delivery]:
         holder = self._workers.cleanup.holder(self._worker, self._number)
