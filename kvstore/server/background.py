@@ -17,8 +17,10 @@ class Background:
         task.add_done_callback(self._running.pop)
         return task
 
-    async def stop(self) -> None:
-        """Cancel all tasks, and wait until they have ended."""
+    async def stop(self, grace_seconds: float = 0) -> None:
+        """Cancel the tasks that still run after `grace_seconds`, and wait until they have ended."""
+        if grace_seconds and self._running:
+            await asyncio.wait(self._running, timeout=grace_seconds)
         for task in list(self._running):
             task.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)

@@ -33,6 +33,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
     WatchCreateRequest,
 )
+from kvstore.server.background import Background
 from kvstore.services.loopback import InnerClient, unknown
 
 log = structlog.get_logger(__name__)
@@ -52,20 +53,14 @@ class Waiters:
 
     def __init__(self) -> None:
         self.slots = Slots(*WAITER_SLOTS, unknown(TOO_MANY_REQUESTS))
-        self._tasks: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
+        self._background = Background()
 
     def tidy(self, work: Coroutine[Any, Any, Any]) -> None:
         """Run cleanup work in the background, so that the caller's cancellation does not interrupt it."""
-        task = asyncio.create_task(_quietly(work))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._background.start(_quietly(work))
 
     async def stop(self) -> None:
-        if self._tasks:
-            await asyncio.wait(self._tasks, timeout=TIDY_SECONDS)
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._background.stop(TIDY_SECONDS)
 
 
 async def _quietly(work: Coroutine[Any, Any, Any]) -> None:
