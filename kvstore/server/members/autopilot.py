@@ -72,7 +72,7 @@ class Autopilot:
         self._unreachable_since: dict[int, float] = {}  # keyed by voter
         self._looked = float("-inf")
         self._last_index = 0  # the leader's last log index at the previous poll
-        self._keeps_up: dict[int, float] = {}  # when each member began to keep up with the log
+        self.keeps_up: dict[int, float] = {}  # for each member that kept up at the last poll, when it began to
 
     def look(self, now: float, last_index: int, members: Iterable[Seen], wanted: int = 0) -> list[Plan]:
         """Return a plan for each learner, each unreachable voter and one surplus voter.
@@ -81,14 +81,14 @@ class Autopilot:
         allows up to `voters_max`.
         """
         if now - self._looked > PAUSE_SECONDS:
-            self._keeps_up.clear()
+            self.keeps_up.clear()
             self._unreachable_since.clear()
             self._last_index = last_index
         members = list(members)
         learners = [one for one in members if one.is_learner]
         voters = [one for one in members if not one.is_learner]
         current = [one.id for one in members if one.answers and one.match_index >= self._last_index]
-        self._keeps_up = {one: self._keeps_up.get(one, now) for one in current}
+        self.keeps_up = {one: self.keeps_up.get(one, now) for one in current}
         away = [one for one in voters if not one.answers]
         self._unreachable_since = {
             one.id: self._unreachable_since.get(one.id, now) for one in away if not one.is_reached
@@ -101,11 +101,6 @@ class Autopilot:
         learners.sort(key=lambda learner: self._in_zone(now, learner, voters))
         plans += [self._plan_learner(now, last_index, one, voters, wanted) for one in learners]
         return _one_at_a_time(plans)
-
-    @property
-    def keeps_up(self) -> dict[int, float]:
-        """Maps each member that was keeping up at the last poll to the time when it began to keep up."""
-        return self._keeps_up
 
     def _in_zone(self, now: float, learner: Seen, voters: list[Seen]) -> int:
         """Return the number of voters in the learner's zone, not counting those that are due for replacement."""
@@ -143,8 +138,8 @@ class Autopilot:
             )
             return Plan(member=others[0].id, text=text)
         zones = [one.zone for one in voters]
-        chosen = max(able, key=lambda one: (one.id not in self._keeps_up, zones.count(one.zone), one.vote_after > 0))
-        unsteady = {one.id for one in voters if now - self._keeps_up.get(one.id, now) < STEADY_SECONDS}
+        chosen = max(able, key=lambda one: (one.id not in self.keeps_up, zones.count(one.zone), one.vote_after > 0))
+        unsteady = {one.id for one in voters if now - self.keeps_up.get(one.id, now) < STEADY_SECONDS}
         waits = " and ".join([one.name for one in voters if one.id in unsteady - {chosen.id}])
         if waits:
             return Plan(member=chosen.id, text=f"becomes a learner when {waits} can be relied on, as {too_many}")
@@ -173,7 +168,7 @@ class Autopilot:
             return f"stays a learner{f': {CUT_OFF}' if learner.is_reached else _what_to_do(learner)}"
         if not learner.vote_after:
             return f"stays a learner until `kvctl member promote {learner.id:x}`: automatic promotion is off for it"
-        since = self._keeps_up.get(learner.id)
+        since = self.keeps_up.get(learner.id)
         if since is None:
             return f"stays a learner: it is catching up and {last_index - learner.match_index:,} log entries behind"
         left = learner.vote_after - (now - since)

@@ -119,7 +119,7 @@ class Batcher(ProposalSource):
         self._timeout_error = timeout_error
         self._linger = linger
         self._round_trip = round_trip
-        self._sequence = 0
+        self.sequence = 0  # the sequence number of the newest request
         self._waiting: dict[int, _Waiting] = {}  # all requests without a response, by sequence, oldest first
         self._queue: deque[_Waiting] = deque()  # requests that the node has not taken yet; some may have timed out
         self._queue_bytes = 0
@@ -140,11 +140,6 @@ class Batcher(ProposalSource):
         self.may_begin: Callable[[], bool] | None = None
 
     @property
-    def sequence(self) -> int:
-        """The sequence number of the newest request."""
-        return self._sequence
-
-    @property
     def waiting(self) -> int:
         """How many requests of our own clients have no response yet."""
         return len(self._waiting)
@@ -159,7 +154,7 @@ class Batcher(ProposalSource):
             if error is not None:
                 proposal.done(error)
                 continue
-            sequence = self._sequence + 1
+            sequence = self.sequence + 1
             data = encode_tail(
                 self._head,
                 proposal.op,
@@ -176,7 +171,7 @@ class Batcher(ProposalSource):
             if len(data) - tag_bytes > self._request_bytes_max:
                 proposal.done(REQUEST_TOO_LARGE)
                 continue
-            self._sequence = sequence
+            self.sequence = sequence
             waiting = _Waiting(sequence, data, proposal.done, arrival)
             self._waiting[sequence] = waiting
             self._queue.append(waiting)
