@@ -390,7 +390,7 @@ class KvServer:
         self._spawn(expiry.run_sweeps())
         self.shipper.start()
         # The log is compacted through the shipper, which keeps unshipped entries
-        self._spawn(self.housekeeper.run(self.shipper))
+        self._spawn(self.housekeeper.run(self.shipper.compact))
         self._spawn(self.housekeeper.run_compaction())
         self._spawn(self.history.run())
         self._spawn(count_usage(self))

@@ -11,8 +11,8 @@ The housekeeper also deletes the rows of pruned history in the background.
 
 import asyncio
 import time
-from collections.abc import Callable
-from typing import Final, Protocol, final
+from collections.abc import Awaitable, Callable
+from typing import Final, final
 
 import structlog
 
@@ -36,12 +36,6 @@ APPLIED_BYTES_MAX: Final = 64 * 1024 * 1024
 APPLIED_SECONDS_MAX: Final = 5.0
 
 RECOVERY_PAGE: Final = '"A log entry stops members" in docs/operations/troubleshooting.md'
-
-
-class LogCompactor(Protocol):
-    """The part of a raft.Node that the housekeeper uses."""
-
-    async def compact(self, index: Index) -> None: ...
 
 
 @final
@@ -98,14 +92,14 @@ class Housekeeper:
         self._entries = self._bytes = 0
         self._seconds = 0.0
 
-    async def run(self, node: LogCompactor) -> None:
+    async def run(self, compact_log: Callable[[Index], Awaitable[None]]) -> None:
         """Flush and compact until the node stops. An error of the flush ends the process."""
         while True:
             await self._due.wait()
             self._due.clear()
             self._count_anew()
             index = await self._store.flush()
-            await node.compact(index)
+            await compact_log(index)
             log.info("flushed the state and compacted the log", index=index)
 
     async def run_compaction(self) -> None:
