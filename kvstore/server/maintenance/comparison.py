@@ -94,7 +94,7 @@ class Comparison:
         wanted.ends.extend([one.end for one in own.ranges])
         answers = {self._replica.member_id: own} | await self._others(wanted, found)
         for member, answer in answers.items():
-            found.hashes[member] = _fold(answer)
+            found.hashes[member] = crc32(b"".join([one.hash.to_bytes(4, "big") for one in answer.ranges]))
         for position, end in enumerate(wanted.ends):
             wrong = self._wrong_members({member: answer.ranges[position] for member, answer in answers.items()})
             if any(len(found.wrong.get(member, [])) < WRONG_MAX for member in wrong):
@@ -196,13 +196,6 @@ async def _by_range(view: ReadView, wanted: HashRangesRequest) -> HashRangesResp
             if not ends and (len(answer.ranges) >= RANGES_MAX or size >= ENDS_BYTES_MAX):
                 break
     return answer
-
-
-def _fold(answer: HashRangesResponse) -> int:
-    value = 0
-    for one in answer.ranges:
-        value = crc32(one.hash.to_bytes(4, "big"), value)
-    return value
 
 
 def differing(hashes: dict[int, int], members: int) -> set[int]:
