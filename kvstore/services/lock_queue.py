@@ -127,7 +127,8 @@ class Queue:
         except asyncio.CancelledError:
             self._waiters.tidy(_abandon(contender, answer))
             raise
-        contender.revision = _created(response)
+        existing = response.responses[0].response_range.kvs
+        contender.revision = response.header.revision if response.succeeded else existing[0].create_revision
         return contender, response
 
     async def first(self) -> RangeResponse:
@@ -147,13 +148,8 @@ class Queue:
             raise
 
     async def _wait_first(self, revision: int) -> None:
-        while True:
-            # Find the contender's predecessor.
-            found = await self._inner.range(
-                self._range(sort_order=RangeRequest.DESCEND, max_create_revision=revision - 1)
-            )
-            if not found.kvs:
-                return
+        predecessor = self._range(sort_order=RangeRequest.DESCEND, max_create_revision=revision - 1)
+        while (found := await self._inner.range(predecessor)).kvs:
             await self._wait_deleted(found.kvs[0].key, found.header.revision)
 
     async def _wait_deleted(self, key: bytes, revision: int) -> None:
@@ -208,16 +204,9 @@ async def new_lease(inner: InnerClient) -> int:
     return (await inner.lease_grant(LeaseGrantRequest(TTL=SESSION_TTL))).ID
 
 
-def _created(response: TxnResponse) -> int:
-    """Return the key's create revision, from the response to the transaction of `join`."""
-    return (
-        response.header.revision if response.succeeded else response.responses[0].response_range.kvs[0].create_revision
-    )
-
-
 async def _abandon(contender: Contender, answer: "asyncio.Future[TxnResponse]") -> None:
     """Delete the key that `join` was creating when its call was cancelled. A key that existed before is kept."""
     response = await answer
     if response.succeeded:
-        contender.revision = _created(response)
+        contender.revision = response.header.revision
         await contender.delete()
