@@ -199,8 +199,8 @@ class EngineReader(Reader):
     hidden: Hidden
 
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
-        self._engine = engine
-        self._options = options
+        self.engine = engine
+        self.options = options
         self.responses = options.responses
 
     @property
@@ -208,7 +208,7 @@ class EngineReader(Reader):
         return self.current_revision
 
     def get_latest(self, key: bytes) -> bytes | None:
-        kv = self._engine.get_latest(key)
+        kv = self.engine.get_latest(key)
         return None if self.ended and kv is not None and hides(self.ended, kv) else kv
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
@@ -219,10 +219,10 @@ class EngineReader(Reader):
         return self.hidden.overlaps(*schema.latest_rows(low, high))
 
     def has_lease(self, lease: int) -> bool:
-        return self._engine.get(schema.lease_row(lease)) is not None
+        return self.engine.get(schema.lease_row(lease)) is not None
 
     def get_ttl(self, key: bytes) -> bytes | None:
-        return self._engine.get(schema.TTL + key)
+        return self.engine.get(schema.TTL + key)
 
     def has_ttl_records(self) -> bool:
         """Whether there may be TTL records (rows `y`). If not, readers skip the lookup."""
@@ -244,26 +244,26 @@ class EngineReader(Reader):
         return sum([kv is not None and self.deadline_of(key, kv) <= until for key, kv in kvs])
 
     def get(self, row: bytes) -> bytes | None:
-        return self._engine.get(row)
+        return self.engine.get(row)
 
     def scan(self, low: bytes, high: bytes) -> Scan:
-        return self._engine.scan(low, high)
+        return self.engine.scan(low, high)
 
     def scan_back(self, low: bytes, high: bytes) -> ScanBack:
         """Scan rows in reverse order. Use this only for kinds of row that never change."""
-        return self._engine.scan_back(low, high)
+        return self.engine.scan_back(low, high)
 
     def budget(self) -> Budget:
-        return Budget(self._options.clock, self._options.slice_ns)
+        return Budget(self.options.clock, self.options.slice_ns)
 
     def background_budget(self) -> Budget:
         """Return a throttled budget, for work that no client waits for."""
-        return Budget(self._options.clock, min(self._options.slice_ns, BACKGROUND_SLICE_NS), BACKGROUND_REST)
+        return Budget(self.options.clock, min(self.options.slice_ns, BACKGROUND_SLICE_NS), BACKGROUND_REST)
 
     def backup_budget(self) -> Budget:
         """Return the budget for writing a snapshot file, which takes seconds and is not urgent."""
-        slice_ns = min(self._options.slice_ns, BACKUP_SLICE_NS)
-        return Budget(self._options.clock, slice_ns, BACKUP_REST)
+        slice_ns = min(self.options.slice_ns, BACKUP_SLICE_NS)
+        return Budget(self.options.clock, slice_ns, BACKUP_REST)
 
 
 @final
@@ -274,8 +274,8 @@ class ReadView(EngineReader):
     scan also keeps the files for as long as it exists, so a generator must not hold a scan while it yields.
     """
 
-    def __init__(self, store: "MvccStore", engine: Engine, options: StoreOptions) -> None:
-        super().__init__(engine, options)
+    def __init__(self, store: "MvccStore") -> None:
+        super().__init__(store.engine, store.options)
         self.current_revision = store.current_revision
         self.compact_revision = store.compact_revision
         self.first_revision = store.first_revision
@@ -286,16 +286,16 @@ class ReadView(EngineReader):
         self.hidden = store.hidden
         self.auth = store.auth
         self.erasures = store.erasures
-        self.cold = engine.cold
+        self.cold = store.engine.cold
         self._store = store
         self._writes = store.writes
         self._expired_until = store.expired_until()
         self._deadlines_from = store.deadlines_from()
         self.page_counts = store.page_counts
-        self._iterator: RdictIter | None = engine.iterator()
+        self._iterator: RdictIter | None = store.engine.iterator()
 
     def budget(self) -> Budget:
-        return Budget(self._options.clock, min(self._options.slice_ns, READ_SLICE_NS), queue=self._store.read_queue)
+        return Budget(self.options.clock, min(self.options.slice_ns, READ_SLICE_NS), queue=self._store.read_queue)
 
     def log_time(self) -> int:
         return self._store.log_time()
@@ -333,11 +333,11 @@ class ReadView(EngineReader):
         if self._store.writes == self._writes:
             return super().scan(low, high)  # no writes since the view was made, so use a cheaper bounded iterator
         assert self._iterator is not None, "a closed view was read"
-        return Scan(self._engine, self._iterator, low, high)
+        return Scan(self.engine, self._iterator, low, high)
 
     def scan_back(self, low: bytes, high: bytes) -> ScanBack:
         assert self._iterator is not None, "a closed view was read"
-        return ScanBack(self._engine, self._iterator, low, high)
+        return ScanBack(self.engine, self._iterator, low, high)
 
     def count_latest(self, low: bytes, high: bytes | None) -> int | None:
         return self._store.count_latest(low, high) if self._store.writes == self._writes else None
@@ -361,8 +361,6 @@ class MvccStore(EngineReader):
 
     def __init__(self, engine: Engine, options: StoreOptions) -> None:
         super().__init__(engine, options)
-        self.engine = engine
-        self.options = options
         self.writes = 0  # counts batches, so that a view can tell whether it still shows the current state
         # Called in order after `swap`, so that components reload what they have cached from the store. The callbacks
         # must not raise.
@@ -486,7 +484,7 @@ class MvccStore(EngineReader):
         return self.deadlines.has_records
 
     def view(self) -> ReadView:
-        return ReadView(self, self.engine, self.options)
+        return ReadView(self)
 
     def write(self, batch: WriteBatch) -> None:
         """Write a batch without changing the state that readers see."""
@@ -557,7 +555,7 @@ class MvccStore(EngineReader):
             f"revision went back {self.current_revision} -> {other.current_revision}"
         )
         old = self.engine
-        self.engine = self._engine = other.engine
+        self.engine = other.engine
         self.writes += 1  # earlier views no longer show the current state
         self.drop_counts(*schema.latest_rows(b"", None))
         self.page_counts = PageCounts()

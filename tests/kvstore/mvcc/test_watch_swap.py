@@ -27,7 +27,7 @@ class Pair:
         self._path = path
         self.leader = Watched(path / "leader")
         self.follower = Watched(path / "follower", limits)
-        self.follower.store._options = StoreOptions(slice_ns=0)  # the store yields at every opportunity
+        self.follower.store.options = StoreOptions(slice_ns=0)  # the store yields at every opportunity
         self._snapshots = 0
 
     async def put(self, *keys: bytes, both: bool = True) -> None:
