@@ -8,16 +8,14 @@ compact revision if the key existed then. Each version is hashed with its event,
 The hash is compared only among members of kvstore, so it need not equal etcd's.
 """
 
-from typing import Final
 from zlib import crc32
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv
+from kvstore.mvcc.range_hash import LiveRows
 from kvstore.mvcc.reads.range import check_revision
 from kvstore.mvcc.reads.versions import Version, Versions
 from kvstore.mvcc.store import Reader
-
-_CHUNK: Final = 128
 
 
 async def hash_kv(reader: Reader, revision: int) -> tuple[int, int, int]:
@@ -48,22 +46,17 @@ async def corrupt_key(reader: Reader) -> bytes | None:
     """
     budget = reader.budget()
     versions = Versions(reader, b"", None, reader.current_revision, reader.current_revision)
-    latest = reader.scan_latest(b"", None)
-    live: list[tuple[bytes, bytes]] = []  # rows of `latest` that are not compared yet, in reverse order
+    live = LiveRows(reader.scan_latest(b"", None))
     while not versions.done:
         for version in versions.next():
             if version.gone:
                 continue
-            while not live and not latest.done:
-                live = latest.rows(_CHUNK)[::-1]
             key, event = schema.version_user_key(version.prefix), _event(reader, version)
-            if event is None or not live or live.pop() != (schema.LATEST + key, event_kv(event)):
+            if event is None or live.take(key) != event_kv(event):
                 return key
             await budget.pause_if_spent()
         await budget.pause_if_spent()
-    while not live and not latest.done:
-        live = latest.rows(_CHUNK)[::-1]
-    return live[-1][0][1:] if live else None
+    return live.peek()
 
 
 def _event(reader: Reader, version: Version) -> bytes | None:

@@ -59,9 +59,9 @@ class LatestScan(ABC):
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
         """Return up to `count` pairs of row key and encoded KeyValue. An empty result does not mean `done`."""
 
-    @abstractmethod
     def count(self, count: int) -> int:
         """Skip up to `count` keys, and return how many were skipped. A result of 0 does not mean `done`."""
+        return len(self.rows(count))
 
 
 @final

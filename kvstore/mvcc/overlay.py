@@ -112,6 +112,3 @@ class OverlayScan(LatestScan):
         del self._ahead[:stored]
         self._next_written += len(found) - stored
         return found
-
-    def count(self, count: int) -> int:
-        return len(self.rows(count))

@@ -53,7 +53,7 @@ async def hash_keys(
     if view.compact_revision > compact:
         raise COMPACTED.fresh()
     budget = view.background_budget()
-    live = _Live(view.scan_latest(low, high or None))
+    live = LiveRows(view.scan_latest(low, high or None))
     versions = Versions(view, low, high or None, compact, view.current_revision)
     for prefix, of_key in groupby(_each(versions), key=attrgetter("prefix")):
         key = schema.version_user_key(prefix)
@@ -107,23 +107,23 @@ def _each(versions: Versions) -> Iterator[Version]:
 
 
 @final
-class _Live:
+class LiveRows:
     """Reads the rows of `latest` in step with a scan of `versions`."""
 
     def __init__(self, scan: LatestScan) -> None:
         self._scan = scan
         self._rows: list[tuple[bytes, bytes]] = []  # rows that are read but not consumed, in reverse order
 
-    def _next(self) -> bytes | None:
+    def peek(self) -> bytes | None:
         while not self._rows and not self._scan.done:
             self._rows = self._scan.rows(_CHUNK)[::-1]
         return self._rows[-1][0][1:] if self._rows else None
 
     def before(self, key: bytes | None) -> Iterator[bytes]:
         """Yield the live keys that sort before `key` and are missing from `versions`."""
-        while (found := self._next()) is not None and (key is None or found < key):
+        while (found := self.peek()) is not None and (key is None or found < key):
             self._rows.pop()
             yield found
 
     def take(self, key: bytes) -> bytes | None:
-        return self._rows.pop()[1] if self._next() == key else None
+        return self._rows.pop()[1] if self.peek() == key else None
