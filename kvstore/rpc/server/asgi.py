@@ -53,6 +53,7 @@ class AsgiStream(ServerStream):
         self._is_ended = False  # the server has finished or reset the stream
         shared = session.shared
         shared.calls_open += 1
+        self._deadlines = shared.deadlines
         self._grain = 0
         self._expect_more()
         self._task = shared.loop.create_task(self._run(app, _scope(session, head)))
@@ -67,7 +68,7 @@ class AsgiStream(ServerStream):
         if not is_last:
             self._hold()
         self._changed.set()
-        self._on_time()
+        self._deadlines.remove(self, self._grain)
         if not is_last and not self._has_begun:  # after the response has begun, a streaming request has no timeout
             self._expect_more()
         if self._body_bytes > UNREAD_BYTES_MAX:
@@ -80,7 +81,7 @@ class AsgiStream(ServerStream):
         session, self._session = self._session, None
         if session is None:
             return
-        self._on_time(session)
+        self._deadlines.remove(self, self._grain)
         session.shared.calls_open -= 1
         self._changed.set()
         self._drained.set()
@@ -91,7 +92,6 @@ class AsgiStream(ServerStream):
         self._reset(Reason.ENHANCE_YOUR_CALM if error is UPLOAD_DROPPED else Reason.CANCEL)
 
     def expire(self) -> None:
-        self._grain = 0
         self._reset(Reason.CANCEL)
 
     def _hold(self) -> None:
@@ -101,14 +101,7 @@ class AsgiStream(ServerStream):
 
     def _expect_more(self) -> None:
         if self._session is not None:
-            shared = self._session.shared
-            self._grain = shared.deadlines.add(self, shared.loop.time() + REQUEST_SECONDS)
-
-    def _on_time(self, session: ServerSession | None = None) -> None:
-        session = session or self._session
-        if self._grain and session is not None:
-            session.shared.deadlines.remove(self, self._grain)
-            self._grain = 0
+            self._grain = self._deadlines.add(self, self._session.shared.loop.time() + REQUEST_SECONDS)
 
     def _reset(self, code: Reason) -> None:
         self._is_ended = True
@@ -161,7 +154,7 @@ class AsgiStream(ServerStream):
         if not self._has_begun:
             assert self._start is not None, "a body before its head"
             self._has_begun = True
-            self._on_time()
+            self._deadlines.remove(self, self._grain)
             if is_last and not body:
                 self._is_ended = True
                 outbox.end(stream_id, self._start)

@@ -323,7 +323,7 @@ class FastPathStream(_FastPathRpc):
         self._is_ended = True
         # Free the buffer now. This object and its handler form a reference cycle, which may be collected much later.
         self._deframer.discard()
-        self._forget_deadline(session)
+        session.shared.deadlines.remove(self, self._grain)
         try:
             self._handler.closed()
         except Exception:
@@ -334,13 +334,7 @@ class FastPathStream(_FastPathRpc):
         self.close(error)
 
     def expire(self) -> None:
-        self._grain = 0
         self.close(DEADLINE_EXCEEDED)
-
-    def _forget_deadline(self, session: ServerSession) -> None:
-        if self._grain:
-            session.shared.deadlines.remove(self, self._grain)
-            self._grain = 0
 
     # Stream
 
@@ -400,7 +394,7 @@ class FastPathStream(_FastPathRpc):
         self._counts.ended(error.code if error is not None else Code.OK)
         status = OK if error is None else metadata.status_headers(error)
         session.outbox.end(self._stream_id, status if self._has_head else (*RESPONSE, *status))
-        self._forget_deadline(session)
+        session.shared.deadlines.remove(self, self._grain)
         session.touch()
 
 

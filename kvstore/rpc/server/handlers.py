@@ -132,7 +132,6 @@ class HandlerStream(ServerStream):
             self._task.cancel()
 
     def expire(self) -> None:
-        self._grain = 0
         self.stop(DEADLINE_EXCEEDED)
 
     # For the context
@@ -192,9 +191,7 @@ class HandlerStream(ServerStream):
         self.is_ended = True
         shared = self.session.shared
         shared.calls_open -= 1
-        if self._grain:
-            shared.deadlines.remove(self, self._grain)
-            self._grain = 0
+        shared.deadlines.remove(self, self._grain)
         self._messages.clear()
         self._deframer.discard()
         callbacks, self.callbacks = self.callbacks, []

@@ -36,7 +36,7 @@ class Deadlines:
         return grain
 
     def remove(self, call: Expiring, grain: int) -> None:
-        """Remove the deadline of a finished call, which may already have expired."""
+        """Remove a call's deadline. Does nothing if the call has none, or if it has expired or was removed."""
         bucket = self._buckets.get(grain)
         if bucket is not None:
             bucket.pop(call, None)

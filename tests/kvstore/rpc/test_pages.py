@@ -245,7 +245,7 @@ async def test_request_timeout_is_extended_while_data_keeps_arriving(certificate
         nghttp2.data(client.connection, watch, b'{"progress_request":{}}')
         client.flush()
         await client.until(lambda: client.bodies[watch].count(b"\n") == 2)
-        assert not session.streams[watch]._grain
+        assert not any(session.streams[watch] in bucket for bucket in session.shared.deadlines._buckets.values())
         client.transport.close()
 
 
