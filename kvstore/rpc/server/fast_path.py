@@ -123,7 +123,7 @@ class UnaryCall(_FastPathRpc):
             self._cancelled = True
             self._count_if_early()
             self._method.counts.ended(Code.CANCELLED)
-            self._leave()
+            self._leave(self._session)
 
     def stop(self, error: KvError) -> None:
         if self._deframer is not None and not self._half_closed:
@@ -144,12 +144,8 @@ class UnaryCall(_FastPathRpc):
         if not self._half_closed:
             self._method.counts.started += 1
 
-    @property
-    def is_under_way(self) -> bool:
-        return self._session is not None and self._half_closed
-
-    def is_of(self, method: "CallsMethod") -> bool:
-        return self._method is method
+    def is_under_way(self, method: "CallsMethod") -> bool:
+        return self._method is method and self._session is not None and self._half_closed
 
     def expire(self) -> None:
         self.stop(DEADLINE_EXCEEDED)
@@ -175,7 +171,7 @@ class UnaryCall(_FastPathRpc):
         if size > SMALL_BYTES and not session.shared.options.responses.admits(size, session.outbox.queued_bytes):
             self.fail(RESPONSE_DROPPED)
             return
-        self._leave()
+        self._leave(session)
         session.outbox.answer(self._stream_id, response)
         session.answered(self._stream_id)
 
@@ -186,7 +182,7 @@ class UnaryCall(_FastPathRpc):
         if not session.shared.options.responses.admits(sum([len(part) for part in parts]), session.outbox.queued_bytes):
             self.fail(RESPONSE_DROPPED)
             return
-        self._leave()
+        self._leave(session)
         session.outbox.answer_in_parts(self._stream_id, parts)
         session.answered(self._stream_id)
 
@@ -194,13 +190,11 @@ class UnaryCall(_FastPathRpc):
         session = self._session
         if session is not None:
             self._method.counts.ended(error.code)
-            self._leave()
+            self._leave(session)
             session.outbox.end(self._stream_id, failure(error))
             session.touch()
 
-    def _leave(self) -> None:
-        session = self._session
-        assert session is not None
+    def _leave(self, session: ServerSession) -> None:
         self._session = None
         shared = session.shared
         shared.calls_open -= 1
@@ -237,7 +231,7 @@ class CallsMethod(Method):
     def _under_way(self) -> int:
         """Count the calls in progress. Metrics are rarely scraped, so a scan is cheaper than keeping a counter."""
         return sum(
-            isinstance(stream, UnaryCall) and stream.is_under_way and stream.is_of(self)
+            isinstance(stream, UnaryCall) and stream.is_under_way(self)
             for session in self._shared.sessions
             for stream in session.streams.values()
         ) - len(self._calls)
@@ -251,7 +245,6 @@ class FastPathStream(_FastPathRpc):
         "_counts",
         "_deframer",
         "_grain",
-        "_half_closed",
         "_handler",
         "_has_head",
         "_is_ended",
@@ -268,7 +261,6 @@ class FastPathStream(_FastPathRpc):
         self._deframer = Deframer(method.bytes_max, head.encoding)
         self._has_head = False
         self._is_ended = False  # the server has sent the status
-        self._half_closed = False
         self._grain = 0
         if head.timeout != NO_TIMEOUT:
             self._grain = session.shared.deadlines.add(self, head.deadline(session.shared.loop))
@@ -283,7 +275,6 @@ class FastPathStream(_FastPathRpc):
         session = self._session
         if session is None or self._is_ended:
             return
-        self._half_closed = is_last
         try:
             messages = self._deframer.feed(data) if data else []
             if self._deframer.buffered_bytes or session.uploads:
@@ -355,7 +346,7 @@ class FastPathStream(_FastPathRpc):
         if len(messages) == 1 and len(messages[0]) < _JOINED_BYTES:
             outbox.data(stream_id, frame(messages[0]))
         else:
-            self._send_many(messages)
+            self._send_many(session, messages)
         session.watch_queue(stream_id, self)
         session.touch()
 
@@ -363,9 +354,7 @@ class FastPathStream(_FastPathRpc):
         if self._session is not None:
             self._session.hurry()
 
-    def _send_many(self, messages: list[bytes]) -> None:
-        session = self._session
-        assert session is not None
+    def _send_many(self, session: ServerSession, messages: list[bytes]) -> None:
         outbox, stream_id = session.outbox, self._stream_id
         parts: list[bytes] = []
         size = 0
