@@ -5,7 +5,8 @@ error comes from gRPC itself, so it does not tell whether the remote member has 
 """
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, TypeAlias, final
+from functools import partial
+from typing import Any, Final, TypeAlias
 
 import grpc
 import grpc.aio
@@ -27,31 +28,23 @@ PEER: Final = ":peer"  # the key under which a handler finds the caller's addres
 
 def serve(server: Any, service: str, methods: tuple[str, ...], answer: Answer) -> None:
     """Register the service on a server that has not started."""
-    handlers = {name: grpc.unary_unary_rpc_method_handler(_Method(name, answer).serve) for name in methods}
+    handlers = {name: grpc.unary_unary_rpc_method_handler(partial(_handle, name, answer)) for name in methods}
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, handlers),))
 
 
-@final
-class _Method:
-    """The gRPC handler of one method."""
-
-    def __init__(self, name: str, answer: Answer) -> None:
-        self._name = name
-        self._answer = answer
-
-    async def serve(self, request: bytes, context: Any) -> bytes:
-        try:
-            metadata = {**dict(context.invocation_metadata() or ()), PEER: context.peer()}
-            return await self._answer(self._name, request, metadata)
-        except KvError as raised:
-            error = raised
-        except DecodeError:
-            error = MALFORMED
-        except Exception:  # a bug here must not leave the caller waiting
-            log.exception("peer call handler failed", method=self._name)
-            error = UNEXPECTED
-        context.set_trailing_metadata(((KV_ERROR, "1"),))
-        await abort(context, error)
+async def _handle(name: str, answer: Answer, request: bytes, context: Any) -> bytes:
+    try:
+        metadata = {**dict(context.invocation_metadata() or ()), PEER: context.peer()}
+        return await answer(name, request, metadata)
+    except KvError as raised:
+        error = raised
+    except DecodeError:
+        error = MALFORMED
+    except Exception:  # a bug here must not leave the caller waiting
+        log.exception("peer call handler failed", method=name)
+        error = UNEXPECTED
+    context.set_trailing_metadata(((KV_ERROR, "1"),))
+    await abort(context, error)
 
 
 async def call(channel: Any, path: str, request: bytes, timeout: float, metadata: list[tuple[str, str]]) -> bytes:
