@@ -4,7 +4,6 @@ Addresses use gRPC's notation: "host:port" or "unix:PATH".
 """
 
 import asyncio
-import ipaddress
 import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from kvstore.common.urls import unix_path
+from kvstore.rpc.certificate_address import is_address
 
 UNIX: Final = "unix:"
 HEAD_START_SECONDS: Final = 0.25
@@ -71,9 +71,7 @@ async def connect(address: str, protocol: Callable[[], asyncio.BaseProtocol], sk
     host, port = split(address)
     if options.get("ssl"):
         options["server_hostname"] = options.get("server_hostname") or host
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
+    if not is_address(host):
         found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         first = skipped % len(found)
         await loop.create_connection(protocol, sock=await _race(found[first:] + found[:first]), **options)

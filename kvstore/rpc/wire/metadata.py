@@ -9,7 +9,7 @@ import functools
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
-from urllib.parse import unquote_to_bytes
+from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from kvstore.errors import Code, KvError
 
@@ -36,7 +36,7 @@ _RESERVED: Final = frozenset(
 _NAME: Final = re.compile(r"[0-9a-z_.\-]+")
 _UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _UNIT_BYTES: Final = {ord(unit): seconds for unit, seconds in _UNITS.items()}
-_PLAIN: Final = frozenset(range(0x20, 0x7F)) - {0x25}
+_PLAIN: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _TIMEOUT_DIGITS: Final = 8
 
 
@@ -93,17 +93,9 @@ def decode(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
 
 
 def encode_message(text: str) -> bytes:
-    raw = text.encode("utf-8", "replace")
+    quoted = quote_from_bytes(text.encode("utf-8", "replace"), _PLAIN)
     # HTTP/2 allows no spaces around a value, and libnghttp2 insists on that.
-    if _PLAIN.issuperset(raw) and raw == raw.strip(b" "):
-        return raw
-    last = len(raw) - 1
-    return b"".join(
-        [
-            b"%c" % byte if byte in _PLAIN and not (byte == 0x20 and position in (0, last)) else b"%%%02X" % byte
-            for position, byte in enumerate(raw)
-        ]
-    )
+    return (quoted if quoted == quoted.strip(" ") else re.sub("^ | $", "%20", quoted)).encode()
 
 
 def decode_message(raw: bytes) -> str:
