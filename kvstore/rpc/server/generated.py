@@ -7,7 +7,7 @@ without an implementation gets UNIMPLEMENTED.
 
 import inspect
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, final
 
 import grpc
@@ -67,9 +67,7 @@ class GeneratedMethod:
         return grpc.unary_unary_rpc_method_handler(self._unary_unary)
 
     async def _unary_unary(self, request: bytes, context: Any) -> bytes:
-        if self._counts.seconds is None:
-            return await self._answer(request, context)
-        with self._counts.seconds.time():
+        with nullcontext() if self._counts.seconds is None else self._counts.seconds.time():
             return await self._answer(request, context)
 
     async def _answer(self, request: bytes, context: Any) -> bytes:

@@ -8,7 +8,7 @@ import asyncio
 import inspect
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from typing import Any, Final, NoReturn, final
 
 import grpc
@@ -244,11 +244,7 @@ class HandlerStream(ServerStream):
             self._send(answer)
 
     async def _send_all(self, context: "ServicerContext", answers: Any) -> None:
-        if not hasattr(answers, "aclose"):
-            async for answer in answers:
-                await context.write(answer)
-            return
-        async with aclosing(answers):
+        async with aclosing(answers) if hasattr(answers, "aclose") else nullcontext():
             async for answer in answers:
                 await context.write(answer)
 
