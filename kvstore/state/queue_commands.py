@@ -29,6 +29,7 @@ from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.tasks_pb2 import (
     Delivery,
+    TaskCancelResponse,
     TaskCommand,
     TaskDeleteScheduleRequest,
     TaskJournalResponse,
@@ -211,7 +212,7 @@ class Tasks:
         elif kind == "mark":
             self.mark = command.mark.id
         elif kind == "cancel":
-            body = submission.cancel(tasks, command.cancel, now, who.user)
+            body = TaskCancelResponse(state=submission.cancel(tasks, command.cancel, now, who.user)).SerializeToString()
         elif kind == "retry":
             body = submission.retry(tasks, command.retry, now, who.user)
         elif kind == "set_schedule":

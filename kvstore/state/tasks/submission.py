@@ -20,10 +20,10 @@ from kvstore.pb.tasks_pb2 import (
     JournalHead,
     Task,
     TaskCancelRequest,
-    TaskCancelResponse,
     TaskEnd,
     TaskRetryRequest,
     TaskRetryResponse,
+    TaskState,
     TaskSubmitRequest,
     TaskSubmitResponse,
 )
@@ -172,10 +172,10 @@ def check_replaced(tasks: Lifecycle, wanted: Sequence[Task]) -> None:
             raise KvError(Code.INVALID_ARGUMENT, text)
 
 
-def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int, user: str = "") -> bytes:
+def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int, user: str = "") -> "TaskState.ValueType":
     id_ = wanted.id
     if wanted.dismiss and tasks.has_transactions:
-        return TaskCancelResponse(state=dismiss(tasks, wanted, now)).SerializeToString()
+        return dismiss(tasks, wanted, now)
     delivery = tasks.ledger.find(id_)
     if delivery is None:
         end = read_end(tasks.rows, id_)
@@ -183,13 +183,12 @@ def cancel(tasks: Lifecycle, wanted: TaskCancelRequest, now: int, user: str = ""
             if end.state == FAILED and is_subscription(read_options(tasks.rows, id_).queue):
                 tasks.remove(read_task(tasks.rows, id_), end, now)
                 end.state = CANCELLED
-            return TaskCancelResponse(state=end.state).SerializeToString()
+            return end.state
         if tasks.groups.left(id_) is None:
             raise NO_TASK.fresh()
-        state = tasks.end(new_delivery(read_options(tasks.rows, id_)), CANCELLED, now)
-        return TaskCancelResponse(state=state).SerializeToString()
+        return tasks.end(new_delivery(read_options(tasks.rows, id_)), CANCELLED, now)
     if not wanted.force and _ask_to_stop(tasks, delivery, now, user):
-        return TaskCancelResponse(state=RUNNING).SerializeToString()
+        return RUNNING
     return _cancel_unfinished(tasks, delivery, now)
 
 
@@ -204,7 +203,7 @@ def _ask_to_stop(tasks: Lifecycle, delivery: Delivery, now: int, user: str) -> b
     return True
 
 
-def _cancel_unfinished(tasks: Lifecycle, delivery: Delivery, now: int) -> bytes:
+def _cancel_unfinished(tasks: Lifecycle, delivery: Delivery, now: int) -> "TaskState.ValueType":
     if delivery.holder or delivery.is_behind:
         delivery.task.is_cancelled = True
         # Free the unique key, or a new task with that key would be merged into this cancelled one.
@@ -213,11 +212,11 @@ def _cancel_unfinished(tasks: Lifecycle, delivery: Delivery, now: int) -> bytes:
             delivery.task.unique_key = ""
         tasks.ledger.write(delivery)
         if delivery.is_behind:
-            return TaskCancelResponse(state=CANCELLED).SerializeToString()
+            return CANCELLED
         tasks.cancelled.append((delivery.holder, delivery.number))
-        return TaskCancelResponse(state=RUNNING).SerializeToString()
+        return RUNNING
     tasks.ledger.withdraw(delivery)
-    return TaskCancelResponse(state=tasks.end(delivery, CANCELLED, now)).SerializeToString()
+    return tasks.end(delivery, CANCELLED, now)
 
 
 def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int, user: str) -> bytes:
