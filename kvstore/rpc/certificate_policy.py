@@ -51,7 +51,7 @@ def _is_named(certificate: Any, host: str) -> bool:
     if certificate_address.is_address(host):
         return certificate_address.is_among(host, [name for kind, name in alternatives if kind == "IP Address"])
     label, _, rest = host.lower().partition(".")
-    wanted = {f"{label}.{rest}" if rest else label, f"*.{rest}"} if rest else {label}
+    wanted = {f"{label}.{rest}", f"*.{rest}"} if rest else {label}
     return any(kind == "DNS" and name.lower() in wanted for kind, name in alternatives)
 
 
@@ -90,7 +90,7 @@ class Admission:
 
     def watch(self, transport: Any) -> None:
         """Track this connection, so that it is closed if its certificate later becomes untrusted."""
-        if _certificate(transport):
+        if transport.get_extra_info("peercert"):
             self._watched.append(transport)
 
     def forget_closed(self) -> None:
@@ -104,11 +104,11 @@ class Admission:
     async def admits_address(self, transport: Any) -> bool:
         """Return whether the certificate matches the client's address. This can take seconds."""
         host = transport.get_extra_info("peername")[0]
-        return _is_admitted(transport, await certificate_address.refusal(_certificate(transport), host))
+        return _is_admitted(transport, await certificate_address.refusal(transport.get_extra_info("peercert"), host))
 
     def refusal(self, transport: Any) -> str:
         """Return why a connection is refused after its handshake, or "" if it is admitted."""
-        certificate = _certificate(transport)
+        certificate = transport.get_extra_info("peercert")
         if certificate and self._revoked and int(str(certificate["serialNumber"]), 16) in self._revoked:
             return f"its certificate {certificate['serialNumber']} is revoked"
         # Connections through a relay process skip the next check, because the relay checks the CA itself.
@@ -116,10 +116,6 @@ class Admission:
         if certificate and isinstance(secure, ssl.SSLObject) and secure.context not in self._contexts:
             return "a CA has been removed since its certificate was verified"
         return self._allowed.refusal(certificate)
-
-
-def _certificate(transport: Any) -> Any:
-    return transport.get_extra_info("peercert")
 
 
 def _is_admitted(transport: Any, reason: str) -> bool:

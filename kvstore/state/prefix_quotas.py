@@ -65,7 +65,8 @@ def check_new_offset(group: WriteGroup, name: str) -> None:
         for prefix in quotas.covering(key):
             growth = _Growth(quotas, prefix)
             growth.keys, growth.size = 1, len(key) + OFFSET_BYTES_MAX
-            _check(quotas, prefix, growth.exceeded())
+            if limit := growth.exceeded():
+                raise _refusal(quotas, prefix, limit)
 
 
 def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes | None]:
@@ -99,7 +100,8 @@ async def check_txn(
             await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)
             if growth.exceeded() and growth.is_small() and prefix.startswith(TOPIC_KEYS):
                 _note_refusal(group, prefix, puts)
-            _check(quotas, prefix, growth.exceeded())
+            if limit := growth.exceeded():
+                raise _refusal(quotas, prefix, limit)
 
 
 def _note_refusal(group: WriteGroup, prefix: bytes, puts: dict[bytes, int]) -> None:
@@ -188,11 +190,6 @@ async def _subtract_deleted(
 
 def backlog_refusal(quotas: QuotaChanges, prefix: bytes) -> errors.KvError:
     return _refusal(quotas, prefix, f"a backlog of {quotas.quota(prefix).max_bytes} bytes")
-
-
-def _check(quotas: QuotaChanges, prefix: bytes, limit: str) -> None:
-    if limit:
-        raise _refusal(quotas, prefix, limit)
 
 
 def _refusal(quotas: QuotaChanges, prefix: bytes, limit: str) -> errors.KvError:

@@ -2,16 +2,12 @@
 
 from typing import Final
 
-from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn, txn_of
+from kvstore.common.transactions import AnyOp, AnyTxn, txn_of
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.tasks_pb2 import TaskCommand
 
 PUT_OVERHEAD: Final = 256  # bytes
 LEASE_BYTES: Final = 64
-
-
-def put_cost(request: AnyPut) -> int:
-    return PUT_OVERHEAD + len(request.key) + len(request.value)
 
 
 def task_cost(request: TaskCommand) -> int:
@@ -39,5 +35,5 @@ def op_cost(op: AnyOp) -> int:
     if isinstance(op, KeysOp) and op.HasField("request_signal"):
         return PUT_OVERHEAD + op.request_signal.ByteSize()
     if op.HasField("request_put"):
-        return put_cost(op.request_put)
+        return PUT_OVERHEAD + len(op.request_put.key) + len(op.request_put.value)
     return txn_cost(op.request_txn) if op.HasField("request_txn") else 0

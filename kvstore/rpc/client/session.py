@@ -216,11 +216,8 @@ class ClientSession(ClientSending[Stream]):
         if self.blocked:
             for stream_id in [stream_id for stream_id in self.blocked if not self.is_full(stream_id)]:
                 self.blocked.pop(stream_id)()
-        if self._has_reset and not self.outstanding and not self.is_draining and not self.is_closed:
-            self._check_window()
-
-    def _check_window(self) -> None:
-        if self.connection.local_window_size < self._window_min:
+        may_have_shrunk = self._has_reset and not (self.outstanding or self.is_draining or self.is_closed)
+        if may_have_shrunk and self.connection.local_window_size < self._window_min:
             self.is_worn_out = True
             self.drain()
 

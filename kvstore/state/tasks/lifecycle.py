@@ -387,7 +387,8 @@ class Lifecycle:
                 if not self._cancel_if_no_room(task, now):
                     self._begin(task, now)
 
-    def fail_group(self, then: str, id_: str, now: int) -> None:
+    def fail_group(self, ids: str, now: int) -> None:
+        then, _, id_ = ids.partition("\0")
         end = read_end(self.rows, id_)
         has_failed = end is not None and end.state != DONE
         if not has_failed or self.groups.left(then) is None or read_end(self.rows, then) is not None:

@@ -99,11 +99,6 @@ def _expire_early(tasks: Lifecycle, timers: Sequence[bytes], enough: int, now: i
             _delete_finished(tasks, value[1:].decode(), timer, now)
 
 
-def _group_failed(tasks: Lifecycle, ids: str, now: int) -> None:
-    then, _, failed = ids.partition("\0")
-    tasks.fail_group(then, failed, now)
-
-
 def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
     """Whether this timer deletes a successful task that uses the default retention and that no group still needs."""
     if not timer_value.startswith(DELETE):
@@ -178,7 +173,7 @@ def _deadline_passed(tasks: Lifecycle, id_: str, now: int) -> None:
 _BY_NAME: Final[dict[bytes, Callable[[Lifecycle, str, int], None]]] = {
     CLEAR: continue_clearing,
     DEADLINE: _deadline_passed,
-    GROUP_FAILED: _group_failed,
+    GROUP_FAILED: Lifecycle.fail_group,
     JOURNAL: Lifecycle.delete_journal,
     RECEIPT: submission.delete_receipt,
     REDIRECT: redirects.expire,

@@ -11,7 +11,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.cluster.alarms import UNKNOWN_ALARM, read_alarms
-from kvstore.state.space_cost import put_cost, txn_cost
+from kvstore.state.space_cost import op_cost, txn_cost
 from tests.kvstore.state.support import State, entry, response, state_hash
 
 GET, ACTIVATE, DEACTIVATE = pb.AlarmRequest.GET, pb.AlarmRequest.ACTIVATE, pb.AlarmRequest.DEACTIVATE
@@ -181,7 +181,7 @@ async def test_apply_does_not_depend_on_the_local_store_size(tmp_path: Path) -> 
 
 
 def test_quota_cost_counts_the_puts_of_the_costlier_txn_branch() -> None:
-    assert put_cost(pb.PutRequest(key=b"abc", value=b"12345")) == 256 + 8
+    assert op_cost(pb.RequestOp(request_put=pb.PutRequest(key=b"abc", value=b"12345"))) == 256 + 8
     txn = pb.TxnRequest(success=[put_op(), delete_op()], failure=[put_op(), put_op(b"bb"), NESTED])
     assert txn_cost(txn) == 3 * 256 + 1 + 2 + 1
     assert txn_cost(pb.TxnRequest(success=[delete_op()])) == 0
