@@ -96,7 +96,7 @@ class ChannelOptions:
     # If nothing arrives for this long after a call has begun, the server is pinged. If that gets no response either,
     # although a new connection does, the new one replaces it. 0: never. Only the native implementation does this.
     probe_ms: int = 0
-    connect_timeout_ms: int = 1_000  # per attempt, including the TLS handshake
+    connect_timeout_ms: int = 1_000  # for the first attempt, including the TLS handshake
     reconnect_backoff_ms_min: int = 100
     reconnect_backoff_ms_max: int = 1_000  # a restarted member is found within a second
     stream_window_bytes: int = 1024 * 1024  # the flow-control window of one stream

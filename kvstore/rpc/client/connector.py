@@ -37,6 +37,9 @@ from kvstore.rpc.wire.session import Flusher
 
 BACKOFF_FACTOR: Final = 1.6  # gRPC's connection back-off
 BACKOFF_JITTER: Final = 0.2
+# Later attempts get more time, or a slow link or a busy host could never connect. A larger factor would delay the
+# recovery from a partition, because TCP repeats its SYN less and less often.
+TIMEOUT_FACTOR_MAX: Final = 4
 # How long to wait for the server's TLS close_notify when closing. A short wait is enough: our GOAWAY has already been
 # sent, and gRPC servers never send close_notify.
 TLS_END_SECONDS: Final = 1.0
@@ -195,8 +198,9 @@ class Connector:
     async def _attempt(self) -> None:
         began = self._loop.time()
         session: ClientSession | None = None
+        factor = min(2**self._failures, TIMEOUT_FACTOR_MAX)
         try:
-            async with asyncio.timeout(self._options.connect_timeout_ms / 1000):
+            async with asyncio.timeout(factor * self._options.connect_timeout_ms / 1000):
                 session = await self._connected()
                 await session.ready
         except Exception as error:  # any error must be reported to the waiting calls

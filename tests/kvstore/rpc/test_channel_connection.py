@@ -11,6 +11,7 @@ import pytest
 from ngh2 import PingReceived, RequestReceived, StreamClosed
 
 from kvstore.rpc import ChannelOptions, ChannelTls
+from kvstore.rpc.address import connect
 from kvstore.rpc.client import nghttp2
 from kvstore.rpc.client.channel import Channel
 from kvstore.rpc.client.session import ClientSession
@@ -20,7 +21,7 @@ from tests.kvstore.rpc.scripted import HEAD, Peer, echo, scripted, silent
 from tests.kvstore.rpc.test_channel_endings import FAST, failure
 from tests.support.certificates import Certificates
 from tests.support.clock import skip_ahead
-from tests.support.waiting import until
+from tests.support.waiting import WAIT_SECONDS, until
 
 State = grpc.ChannelConnectivity
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
@@ -122,6 +123,16 @@ async def test_connecting_to_a_silent_server_times_out() -> None:
         assert "timed out" in error.details()
     never.set()
     server.close()
+
+
+async def test_a_handshake_that_outlasts_the_first_attempt_gets_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def slowly(*args, **options) -> None:
+        await asyncio.sleep(0.12)
+        await connect(*args, **options)
+
+    monkeypatch.setattr("kvstore.rpc.client.connector.connect", slowly)
+    async with scripted(echo) as server, Channel(server.target, ChannelOptions(connect_timeout_ms=100)) as channel:
+        assert await channel.unary_unary("/x")(b"", wait_for_ready=True, timeout=WAIT_SECONDS) == b"/x"
 
 
 async def test_close_notifies_state_watchers_cancels_calls_and_rejects_new_ones() -> None:
