@@ -434,7 +434,8 @@ class ResponseStream(Stream):
         return 0
 
     def on_trailers(self, ending: Ending, headers: Headers) -> None:
-        if not self.inbox:
+        # The deadline ends a call with unread messages, also if the server notices it first.
+        if not self.inbox or (self.grain and ending[0] is grpc.StatusCode.DEADLINE_EXCEEDED):
             self.end(*ending, headers)
             return
         self.last = (ending, headers)

@@ -17,7 +17,7 @@ from kvstore.rpc.client.channel import Channel
 from kvstore.rpc.client.session import ClientSession
 from kvstore.rpc.wire import framing
 from kvstore.rpc.wire.session import Session
-from tests.kvstore.rpc.scripted import HEAD, Peer, echo, scripted, silent
+from tests.kvstore.rpc.scripted import HEAD, Peer, echo, scripted, silent, unary_response
 from tests.kvstore.rpc.test_channel_endings import FAST, failure
 from tests.support.certificates import Certificates
 from tests.support.clock import skip_ahead
@@ -133,6 +133,14 @@ async def test_a_handshake_that_outlasts_the_first_attempt_gets_more_time(monkey
     monkeypatch.setattr("kvstore.rpc.client.connector.connect", slowly)
     async with scripted(echo) as server, Channel(server.target, ChannelOptions(connect_timeout_ms=100)) as channel:
         assert await channel.unary_unary("/x")(b"", wait_for_ready=True, timeout=WAIT_SECONDS) == b"/x"
+
+
+async def test_a_deadline_that_the_server_reports_ends_a_call_with_unread_messages() -> None:
+    def expire(peer: Peer, stream_id: int, path: str) -> None:
+        unary_response(peer.connection, stream_id, HEAD, framing.frame(b"unread"), [(b"grpc-status", b"4")])
+
+    async with scripted(expire) as server, Channel(server.target, FAST) as channel, asyncio.timeout(WAIT_SECONDS):
+        assert await channel.unary_stream("/x")(b"", timeout=3600).code() is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
 async def test_close_notifies_state_watchers_cancels_calls_and_rejects_new_ones() -> None:
