@@ -8,12 +8,14 @@ from typing import Any, Final
 from kvstore.debug.directory import NotThere, is_in_use, state_directory
 from kvstore.debug.messages import plain, text
 from kvstore.mvcc import schema
-from kvstore.mvcc.engine import Engine
+from kvstore.mvcc.engine import Engine, StoreError
 from kvstore.mvcc.leases import decode_row
 from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.prefix_quotas import prefix_bounds
+
+__all__ = ["StoreError", "keys", "open_state", "rows", "summary"]
 
 KINDS: Final = {  # the name of each kind of row, by the first byte of the row's key
     schema.LATEST: "latest (live keys)",

@@ -122,7 +122,6 @@ async def debug_state(
     """
     from kvstore.debug import state
     from kvstore.debug.directory import NotThere
-    from kvstore.mvcc.engine import StoreError
 
     try:
         with closing(state.open_state(path)) as store:
@@ -131,7 +130,7 @@ async def debug_state(
             if keys:
                 for key in state.keys(store, os.fsencode(prefix), show_values):
                     write_json(key) if session.is_json else write(f"{key.pop('key')}   {_fields(key)}")
-    except (NotThere, StoreError) as error:
+    except (NotThere, state.StoreError) as error:
         raise Failure(str(error)) from None
 
 
