@@ -6,6 +6,7 @@ All faults except corruption need the member's data on its own Disk.
 from __future__ import annotations
 
 import subprocess
+import time
 from pathlib import Path
 
 from tests.jepsen.disk import Disk
@@ -20,6 +21,7 @@ LAST_WORDS = ("member is exiting after a fatal error", " dies", "free or replace
 REFUSED = "must not rejoin"  # what a member logs about a corrupt log
 BATCHES_MIN, BATCH_BYTES = 4, 32 << 10  # the number and size of the log batches that are written before a bit flips
 LAST_BATCH_BYTES = 80 << 10  # the largest size of a log's last batch: another fault's `push` plus client writes
+CATCH_UP_SECONDS = 5.0
 UNSYNCED_SECONDS = 0.5  # how long a member is held between a write and its sync
 
 
@@ -233,6 +235,11 @@ class BitFlip(Fault):
         for _ in range(BATCHES_MIN):
             push(self.system.cluster.running, size=BATCH_BYTES)
         self.victims = self.pick("minority")
+        # A follower gets entries later than the majority does, and a put may fail during an election.
+        end = time.monotonic() + CATCH_UP_SECONDS
+        while time.monotonic() < end and any(_used(_fullest_segment(one)) <= LAST_BATCH_BYTES for one in self.victims):
+            push(self.system.cluster.running, size=BATCH_BYTES // 8)
+            time.sleep(PUSH_SECONDS[1])
         self.flipped: list[tuple[Path, int, bytes]] = []
         self.damaged: set[str] = set()
         told = []
@@ -245,7 +252,7 @@ class BitFlip(Fault):
 
     def _flip(self, member: Member) -> str:
         """Flip a bit before the last batch, because corruption in the last batch would look like a torn write."""
-        path = max((member.data_dir / "log").glob("*.log"), key=_used)
+        path = _fullest_segment(member)
         content = path.read_bytes()
         safe = _used(path) - LAST_BATCH_BYTES
         if safe <= 0:
@@ -283,8 +290,15 @@ class BitFlip(Fault):
         return ""
 
 
+def _fullest_segment(member: Member) -> Path:
+    return max((member.data_dir / "log").glob("*.log"), key=_used)
+
+
 def _used(path: Path) -> int:
-    return len(path.read_bytes().rstrip(b"\0"))
+    try:
+        return len(path.read_bytes().rstrip(b"\0"))
+    except FileNotFoundError:  # a running member has removed the segment
+        return 0
 
 
 def on(how_many: str, base: type[OnDisk]) -> type[OnDisk]:
