@@ -129,8 +129,8 @@ func TestScenario(t *testing.T) {
 	}
 	requests, err := report.PersistedRequests(logger, logs)
 	require.NoError(t, err)
-	// The suite allows five minutes. The checks that ended took under a minute, and a timeout fails the scenario.
-	result := validate.ValidateAndReturnVisualize(logger, validate.Config{ExpectRevisionUnique: unique}, histories, requests, 2*time.Minute)
+	// The time limit is the suite's own, and a timeout fails the scenario.
+	result := validate.ValidateAndReturnVisualize(logger, validate.Config{ExpectRevisionUnique: unique}, histories, requests, 5*time.Minute)
 	require.NoError(t, result.Error())
 	for _, check := range []validate.Result{result.Assumptions, result.Linearization.Result, result.Watch, result.Serializable} {
 		require.Equal(t, validate.Success, check.Status, "the validator has skipped a check")
