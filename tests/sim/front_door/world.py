@@ -170,11 +170,17 @@ class World:
             self.outcome.marks["lost disk refused"] += 1
         else:
             raise AssertionError("a member that has lost its disk was not refused")
+        bystanders = [address for address in self.addresses if address not in (victim, helper)]
+        if len(bystanders) > 1:
+            # A member that only sends misses the results of its commands, and resends them after the change.
+            cluster.partition(self.random.choice(bystanders), one_way=True)
+            await asyncio.sleep(3)
         while True:
             with suppress(ChangeRefused):  # a new leader may not be connected to a majority yet
                 await cluster.members[helper].remove(victim, timeout=30)
                 break
             await asyncio.sleep(0.1)
+        cluster.heal()
         new = self.addresses[self.addresses.index(victim)] = self.random.choice([victim, f"new{self.tokens}:7000"])
         await cluster.starting(new, join=helper)
         await cluster.members[helper].add(new)
