@@ -23,6 +23,7 @@ from typing import Any, Final
 from bench.channel import CallFailedError, Channel, dial
 from bench.delays import proxy
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.rpc import ChannelTls
 from kvstore.rpc import tls as rpc_tls
 from tests.support.certificates import Certificates, tls_flags
 from tests.support.ports import free_ports
@@ -39,6 +40,7 @@ TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 STATUS_PATH: Final = "/etcdserverpb.Maintenance/Status"
 MOVE_LEADER_PATH: Final = "/etcdserverpb.Maintenance/MoveLeader"
 
+USER: Final = "client"
 PASSWORD: Final = "benchmark"
 USER_RANGES: Final = ((b"/go/", b"/go0"), (b"/puts/", b"/puts0"), (b"connected", b""))  # the keys of bench/go
 
@@ -71,11 +73,11 @@ class State:
     applied: int
 
 
-def client_context(certificates: Certificates) -> ssl.SSLContext:
-    """Return a TLS context for HTTP/2 with a client certificate, which the members require."""
+def client_context(certificates: Certificates, protocol: str = "h2") -> ssl.SSLContext:
+    """Return a TLS context with a client certificate, which the members require."""
     context = rpc_tls.client_context(certificates.ca)
     context.load_cert_chain(certificates.client.cert, certificates.client.key)
-    context.set_alpn_protocols(["h2"])
+    context.set_alpn_protocols([protocol])
     return context
 
 
@@ -107,7 +109,7 @@ class Members:
         self._flags = list(flags)
         self.login: dict[str, str] | None = None  # for the Go client, once authentication is on
         if tls:
-            certificates = self._certificates = Certificates(folder)
+            certificates = self.certificates = Certificates(folder)
             self.context = client_context(certificates)
             self._flags += tls_flags(certificates, certificates.server)
         scheme = "https" if tls else "http"
@@ -194,13 +196,13 @@ class Members:
             await self.ask(leader, MOVE_LEADER_PATH, pb.MoveLeaderRequest(targetID=state.member_id).SerializeToString())
         return await self.settled()
 
-    async def enable_auth(self) -> None:
-        """Turn authentication on, with a user who may use only the benchmark's keys. The cluster must have TLS.
+    async def enable_auth(self, keys: Sequence[tuple[bytes, bytes]] = USER_RANGES) -> None:
+        """Turn authentication on, with a user who may use only these ranges of keys. The cluster must have TLS.
 
         The user has the name in the client certificate, so that requests for a member's status need no token.
         """
-        pair, name = self._certificates.client, "client"
-        ranges = [{"key": key, "range_end": end, "permType": "READWRITE"} for key, end in USER_RANGES]
+        pair, name = self.certificates.client, USER
+        ranges = [{"key": key, "range_end": end, "permType": "READWRITE"} for key, end in keys]
         for method, request in [
             *[("UserAdd", pb.AuthUserAddRequest(name=one, password=PASSWORD)) for one in ("root", name)],
             *[("RoleAdd", pb.AuthRoleAddRequest(name=one)) for one in ("root", name)],
@@ -209,8 +211,14 @@ class Members:
             ("AuthEnable", pb.AuthEnableRequest()),
         ]:
             await self.ask(0, f"/etcdserverpb.Auth/{method}", request.SerializeToString())
-        files = {"CA": self._certificates.ca, "Cert": pair.cert, "Key": pair.key}
+        files = {"CA": self.certificates.ca, "Cert": pair.cert, "Key": pair.key}
         self.login = {"User": name, "Password": PASSWORD} | {kind: str(path) for kind, path in files.items()}
+
+    def client_options(self, user: str) -> dict[str, Any]:
+        """Return the options with which a Python client logs in, once authentication is on."""
+        pair = self.certificates.client
+        tls = ChannelTls(ca_file=str(self.certificates.ca), cert_file=str(pair.cert), key_file=str(pair.key))
+        return {"user": user, "password": PASSWORD, "tls": tls}
 
     def check_running(self) -> None:
         for number, process in self._processes.items():

@@ -3,7 +3,9 @@
     python -m bench.soak [--minutes N] [--rate CALLS] [--megabytes MIB_PER_SECOND] [--quota MIB]
 
 Clients put, get, change and list a fixed set of keys, while others watch them and renew leases. Programs use documents,
-TTLs, tasks, a topic, workflows, locks and the history (soak_programs.py). The log is shipped, and writes are audited.
+TTLs, tasks, a topic, workflows, locks and the history (soak_programs.py). All use TLS and a user with quotas.
+The log is shipped, a schedule takes backups, and writes are audited.
+
 Nobody compacts, so the members must free space by themselves; the documents are written fast enough that they have to
 within a quarter of an hour. An hour needs about 30 GB of disk, most of it for the shipped log.
 A soak cannot be resumed.
@@ -17,6 +19,7 @@ import json
 import os
 import random
 import signal
+import ssl
 import sys
 import tempfile
 import time
@@ -31,11 +34,11 @@ from prometheus_client.parser import text_string_to_metric_families
 from bench import plots, report
 from bench.__main__ import event_loop
 from bench.channel import Channel, dial
-from bench.clusters import Members, cluster
+from bench.clusters import Members, client_context, cluster
 from bench.load import Load, Operation, connect, disconnect
 from bench.measure import MIB, RefusedError, as_numbers
 from bench.messages import PUT, RANGE, TXN, VALUE_BYTES, field
-from bench.soak_programs import Programs
+from bench.soak_programs import Programs, administer, count_backups
 from bench.soak_verdict import RESOURCES, Sample, has_passed, table
 from bench.streams import GRANT, TTL_SECONDS, Keeper, Watcher
 from kvstore.pb import rpc_pb2 as pb
@@ -45,6 +48,7 @@ KEYS: Final = 50_000
 CONNECTIONS: Final = 100
 SAMPLE_SECONDS: Final = 10.0
 SHIPPING_LAG_SECONDS_MAX: Final = 60.0  # as in the alert
+BACKUPS: Final = 3  # one in each third of the run
 WATCHERS: Final = 20
 LEASES: Final = 50
 KEEP_ALIVE_SECONDS: Final = 0.5
@@ -81,9 +85,9 @@ async def tasks(members: Members, number: int) -> int:
     return len(answer["tasks"])
 
 
-def metrics(url: str) -> dict[str, float]:
+def metrics(url: str, context: ssl.SSLContext) -> dict[str, float]:
     """A member's metrics, without their labels."""
-    with urllib.request.urlopen(f"{url}/metrics", timeout=30) as response:
+    with urllib.request.urlopen(f"{url}/metrics", timeout=30, context=context) as response:
         families = text_string_to_metric_families(response.read().decode())
     return {sample.name: sample.value for family in families for sample in family.samples}
 
@@ -99,7 +103,8 @@ def folder_bytes(folder: Path) -> int:
 async def look(members: Members, backups: Path) -> Sample:
     """Sample the resources: the maximum over all members, except for the data directory, which is the mean."""
     processes = [Path(f"/proc/{pid}") for pid in members.pids]
-    each = [await asyncio.to_thread(metrics, url) for url in members.urls]
+    context = client_context(members.certificates, "http/1.1")
+    each = [await asyncio.to_thread(metrics, url, context) for url in members.urls]
 
     def most(name: str) -> float:
         return max(one[name] for one in each)
@@ -142,7 +147,7 @@ class Clients:
             self.keepers.append(Keeper(await self._dial(members, number), lease, pause=KEEP_ALIVE_SECONDS))
 
     async def _dial(self, members: Members, number: int) -> Channel:
-        self._channels.append(await dial(members.urls[number % members.size]))
+        self._channels.append(await dial(members.urls[number % members.size], members.context))
         return self._channels[-1]
 
     async def check(self, events: int) -> None:
@@ -162,7 +167,9 @@ async def soak(members: Members, backups: Path, options: argparse.Namespace, kee
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    programs, began = Programs(members.urls, options.megabytes * MIB), time.monotonic()
+    await members.enable_auth([(b"\0", b"\0")])
+    await administer(members, backup_seconds=options.minutes * 60 / (BACKUPS + 0.5))
+    programs, began = Programs(members, options.megabytes * MIB), time.monotonic()
 
     async def sample(phase: str, **more: float) -> None:
         found = {"phase": phase, "minute": (time.monotonic() - began) / 60, **more, **await look(members, backups)}
@@ -170,7 +177,7 @@ async def soak(members: Members, backups: Path, options: argparse.Namespace, kee
         check_shipping(found)
 
     await sample("before")
-    clients, opened = Clients(), await connect(members.urls, CONNECTIONS)
+    clients, opened = Clients(), await connect(members.urls, CONNECTIONS, members.context)
     writes, pick = 0, mixed()
     try:
         await clients.start(members)
@@ -194,6 +201,8 @@ async def soak(members: Members, backups: Path, options: argparse.Namespace, kee
     await sample("after")
     if not folder_bytes(backups):
         raise RefusedError("the log was not shipped")
+    if (taken := await count_backups(members)) < BACKUPS:
+        raise RefusedError(f"only {taken} of {BACKUPS} backups were taken")
 
 
 def draw(samples: list[Sample], folder: Path | None = None) -> list[Path]:
@@ -222,11 +231,11 @@ def main() -> int:
         shown = [f"{name} {sample[name]:,.0f}" for name in (*RESOURCES, "first_revision", "p99_ms") if name in sample]
         print(f"{sample['phase']:6} {sample['minute']:6.1f} min  {'  '.join(shown)}", flush=True)
 
-    async def measure(backups: Path) -> None:
+    async def measure(backups: Path, local: Path) -> None:
         # Other benchmarks raise the quota; a value of 0 restores the default.
         flags = [f"--quota-backend-bytes={options.quota * MIB}", f"--backup-url={backups.as_uri()}"]
-        flags.append(f"--audit-log={os.devnull}")
-        async with cluster("kvstore", admin=True, flags=flags) as (members, _):
+        flags += [f"--backup-dir={local}", f"--audit-log={os.devnull}"]
+        async with cluster("kvstore", admin=True, tls=True, flags=flags) as (members, _):
             try:
                 await soak(members, backups, options, keep)
             finally:
@@ -234,8 +243,8 @@ def main() -> int:
 
     is_complete = False
     try:
-        with tempfile.TemporaryDirectory(prefix="soak-") as folder:
-            event_loop()(measure(Path(folder)))
+        with tempfile.TemporaryDirectory(prefix="soak-") as folder, tempfile.TemporaryDirectory() as local:
+            event_loop()(measure(Path(folder), Path(local)))
         is_complete = True
     except (KeyboardInterrupt, asyncio.CancelledError):
         print("\ninterrupted; the results so far are kept")

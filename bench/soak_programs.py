@@ -11,9 +11,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Final
 
+from bench.clusters import USER, Members
 from bench.measure import RefusedError
 from kvstore.client import Client
+from kvstore.common.reserved import BACKUP_QUEUE
 from kvstore.tasks import App, Worker, current
+from kvstore.tasks.function import TaskOptions, make_task
 from kvstore.tasks.workflows import child, sleep, step, wait_for
 
 DOCUMENTS: Final = 250
@@ -48,9 +51,26 @@ async def order(number: int) -> None:
     await step(ship)
 
 
+async def administer(members: Members, backup_seconds: float) -> None:
+    """Schedule backups, and set quotas that the programs exceed only if the members' accounting drifts."""
+    async with Client(members.urls, **members.client_options("root")) as root:
+        await root.set_prefix_quota("documents/", max_keys=DOCUMENTS, max_bytes=(DOCUMENTS + 1) * DOCUMENT_BYTES)
+        await root.set_user_quota(USER, max_requests_per_second=10_000, max_watches=200)
+        await root.set_topic_limits(TOPIC, max_age=300)
+        job = make_task("backup", [], {"keep": 1}, TaskOptions(queue=BACKUP_QUEUE, retries=0))
+        await root.tasks.set_schedule("backups", job, every=backup_seconds)
+
+
+async def count_backups(members: Members) -> int:
+    async with Client(members.urls, **members.client_options("root")) as root:
+        done, _ = await root.tasks.find(BACKUP_QUEUE, "done")
+    return len(done)
+
+
 class Programs:
-    def __init__(self, urls: list[str], bytes_per_second: float) -> None:
-        self._app, self._client = App(urls), Client(urls)
+    def __init__(self, members: Members, bytes_per_second: float) -> None:
+        login = members.client_options(USER)
+        self._app, self._client = App(members.urls, **login), Client(members.urls, **login)
         self._open = AsyncExitStack()
         self._app.functions.update({invoice.name: invoice, order.name: order})
         self._worker = Worker(self._app, concurrency=WRITERS)
