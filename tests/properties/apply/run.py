@@ -101,6 +101,9 @@ class Run:
                 self._compare(followers)
             if step % 10 == 0:
                 self._run(self._recover())
+        if self.store == "values":
+            self._run(self._ask_too_much())
+            self._compare(followers)
         self.counts["entries"] = leader.server.store.applied_index
 
     def _run(self, work: object, *, is_leader: bool = True) -> None:
@@ -238,6 +241,15 @@ class Run:
         # Connect a worker periodically, so that tasks get attempts to which later requests can refer.
         work = tasks_pb2.TaskWorkRequest(worker=3, queues=QUEUES, capacity=self._rng.choice([0, 2, 10]))
         await self._send([(_method("/kvstore.v1.Tasks/Work"), [work])], 0.01)
+
+    async def _ask_too_much(self) -> None:
+        """Ask for responses that exceed the memory. Random requests rarely do so while the store is full."""
+        self.counts["fills"] = 0
+        await self._recover()
+        txn = pb.TxnRequest(success=[{"request_range": {"key": b"\0", "range_end": b"\0"}}] * 128)
+        submit = tasks_pb2.TaskSubmitRequest(tasks=[{"queue": "a"}], txn=txn)
+        await self._call(_method("/etcdserverpb.KV/Txn"), [txn])
+        await self._call(_method("/kvstore.v1.Tasks/Submit"), [submit])
 
     async def _quiet(self) -> None:
         for task in self._open:
