@@ -31,7 +31,7 @@ def core_mutants() -> list[Mutant]:
 def first_rejection(program: Path, mutant: Mutant, last_seed: int) -> str:
     """Return how the first of the mutant's traces is rejected, or "" if all are accepted."""
     with mutated(mutant) as root:
-        shutil.copytree(spin.FOLDER, root / "tests" / "spec")
+        shutil.copytree(spin.FOLDER, root / "tests" / "spec", dirs_exist_ok=True)
         done = subprocess.run(
             # -O removes the assertions of the core and of the simulator.
             [sys.executable, "-O", "-c", _VALIDATE, program, str(last_seed)],
