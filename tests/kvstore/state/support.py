@@ -147,6 +147,10 @@ def response(request: Message, result: Result) -> Message:
     return message
 
 
+# Each member has its own format, and its own progress of background work.
+LOCAL_ROWS = (schema.META_COMPACTED, schema.META_PRUNED, schema.META_HORIZON, schema.META_FORMAT, schema.META_SCRUBBED)
+
+
 def state_hash(store: MvccStore) -> str:
     """Hash the state that all members must agree on: the visible rows, except those that compaction may have
     removed.
@@ -156,8 +160,7 @@ def state_hash(store: MvccStore) -> str:
     scan = store.engine.scan(b"\0", b"\xff")
     while rows := scan.rows(1000):
         for key, value in rows:
-            local = (schema.META_COMPACTED, schema.META_PRUNED, schema.META_FORMAT, schema.META_SCRUBBED)
-            if key in local or key.startswith(schema.META_LIVE):
+            if key in LOCAL_ROWS or key.startswith(schema.META_LIVE):
                 continue
             if key.startswith(schema.META_ENDED):
                 continue
