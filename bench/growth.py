@@ -13,7 +13,6 @@ import dataclasses
 import signal
 import sys
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any, Final
 
 from bench import plots, report, tenfold
@@ -90,7 +89,7 @@ async def measure(names: list[str], systems: list[str], effort: Effort, keep: An
                 keep({"bench": "growth", "measure": name, "series": name, "system": system}, {"refused": str(error)})
 
 
-def draw(results: list[dict[str, Any]], folder: Path | None = None) -> list[Any]:
+def draw(results: list[dict[str, Any]]) -> list[Any]:
     """Draws a diagram for each figure of each series."""
     found = []
     for name, label in LABELS.items():
@@ -101,7 +100,7 @@ def draw(results: list[dict[str, Any]], folder: Path | None = None) -> list[Any]
                 panel.curves.setdefault(one["system"], []).append((one["x"], one[metric]))
             if panel.curves:
                 found.append(panel)
-    return list(plots.panels(found, "growth", columns=3, folder=folder)) if found else []
+    return list(plots.panels(found, "growth", columns=3)) if found else []
 
 
 def table(results: list[dict[str, Any]]) -> str:

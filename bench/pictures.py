@@ -1,11 +1,11 @@
-"""`python -m bench.pictures`: redraws the manual's pictures from the growth run and the soak run in bench/results."""
+"""`python -m bench.pictures`: redraws the manual's picture from the soak run in bench/results."""
 
 from pathlib import Path
 from typing import Final
 
 from PIL import Image  # matplotlib depends on it
 
-from bench import growth, publish, report, soak
+from bench import publish, report, soak
 from bench.builds import CHECKOUT
 
 IMAGES: Final = CHECKOUT / "docs/images"
@@ -13,8 +13,8 @@ PALETTE_COLORS: Final = 64  # a palette makes the files several times smaller
 
 
 def draw(folder: Path = IMAGES) -> list[Path]:
-    [growth_run], [soak_run] = publish.FOLDER.glob("*-growth.jsonl"), publish.FOLDER.glob("*-soak.jsonl")
-    paths = [*growth.draw(report.read(growth_run), folder), *soak.draw(report.read(soak_run), folder)]
+    [soak_run] = publish.FOLDER.glob("*-soak.jsonl")
+    paths = soak.draw(report.read(soak_run), folder)
     for path in paths:
         with Image.open(path) as image:
             reduced = image.convert("RGB").quantize(PALETTE_COLORS, Image.Quantize.MAXCOVERAGE)

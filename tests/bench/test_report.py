@@ -188,5 +188,5 @@ def test_table_shows_an_external_tools_own_verdict() -> None:
 @pytest.mark.slow  # matplotlib starts fc-list
 def test_the_pictures_of_the_manual_can_be_drawn_from_the_published_results(tmp_path: Path) -> None:
     names = [path.name for path in pictures.draw(tmp_path)]
-    assert names == ["growth.png", "soak.png"]
+    assert names == ["soak.png"]
     assert all((pictures.IMAGES / name).stat().st_size < 100_000 for name in names)

@@ -59,6 +59,12 @@ def test_entries_and_read_rounds_are_pipelined_only_on_a_slow_network(one_way_us
     assert [outcome.marks[mark] > 0 for mark in ("entries_pipelined", "reads_pipelined")] == [is_pipelined] * 2
 
 
+@pytest.mark.slow
+def test_members_that_prune_a_topic_at_different_times_have_the_same_state() -> None:
+    outcome = run(Plan.of(36, all_features=True))
+    assert outcome.ok, outcome.violation
+
+
 def test_all_features_mode_exercises_each_feature() -> None:
     outcome = run(Plan.of(3, seconds=3, all_features=True).only(set()))
     assert outcome.ok, outcome.violation
