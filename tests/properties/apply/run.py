@@ -244,8 +244,8 @@ class Run:
 
     async def _ask_too_much(self) -> None:
         """Ask for responses that exceed the memory. Random requests rarely do so while the store is full."""
-        self.counts["fills"] = 0
-        await self._recover()
+        for number in range(20):
+            await self._call(_method("/etcdserverpb.KV/Put"), [pb.PutRequest(key=b"%d" % number, value=bytes(10**6))])
         txn = pb.TxnRequest(success=[{"request_range": {"key": b"\0", "range_end": b"\0"}}] * 128)
         submit = tasks_pb2.TaskSubmitRequest(tasks=[{"queue": "a"}], txn=txn)
         await self._call(_method("/etcdserverpb.KV/Txn"), [txn])
