@@ -160,11 +160,13 @@ class World(Environment):
                 self.mark("autopilot_replaced" if plan.replaces else "autopilot_promoted")
                 await carry_out(plan, seen)
                 return
+            if seen.keys() & silent and plan.member not in silent:
+                self.complain(f"{member.name} plans to demote a reachable member while another is unreachable")
             await carry_out(plan, seen)
             left = [one.id for one in server.peers.voters()]
             if plan.member not in left:
                 self.mark("autopilot_demoted")
-                # Only the outcome counts, because the leader refuses a plan that a membership change has outdated.
+                # A plan cannot know a voter that was added during its poll, so the leader must refuse it.
                 if silent and plan.member not in silent:
                     self.complain(f"{member.name} demotes a reachable member while another is unreachable")
                 if len(left) < len(seen) - 1 and not self.options.changes:
