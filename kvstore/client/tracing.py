@@ -33,6 +33,7 @@ _Batches: TypeAlias = dict[tuple[str, bool], list[Any]]  # tasks or puts, by des
 
 REQUEST_BYTES: Final = 1536 << 10  # the default limit on a request, which applies until the member's is known
 FRAMING_BYTES: Final = 16  # at most this much is added to a header's name and value when it is encoded
+ALL_MESSAGES: Final = "OTEL_PYTHON_KVSTORE_TRACE_ALL_MESSAGES"  # "true" also traces messages without headers
 UNTRACED: Final = nullcontext()
 _DELIVERY: Final = "kvstore.delivery"  # the key, in an OpenTelemetry context, of the message that is being handled
 
@@ -181,7 +182,9 @@ def _add_to_task(task: Task, headers: dict[str, str]) -> None:
 
 def _add_to_message(put: AnyPut, headers: dict[str, str]) -> None:
     value, own = topics.decode(put.value)
-    put.value = topics.encode(value, headers | own)
+    # The first header turns the stored value into an envelope, which readers of the raw value do not expect.
+    if own or os.environ.get(ALL_MESSAGES, "").lower() == "true":
+        put.value = topics.encode(value, headers | own)
 
 
 def step(name: str, number: int) -> AbstractContextManager[object]:

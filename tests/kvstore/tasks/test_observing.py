@@ -166,10 +166,27 @@ async def test_tracing_makes_no_request_fail_or_repeat(member: RunningMember, sp
     ]
 
 
+async def test_message_without_headers_is_stored_as_published(
+    member: RunningMember, spans: InMemorySpanExporter
+) -> None:
+    client = app.client
+    with request():
+        await client.publish("transfers", "5")
+        await client.publish("transfers", "5", key="checked", expected=0)
+        await client.txn(then=[txn.message("transfers", "5", key="txn")])
+        async with app.transaction() as change:
+            change.message("transfers", "5", key="change")
+            change.submit(where)
+    for key in ("", "checked", "txn", "change"):
+        assert (await client.get(f"kvstore/topics/transfers/{key}")).value == b"5"
+
+
 @pytest.mark.parametrize("kind", ["consume", "subscribe"])
 async def test_blocking_consumer_has_a_span_for_each_message(
-    member: RunningMember, spans: InMemorySpanExporter, kind: str
+    member: RunningMember, spans: InMemorySpanExporter, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("OTEL_PYTHON_KVSTORE_TRACE_ALL_MESSAGES", "true")
+
     def consume() -> None:
         with SyncClient(member.url) as client:
             with suppress(KeyError), getattr(client, kind)("mail", topic="shipped") as messages:

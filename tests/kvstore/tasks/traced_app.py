@@ -30,7 +30,7 @@ def charge(order: int) -> str:
 
 
 def ship(order: int) -> None:
-    current().message("shipped", str(order))
+    current().message("shipped", str(order), headers={"carrier": "post"})
 
 
 @app.workflow
