@@ -79,7 +79,7 @@ class Watch:
         self._buffer: deque[WatchResponse] = deque()
         self._fragments: list[kv_pb2.Event] = []
         self._buffered = 0  # events in the buffer; a response without events counts as one
-        self.paused = False
+        self._paused = False
         self.was_permitted = False  # a member has created it, and none has refused it since
         self._is_entered = False
         self._closed = False
@@ -107,6 +107,11 @@ class Watch:
     ) -> None:
         self.close()
 
+    @property
+    def paused(self) -> bool:
+        """Whether the watch has stopped receiving until the program has read more of its buffered events."""
+        return self._paused
+
     def close(self) -> None:
         """Stop watching. What is already buffered can still be read."""
         if not self._closed:
@@ -129,8 +134,8 @@ class Watch:
             await self._arrived.wait()
         response = self._buffer.popleft()
         self._buffered -= max(1, len(response.events))
-        if self.paused and self._buffered <= BUFFERED_EVENTS_MAX // 2 and not self._closed:
-            self.paused = False
+        if self._paused and self._buffered <= BUFFERED_EVENTS_MAX // 2 and not self._closed:
+            self._paused = False
             self._hub.resume(self)
         return response
 
@@ -176,8 +181,8 @@ class Watch:
             self._buffer.append(WatchResponse(Header.of(message.header), events))
             self._buffered += max(1, len(events))
             self._arrived.set()
-        self.paused = self._buffered >= BUFFERED_EVENTS_MAX
-        return not self.paused
+        self._paused = self._buffered >= BUFFERED_EVENTS_MAX
+        return not self._paused
 
 
 class _Stream:
