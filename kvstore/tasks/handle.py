@@ -131,7 +131,7 @@ class Handle(Generic[R]):
         return await self._client.tasks.journal(self.id)
 
     async def dismiss(self) -> None:
-        """Delete the task, which must have finished, but not its descendants. See `TaskCalls.dismiss`."""
+        """Delete the task, which must be dead-lettered or cancelled. See `TaskCalls.dismiss`."""
         await self._client.tasks.dismiss(self.id, exact=self._is_exact)
 
     async def delete(self) -> Deleted:

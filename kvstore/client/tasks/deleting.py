@@ -57,27 +57,27 @@ class DeletingCalls(FindingCalls):
     async def dismiss(
         self, id_: str, *, if_state: str = "", exact: bool | None = None, timeout: float | None = None
     ) -> None:
-        """Delete one finished task, but not its descendants. Raises `PreconditionFailed` if it is unfinished.
+        """Delete one dead-lettered or cancelled task, but not its descendants. Raises `PreconditionFailed` for others.
 
-        A completed task needs feature level 7. While the task's group is unfinished, a completed task is refused, and a
-        dead letter is marked as "cancelled" instead of being deleted. Without `if_state`, that causes a warning.
+        While the task's group is unfinished, a dead letter is marked as "cancelled" instead of being deleted. Without
+        `if_state`, that causes a warning.
 
-        if_state: raise `PreconditionFailed` unless the task is in this state. Needs feature level 7.
+        if_state: delete the task only if it is in this state. With "done", a completed task is deleted, unless its
+            group is unfinished. Needs feature level 7.
         exact: as for `cancel`.
         """
         request = pb.TaskCancelRequest(id=id_, dismiss=True, is_exact=exact, if_state=wire_state("if_state", if_state))
-        level, feature = (levels.TASK_INDEX, "if_state") if request.if_state else (levels.TRANSACTIONS, "dismiss")
-        await self._calls.require_level(level, feature, timeout)
-        try:
-            await self._write(lambda e: e.tasks.Cancel, request, timeout)
-        except PreconditionFailed:
-            if if_state or not self._calls.is_at_level(levels.TASK_INDEX):
-                raise
-            await self.dismiss(id_, if_state="done", exact=exact, timeout=timeout)  # the cluster wants that state named
+        if if_state:
+            await self._calls.require_level(levels.TASK_INDEX, "if_state", timeout)
         else:
-            with suppress(ClientError):  # the response is the same whether or not the task was deleted
-                if not if_state and (kept := await self.get(id_, exact=exact, timeout=timeout)).state == "cancelled":
-                    warn(kept.then and f"the task {id_} stays as cancelled; first dismiss the final task {kept.then}")
+            await self._calls.require_level(levels.TRANSACTIONS, "dismiss", timeout)
+        await self._write(lambda e: e.tasks.Cancel, request, timeout)
+        if if_state:
+            return
+        with suppress(ClientError):  # the response is the same whether or not the task was deleted
+            task = await self.get(id_, exact=exact, timeout=timeout)
+            if task.state == "cancelled" and task.then:
+                warn(f"the task {id_} stays as cancelled; first dismiss the final task {task.then}")
 
     async def delete(
         self,

@@ -303,7 +303,7 @@ async def test_cleanup_finds_the_children_of_an_expired_child_but_not_of_its_nam
     async with working(app):
         for name in "abc":
             await (await app.submit(top.using(id=name), name)).result(SECONDS)
-            await tasks.dismiss("middle")
+            await tasks.dismiss("middle", if_state="done")
     assert (await tasks.delete("b")).ids == ("b-leaf", "b")
 
 
@@ -327,6 +327,22 @@ async def test_text_finds_the_arguments_with_which_a_run_has_continued(app: App)
     async with working(app):
         await (await app.submit(loop.using(id="run"), "first")).result(SECONDS)
     assert [await ids(app.client, text=text) for text in ("first", "second", "third")] == [["run"], ["run"], []]
+
+
+async def test_dismiss_leaves_a_completed_task_unless_if_state_names_it(app: App, kvctl: Kvctl) -> None:
+    charge = app.task(name="charge")(lambda: None)
+    async with working(app):
+        handle = await app.submit(charge.using(id="order"))
+        await handle.result(SECONDS)
+    with pytest.raises(PreconditionFailed):
+        await handle.dismiss()
+    with pytest.raises(PreconditionFailed):
+        await app.client.tasks.dismiss("order")
+    assert "can be dismissed" in (await kvctl("task", "dismiss", "order")).err
+    assert await ids(app.client) == ["order"]
+
+    await app.client.tasks.dismiss("order", if_state="done")
+    assert await ids(app.client) == []
 
 
 @pytest.mark.parametrize("stays", [False, True])

@@ -162,7 +162,7 @@ async def test_backlog_counts_the_journal_of_a_run_until_it_is_deleted(member, c
     assert 10_000 < await backlog() - empty < 10_200
     await client.tasks.complete("r", token(member))
     assert 10_000 < await backlog() - empty < 10_200
-    await client.tasks.dismiss("r")
+    await client.tasks.dismiss("r", if_state="done")
     assert await backlog() == 0
 
 

@@ -264,7 +264,7 @@ def test_deletion_finds_the_child_of_an_expired_run_and_group_members_with_any_i
 
     client.tasks.submit([nest.using(id="nest-2").task(2)])
     work_until(app, "nest-2", "done")
-    client.tasks.dismiss("nest-1")
+    client.tasks.dismiss("nest-1", if_state="done")
     final, part = [make_task("nest", [], {}, {"id": id_}) for id_ in ("nest-last", "nest-part")]
     client.tasks.submit_group([part], final)
     for task in (final, part):

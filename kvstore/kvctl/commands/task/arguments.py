@@ -75,10 +75,7 @@ def _time(option: str, text: str) -> datetime:
 
 
 async def dead_letter_check(client: "Client") -> str:
-    """Return the `if_state` that keeps `dismiss` from deleting a dead letter that was retried and has completed.
-
-    Below feature level 7, `dismiss` cannot delete a completed task, and `if_state` would raise the level.
-    """
+    """Return the `if_state` that limits `dismiss` to dead letters, or "" if it would raise the feature level."""
     with suppress(Unimplemented):
         if await client.feature_level() >= levels.TASK_INDEX:
             return "failed"

@@ -123,9 +123,9 @@ async def task_dismiss(
     queue: Annotated[str, typer.Option(help="With --all: the queue whose tasks to dismiss.")] = "",
     every: Annotated[bool, typer.Option("--all", help="Dismiss all dead letters in the queue.")] = False,
 ) -> None:
-    """Delete one finished task, or all dead letters in a queue.
+    """Delete one dead-lettered or cancelled task, or all dead letters in a queue.
 
-    Prints the number of dismissed tasks. `kvctl task delete` also takes filters, and deletes a run's descendants.
+    Prints the number of dismissed tasks. `kvctl task delete` also deletes completed tasks and a run's descendants.
 
     Examples:
 
