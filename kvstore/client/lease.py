@@ -29,7 +29,6 @@ from kvstore.pb import rpc_pb2
 RENEWALS_PER_TTL: Final = 3
 RESPONSE_SECONDS_MAX: Final = 2.0  # maximum time to wait for a response before trying another member
 POLL_SECONDS: Final = 0.25
-BLOCK_ENDED: Final = "`lost` would wait for ever, because its `with` block has ended"
 
 
 class LeaseCalls:
@@ -155,10 +154,8 @@ class KeepAlive:
         return self._lost.is_set()
 
     async def lost(self) -> None:
-        """Wait until `is_lost` is True. Raises `RuntimeError` after the block, unless the lease was lost in it."""
+        """Wait until `is_lost` is True. Leaving the block does not end the wait."""
         self._check_entered()
-        if self._is_closed and not self.is_lost:
-            raise RuntimeError(BLOCK_ENDED)
         await self._lost.wait()
 
     def _check_entered(self) -> None:

@@ -10,7 +10,6 @@
 Threads and forked processes can share one client. Each process opens its own connections.
 """
 
-from asyncio import sleep
 from asyncio import timeout as within
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
@@ -36,7 +35,7 @@ from kvstore.client.consumer import Consumer
 from kvstore.client.errors import WatchCanceled
 from kvstore.client.history import Difference, Differences, Past, PastKeys
 from kvstore.client.kv import DIAL_TIMEOUT_SECONDS, TIMEOUT_SECONDS
-from kvstore.client.lease import BLOCK_ENDED, KeepAlive
+from kvstore.client.lease import KeepAlive
 from kvstore.client.recipes.election import Election
 from kvstore.client.recipes.lock import LOCK_TTL, Lock
 from kvstore.client.recipes.session import SESSION_TTL, Session
@@ -219,10 +218,6 @@ class _Leased(BlockingContext[L], Generic[L]):
                     await self._target.lost()
             except TimeoutError:
                 return False
-            except RuntimeError as error:
-                if timeout is None or error.args != (BLOCK_ENDED,):
-                    raise
-                return await sleep(timeout, False)
             return True
 
         return self._reach()[0].run(lost())

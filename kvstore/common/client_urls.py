@@ -76,6 +76,8 @@ def _add_url(found: ClientUrl, text: str) -> None:
         if name == "token-file" and path:
             found.token_file = Path(unquote(path))
             continue
+        if scheme in (None, "http", "https") and name not in (*_FILES, "token-file"):
+            continue  # such a URL may be shared with other programs, which have parameters of their own
         if name not in _FILES or not path or scheme not in ("kvstores", "https"):
             raise ValueError(
                 f"only a kvstores:// URL takes parameters, and these are {', '.join(_FILES)}; any URL takes token-file"

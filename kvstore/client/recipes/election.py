@@ -37,7 +37,7 @@ class Election(LockBase):
         self._client = client
 
     async def __aenter__(self) -> Self:
-        self._is_left = self._has_told_loss = False
+        self._has_told_loss = False
         if self._own_session:
             await self._session.__aenter__()
         return self
@@ -49,7 +49,6 @@ class Election(LockBase):
             await self.resign()
         if self._own_session:
             await self._session.__aexit__(kind, error, traceback)
-        self._is_left = True
 
     async def campaign(self, value: Bytes) -> None:
         """Wait, without a timeout, until this candidate is elected. Raises `SessionExpired` if the lease is lost."""

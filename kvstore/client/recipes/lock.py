@@ -39,7 +39,7 @@ class Lock(LockBase):
         name, locks = to_bytes(self._name), self._session._locks
         if name in locks:
             warn(f"this session already uses the lock {name!r}, so both enter it; call `lock` with a new session")
-        self._is_left = self._has_told_loss = False
+        self._has_told_loss = False
         async with AsyncExitStack() as stack:
             locks.append(name)
             stack.callback(locks.remove, name)
@@ -57,7 +57,6 @@ class Lock(LockBase):
         if self._session.is_lost and not self._has_told_loss:
             log.warning("the lock was lost before its block ended; another client may have held it", lock=self._name)
         await self._stack.aclose()
-        self._is_left = True
 
     @property
     def header(self) -> Header:

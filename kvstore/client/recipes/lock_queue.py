@@ -16,7 +16,6 @@ from typing import Any
 from kvstore.client import txn
 from kvstore.client.errors import CLIENT_CLOSED, Compacted, SessionExpired
 from kvstore.client.kv import KeysAndLeases
-from kvstore.client.lease import BLOCK_ENDED
 from kvstore.client.recipes.session import Session
 from kvstore.client.types import Bytes, GetResult, Header, KeyValue, to_bytes
 
@@ -90,7 +89,6 @@ class LockBase(ABC):
         self._session = Session(client, ttl) if session is None else session
         self._name = name
         self._contender: Contender | None = None
-        self._is_left = False
         self._has_told_loss = False
 
     @property
@@ -110,9 +108,7 @@ class LockBase(ABC):
         return self._has_told_loss
 
     async def lost(self) -> None:
-        """Wait until `is_lost` is True. Raises `RuntimeError` after the block, unless the lease was lost."""
-        if self._is_left and not self.is_lost:
-            raise RuntimeError(BLOCK_ENDED)
+        """Wait until `is_lost` is True. Leaving the block does not end the wait."""
         await self._session.lost()
         self._has_told_loss = True
 

@@ -87,7 +87,7 @@ class Session:
             raise SessionExpired(CLIENT_CLOSED)
 
     async def lost(self) -> None:
-        """Wait until `is_lost` is True. Raises `RuntimeError` after the block, unless it was lost in it."""
+        """Wait until `is_lost` is True. Leaving the block does not end the wait."""
         if self._kept is not None:
             await self._kept.lost()
             self._logs_loss = False

@@ -66,6 +66,7 @@ def member():
         ("kvstore://ann:p@:/,?#@a:1", ClientUrl(["http://a:1"], "ann", "p@:/,?#")),
         ("https://ann:pw@a:1,https://b:2", ClientUrl(["https://a:1", "https://b:2"], "ann", "pw")),
         ("ann:pw@a:1,ann:pw@b:2", ClientUrl(["a:1", "b:2"], "ann", "pw")),
+        ("http://a:1/?timeout=5", ClientUrl(["http://a:1"])),
         ("kvstores://a?cacert=/web@1/c+a.pem", ClientUrl(["https://a:2379"], files={"cacert": Path("/web@1/c+a.pem")})),
     ],
 )

@@ -229,9 +229,10 @@ async def test_deletion_by_filter_is_explicit_and_takes_only_what_was_confirmed(
             await tasks.delete_all(**filters)
     for words in (["--yes"], ["--all"], ["a", "--name=fa", "--yes"], ["--queue=", "--state=cancelled", "--yes"]):
         assert (await kvctl("task", "delete", *words)).code == 2
-    for words in (["list"], ["delete", "--yes"]):
-        done = await kvctl("task", *words, "--queue=other", "--queue=default")
-        assert (done.code, "--queue can be given only once" in done.err) == (2, True)
+    done = await kvctl("task", "delete", "--yes", "--queue=other", "--queue=default")
+    assert (done.code, "--queue can be given only once" in done.err) == (2, True)
+    listed = await kvctl("task", "list", "--queue=other", "--queue=default", "--state=done", "--state=cancelled")
+    assert len(listed.out.splitlines()) == 4
     assert (await tasks.delete_all(name="fa")).ids == ("a",)
 
     def confirm(*_: object, **__: object) -> None:

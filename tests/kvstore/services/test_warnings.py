@@ -37,31 +37,22 @@ member, client, limiter = test_topic_limits.member, test_topic_limits.client, te
 
 
 async def test_a_lease_ttl_that_is_too_long_is_an_invalid_request(client: Client) -> None:
-    with pytest.raises(errors.InvalidRequest):
+    with pytest.raises(errors.InvalidRequest) as raised:
         await client.lease_grant(60 * 10**9)
+    assert isinstance(raised.value, errors.RevisionError)  # what programs of 0.2 catch
 
 
-async def test_waiting_for_a_loss_after_the_block_raises(member: RunningMember, client: Client) -> None:
-    async with client.session() as session:
-        kept = client.lease_keep_alive(session.lease)
-        for held in (client.lock("a"), client.lock("a", session=session), client.election("a", session=session), kept):
-            async with held:
-                pass
-            assert not held.is_lost
-            with pytest.raises(RuntimeError, match="block has ended"):
-                await held.lost()
-    with pytest.raises(RuntimeError, match="block has ended"):
-        await session.lost()
+async def test_a_wait_for_a_loss_may_begin_after_the_block(client: Client) -> None:
+    async with client.lock("a") as lock:
+        pass
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(lock.lost(), 0.01)
 
-    def blocking() -> None:
-        with SyncClient(member.url) as store:
-            with store.lock("a") as lock:
-                pass
-            assert not lock.lost(timeout=0)
-            with pytest.raises(RuntimeError, match="block has ended"):
-                lock.lost()
-
-    await asyncio.to_thread(blocking)
+    async with client.session(ttl=3) as session:
+        async with client.lock("a", session=session) as lock:
+            pass
+        await asyncio.gather(lock.lost(), client.lease_revoke(session.lease))
+        assert lock.is_lost
 
 
 async def test_two_locks_of_one_name_and_session_warn(client: Client) -> None:
