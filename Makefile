@@ -141,6 +141,9 @@ properties: $(DEV_READY) ## test apply and user isolation with new seeds, for MI
 	$(BIN)/python -m tests.properties.isolation --minutes $(MINUTES) & \
 		$(BIN)/python -m tests.properties.apply --minutes $(MINUTES); result=$$?; wait $$! && exit $$result
 
+promises: $(DEV_READY) ## run the programs of RELEASE=commit on today's code; resumes
+	$(SCRATCH) $(BIN)/python -m tests.promises $(RELEASE) --workers $(WORKERS) $(if $(PACKAGE),--package $(PACKAGE)) $(ARGS)
+
 fuzz: MINUTES = 20
 fuzz: $(DEV_READY) build/atheris ## fuzz each parser for MINUTES; resumes (TARGET="hpack http2")
 	PYTHONPATH=build/atheris $(BIN)/python -m tests.fuzz.guided $(TARGET) --minutes $(MINUTES)

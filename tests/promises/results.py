@@ -1,0 +1,60 @@
+"""The outcomes of a run, which are saved test by test so that it can resume, and the verdict on them."""
+
+import json
+import tomllib
+from collections import Counter
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+FILE = "results.jsonl"
+EXCEPTIONS = Path(__file__).with_name("exceptions.toml")
+
+
+class Result(NamedTuple):
+    test: str
+    outcome: Literal["unfinished", "passed", "failed", "skipped", "excepted", "needs a removed internal"]
+    detail: str = ""
+
+
+def save(tree: Path, result: Result) -> None:
+    with (tree / FILE).open("a") as file:
+        file.write(json.dumps(result) + "\n")
+
+
+def load(tree: Path) -> dict[str, Result]:
+    """Return the latest result of each test."""
+    file = tree / FILE
+    lines = file.read_text().splitlines() if file.exists() else []
+    results = [Result(*json.loads(line)) for line in lines]
+    return {result.test: result for result in results}
+
+
+def exceptions(release: str) -> list[Result]:
+    return [
+        Result(test, "excepted", f"{entry['kind']}: {entry['reason']}")
+        for entry in tomllib.loads(EXCEPTIONS.read_text())["exception"]
+        if release.startswith(tuple(entry["releases"]))
+        for test in entry["tests"]
+    ]
+
+
+def begin(tree: Path, release: str) -> None:
+    """Leave a result only for the tests that need not run: those that have passed, and the exceptions."""
+    passed = [result for result in load(tree).values() if result.outcome == "passed"]
+    (tree / FILE).unlink(missing_ok=True)
+    for result in passed + exceptions(release):
+        save(tree, result)
+
+
+def count_unfinished(tree: Path) -> int:
+    return sum(result.outcome == "unfinished" for result in load(tree).values())
+
+
+def report(results: list[Result]) -> bool:
+    """Print each test that did not pass, and return whether the promise is kept."""
+    for result in sorted(results, key=lambda result: (result.outcome, result.test)):
+        if result.outcome != "passed":
+            print(f"{result.outcome}: {result.test}\n    {result.detail}")
+    counts = Counter(result.outcome for result in results)
+    print(f"{len(results)} tests;", "; ".join(f"{outcome}: {count}" for outcome, count in counts.most_common()))
+    return counts["passed"] > 0 and not counts["failed"] and not counts["unfinished"]
