@@ -186,6 +186,9 @@ sim-programs: $(DEV_READY) ## sim: generated workflows against plain asyncio (FI
 sim-front-door: N = 100
 sim-front-door: $(DEV_READY) ## sim: raft.Member with crashes, partitions and lost disks (FIRST, N, SEED)
 	$(BIN)/python -m tests.sim.front_door $(SEEDS) $(ARGS)
+sim-sick: N = 200
+sim-sick: $(DEV_READY) ## sim: slow, hung and cut-off members, whose clients must be served meanwhile (FIRST, N, SEED)
+	$(BIN)/python -m tests.sim.sick $(SEEDS) $(ARGS)
 sim-failover: N = 400
 sim-failover: $(DEV_READY) ## sim: how long N exits of the leader stop writes, by cluster size and network delay
 	$(BIN)/python -m tests.sim.failover $(N)

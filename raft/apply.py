@@ -14,6 +14,7 @@ from typing import Final, final
 
 from raft.core.raw_node import RawNode
 from raft.failpoints import fail_async
+from raft.fitness.meters import Stopwatch
 from raft.state_machine import StateMachine
 from raft.types import Entry, Index
 from raft.waiters import AppliedWaiters
@@ -83,20 +84,23 @@ class CommittedQueue:
 class Applier:
     """Passes queued entries to the state machine, and wakes the callers that wait for an index to be applied."""
 
-    def __init__(self, state_machine: StateMachine, gather_seconds: float) -> None:
+    def __init__(self, state_machine: StateMachine, gather_seconds: float, stopwatch: Stopwatch) -> None:
         self.queue = CommittedQueue(gather_seconds)
         self.waiters = AppliedWaiters()
         self.index: Index = 0  # the last applied index
         # Until this tick, assume that local clients are waiting, and apply entries without a batching delay.
         self.awaited_until = -1
         self._state_machine = state_machine
+        self._stopwatch = stopwatch
 
     async def run(self, raw: RawNode, on_applied: Callable[[RawNode], None]) -> None:
         """Apply entries until the queue is closed. Raises whatever the state machine raises."""
         while entries := await self.queue.take():
+            self._stopwatch.start()
             await fail_async("raftBeforeApply")
             await self._state_machine.apply(entries)
             await fail_async("raftAfterApply")
+            self._stopwatch.stop()
             self.queue.done(entries)
             self.index = self._state_machine.applied_index
             last = entries[-1].index

@@ -27,6 +27,7 @@ from raft.messages import (
     RequestVote,
     RequestVoteResponse,
     TimeoutNow,
+    Vitals,
 )
 from raft.pb import peer_pb2 as pb
 from raft.types import INDEX_MAX, NO_NODE, Entry, EntryKind, NodeId, Term
@@ -156,6 +157,13 @@ def _encode_heartbeat_response(out: pb.Message, message: HeartbeatResponse) -> N
     body = out.heartbeat_response
     body.SetInParent()
     body.read_round = message.read_round
+    vitals = message.vitals
+    if vitals is not None:
+        body.vitals.applied = vitals.applied
+        body.vitals.save_ms = vitals.save_ms
+        body.vitals.apply_ms = vitals.apply_ms
+        body.vitals.is_fit = vitals.is_fit
+        body.vitals.hears_receiver = vitals.hears_receiver
 
 
 def _encode_read_index(out: pb.Message, message: ReadIndex) -> None:
@@ -272,7 +280,13 @@ def _decode_heartbeat(to: NodeId, sender: NodeId, term: Term, body: pb.Heartbeat
 
 def _decode_heartbeat_response(to: NodeId, sender: NodeId, term: Term, body: pb.HeartbeatResponse) -> Message:
     _check(body.read_round)
-    return HeartbeatResponse(to, sender, term, body.read_round)
+    vitals = _decode_vitals(body.vitals) if body.HasField("vitals") else None
+    return HeartbeatResponse(to, sender, term, body.read_round, vitals)
+
+
+def _decode_vitals(body: pb.Vitals) -> Vitals:
+    _check(body.applied)
+    return Vitals(body.applied, body.save_ms, body.apply_ms, body.is_fit, body.hears_receiver)
 
 
 def _decode_read_index(to: NodeId, sender: NodeId, term: Term, body: pb.ReadIndex) -> Message:

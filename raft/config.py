@@ -79,6 +79,9 @@ class NodeConfig:
     snapshot_pin_bytes: int = 1024 * MIB  # maximum bytes of log to keep for a member that is receiving a snapshot
     snapshot_bytes_per_second: int = 0  # the speed limit of each transfer, sent or received; 0 means 32 MiB
     snapshots_at_once: int = 1
+    # Compare this node's progress with that of its peers, and hand the leadership over if it is slow or stalled
+    # (raft/fitness). A slow fsync also moves to the thread, whatever `sync` says.
+    check_fitness: bool = False
 
     def __post_init__(self) -> None:
         convert_fields(self)

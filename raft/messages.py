@@ -4,7 +4,7 @@
 bytes and checks that they are well formed. The core checks that they are plausible.
 """
 
-from typing import TypeAlias, final
+from typing import NamedTuple, TypeAlias, final
 
 from raft.types import Configuration, Entry, Index, NodeId, Term
 
@@ -131,13 +131,31 @@ class Heartbeat:
         self.stored_index = stored_index  # the leader has its log on disk up to here, or 0 (core/follower_commit.py)
 
 
+class Vitals(NamedTuple):
+    """What a member tells its peers about its own progress (raft/fitness)."""
+
+    applied: Index
+    save_ms: int  # its longest recent save
+    apply_ms: int  # its longest recent apply
+    is_fit: bool  # it is fit, and in contact with a leader
+    hears_receiver: bool  # it has recently got the receiver's vitals
+
+
 @final
 class HeartbeatResponse:
-    __slots__ = ("read_round", "sender", "term", "to")
+    """Responds to a heartbeat or, with term 0, carries vitals.
 
-    def __init__(self, to: NodeId, sender: NodeId, term: Term, read_round: int = 0) -> None:
+    Older releases close the stream at an unknown type of message, but their core ignores a response of term 0.
+    """
+
+    __slots__ = ("read_round", "sender", "term", "to", "vitals")
+
+    def __init__(
+        self, to: NodeId, sender: NodeId, term: Term, read_round: int = 0, vitals: Vitals | None = None
+    ) -> None:
         self.to, self.sender, self.term = to, sender, term
         self.read_round = read_round
+        self.vitals = vitals
 
 
 @final

@@ -38,7 +38,9 @@ from raft.core.ports import Tracer
 from raft.core.raw_node import RawNode, Status
 from raft.errors import LostEntries, Stopped, TooManyProposals
 from raft.failpoints import fail_async
-from raft.messages import Forward, Message, ReadIndex
+from raft.fitness.monitor import FitnessMonitor
+from raft.fitness.rule import Fitness
+from raft.messages import Forward, HeartbeatResponse, Message, ReadIndex
 from raft.proposal_routing import ProposalRouter
 from raft.proposals import ProposalQueue, ProposalSource
 from raft.ready import Ready
@@ -52,7 +54,7 @@ from raft.storage.base import Loaded, LogStorage
 from raft.thrifty_replication import ThriftyReplication
 from raft.ticker import Ticker
 from raft.transport.base import Transport
-from raft.types import NO_NODE, ConfigurationChange, Copyable, HardState, Index, NodeId, Role, Term
+from raft.types import NO_NODE, ConfigurationChange, Copyable, Entry, HardState, Index, NodeId, Role, Term
 from raft.waiters import LeaderWatch, ReadWaiters
 
 __all__ = ["Node", "NodeConfig", "ProposalQueue", "ProposalSource", "StateMachine", "Status"]
@@ -61,6 +63,8 @@ logger = logging.getLogger("raft.node")
 
 READ_RETRY_HEARTBEATS: Final = 5  # an unconfirmed read round is retried after this many heartbeat intervals
 READ_RETRY_SECONDS: Final = 0.1  # the minimum time before a read round is retried
+SLOW_SAVE_NS: Final = 25_000_000  # with `check_fitness`, a longer save moves the next ones to the thread
+THREAD_SAVES: Final = 16  # the number of fast saves in a row after which they return to the event loop
 
 
 class Node(Copyable):
@@ -96,7 +100,11 @@ class Node(Copyable):
 
         self._raw: RawNode | None = None
         self._ticker = Ticker(config, self._runtime, transport, self.wake)
-        self._applier = Applier(state_machine, config.thrift_seconds)
+        self._monitor = FitnessMonitor(config, self._runtime.clock, transport, self._request_transfer)
+        # With `check_fitness`, called with each verdict: five times per period (fitness/rule.py).
+        self.on_fitness: list[Callable[[Fitness], None]] = self._monitor.listeners
+        self._thread_saves = 0  # how many more saves run in the thread because of a slow one
+        self._applier = Applier(state_machine, config.thrift_seconds, self._monitor.applies)
         self._router = ProposalRouter(config, self._proposals, transport, self._applier, self.wake)
         self._unsaved: HardState | None = None  # a new commit index, to be saved with the next fsync
         self._inbox: list[Message] = []
@@ -161,6 +169,8 @@ class Node(Copyable):
             raise
         self._tasks = [loop.create_task(self._drive()), loop.create_task(self._apply())]
         self._ticker.start()
+        if config.check_fitness:
+            self._monitor.start(self._raw)
 
     async def stop(self) -> None:
         """Let the current iteration and apply finish, then stop the transport and close the storage. Idempotent."""
@@ -196,6 +206,7 @@ class Node(Copyable):
             self._ended.set_result(error)
         self._stopping = True
         self._ticker.stop()
+        self._monitor.stop()
         stopped = Stopped("the node was stopped" if error is None else f"the node died: {error}")
         self._reads.fail(stopped)
         self._applier.waiters.fail(stopped)
@@ -258,8 +269,7 @@ class Node(Copyable):
             return False
         watch = LeaderWatch(self._config.core.node_id)
         self.on_change.append(watch)
-        self._transfers.append(to)
-        self.wake()
+        self._request_transfer(to)
         try:
             async with asyncio.timeout(self._config.core.election_ticks * self._config.tick_seconds):
                 await watch.changed.wait()
@@ -268,6 +278,10 @@ class Node(Copyable):
         finally:
             self.on_change.remove(watch)
         return True
+
+    def _request_transfer(self, to: NodeId) -> None:
+        self._transfers.append(to)
+        self.wake()
 
     async def change_configuration(self, change: ConfigurationChange) -> None:
         """Change the membership (thesis 4), and wait until the final configuration is committed and applied.
@@ -319,6 +333,16 @@ class Node(Copyable):
     def round_trip(self) -> float:
         """The network round trip to a quorum in seconds, or 0 if unknown. On a leader, commits have the same delay."""
         return self._round_trip.seconds
+
+    @property
+    def fitness(self) -> Fitness:
+        """Whether this node keeps up with its peers, and why not. Without `check_fitness`, it always counts as fit."""
+        return self._monitor.fitness
+
+    @property
+    def unfit_peers(self) -> frozenset[NodeId]:
+        """The peers that report that they are not fit."""
+        return self._monitor.rule.unfit_peers()
 
     def status(self) -> Status:
         """Return a copy of the core's current state. Raises Stopped before `start()`."""
@@ -387,7 +411,7 @@ class Node(Copyable):
             raw.leader_unreachable()
         self._unreachable.clear()
         for to in self._transfers:
-            raw.transfer_leadership(to or _successor(raw.status(), self._transport.connected()))
+            raw.transfer_leadership(to or _successor(raw.status(), self._transport.connected() - self.unfit_peers))
         self._transfers.clear()
         self._changes.propose(raw)
         self._router.route(raw, ticker.count)
@@ -473,13 +497,24 @@ class Node(Copyable):
         self._unsaved = None
         limit = self._config.inline_bytes_max
         is_large = limit is not None and sum([len(entry.data) for entry in ready.entries]) > limit
-        if is_large or self._config.sync == "thread":
-            await self._runtime.run(self._storage.save, hard_state, ready.entries, True)
+        if is_large or self._thread_saves or self._config.sync == "thread":
+            await self._runtime.run(self._timed_save, hard_state, ready.entries)
             return
         if yields_first:
             # Let the loop send the messages and apply the committed entries before the fsync blocks it.
             await asyncio.sleep(0)
-        self._storage.save(hard_state, ready.entries, True)
+        self._timed_save(hard_state, ready.entries)
+
+    def _timed_save(self, hard_state: HardState | None, entries: list[Entry]) -> None:
+        """The time is taken in the thread that saves, so that a busy event loop does not look like a slow disk."""
+        stopwatch = self._monitor.saves
+        stopwatch.start()
+        self._storage.save(hard_state, entries, True)
+        stopwatch.stop()
+        if stopwatch.last_ns > SLOW_SAVE_NS and self._config.check_fitness:
+            self._thread_saves = THREAD_SAVES
+        elif self._thread_saves:
+            self._thread_saves -= 1
 
     def _notify(self, raw: RawNode) -> None:
         seen = (raw.role, raw.term, raw.leader_id)
@@ -495,7 +530,7 @@ class Node(Copyable):
         """Run the apply task."""
         raw = self._running()
         try:
-            await self._applier.run(raw, self._on_applied)
+            await self._monitor.slices.run(self._applier.run(raw, self._on_applied))
         except Exception as error:
             logger.critical("node %x dies while applying: %r", self._config.core.node_id, error)
             self._end(error)
@@ -514,10 +549,17 @@ class Node(Copyable):
     # Transport callbacks
 
     def _receive(self, messages: list[Message]) -> None:
-        size = sum([size_of(message) for message in messages])
-        if self._stopping or self._inbox_bytes + size > self._config.inbox_bytes_max:
+        for_core: list[Message] = []
+        size = 0
+        for message in messages:
+            if isinstance(message, HeartbeatResponse) and message.vitals is not None:
+                self._monitor.rule.receive(message.sender, message.vitals)
+            else:
+                for_core.append(message)
+                size += size_of(message)
+        if not for_core or self._stopping or self._inbox_bytes + size > self._config.inbox_bytes_max:
             return
-        self._inbox += messages
+        self._inbox += for_core
         self._inbox_bytes += size
         self.wake()
 

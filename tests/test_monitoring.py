@@ -140,6 +140,8 @@ SCENARIOS = {
     "a disk has no room for a copy of the store": Scenario("DiskFills", {"store_disk_bytes.*m1": 31e9}),
     "history grows": Scenario("HistoryFillsDisk", {"full_seconds": 864_000}, minutes=70),
     "a disk is slow": Scenario("DiskSlow", {r'fsync.*le="(8.192|\+Inf)"': lambda second: second, "fsync": 0}),
+    "a member is stalled": Scenario("MemberUnfit", {"member_unfit(?=.*m1).*stalled": 1}),
+    "a member is slow for three minutes": Scenario("", {"member_unfit(?=.*m1).*slow": during(3, 6, 1, 0)}),
     "writes keep failing": Scenario("WritesFail", {"proposals_failed": lambda second: second}),
     "a backup job failed": Scenario("BackupFailed", {"tasks.*backup.*dead": 1}),
     "a message is dead-lettered": Scenario("DeadLetters", {"tasks.*mail.*dead": 1}),

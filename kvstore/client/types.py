@@ -511,6 +511,7 @@ class Peer:
     links: tuple[PeerLink, ...]  # its links to all other members
     next: str  # the autopilot's next action for this member, with the reason
     shipping: Shipping | None = None  # None if the member does not ship the log, or does not report it
+    unfit: str = ""  # why the member is not fit, such as "slow: fsync takes 620 ms"; empty if it is
 
     @property
     def is_reachable(self) -> bool:
@@ -571,6 +572,7 @@ class PeerList:
                     tuple(PeerLink(link.member, link.answers, link.since_ms / 1000) for link in one.standing.links),
                     one.next,
                     Shipping.of(one.standing.shipping) if one.standing.HasField("shipping") else None,
+                    one.standing.unfit,
                 )
                 for one in message.peers
             ),

@@ -4,7 +4,7 @@
                           ignores an alarm
     /livez                fails if a restart may help; checks serializable_read
     /readyz               fails if clients should not be sent here; checks data_corruption, serializable_read,
-                          linearizable_read, non_learner and, with --audit-log-on-failure=refuse, audit_log
+                          linearizable_read, non_learner, fitness and, with --audit-log-on-failure=refuse, audit_log
     /livez/NAME ...       one check only
 
 `verbose` lists the checks, `exclude=NAME` skips one. Bodies are the same as etcd's, because scripts compare them.
@@ -23,6 +23,7 @@ from starlette.routing import Route
 from kvstore.errors import KvError
 from kvstore.server.audit.record import STREAM
 from kvstore.server.maintenance.alarms import name_of
+from raft.fitness.rule import Condition
 
 if TYPE_CHECKING:
     from kvstore.server.server import KvServer
@@ -53,6 +54,7 @@ class Health:
                 "serializable_read": self._serializable_read,
                 "linearizable_read": self._linearizable_read,
                 "non_learner": self._non_learner,
+                "fitness": self._fitness,
             },
         }
         self._audit = STREAM.get()
@@ -92,7 +94,10 @@ class Health:
             lines, is_healthy = [], True
             for name in names:
                 reason = await self._checks[kind][name]()
-                lines.append(f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n")
+                if reason:
+                    lines.append(f"[-]{name} failed: {reason}\n")
+                elif name != "fitness":  # etcd lacks this check, and a healthy member's body is the same as etcd's
+                    lines.append(f"[+]{name} ok\n")
                 is_healthy = is_healthy and not reason
                 self.last_results[kind, name] = not reason
                 self.checks[kind, name, not reason] += 1
@@ -117,6 +122,8 @@ class Health:
 
     async def _linearizable_read(self) -> str:
         server = self._server
+        if server.node.fitness.condition is Condition.STALLED:
+            return await self._fitness()
         try:
             async with asyncio.timeout(server.config.request_timeout):
                 await server.linearizable()
@@ -125,6 +132,11 @@ class Health:
         except TimeoutError:
             return "context deadline exceeded"
         return ""
+
+    async def _fitness(self) -> str:
+        """Fail only if a quorum of the other members is doing better, so that a load balancer always has those."""
+        fitness = self._server.node.fitness
+        return f"member {self._server.config.name} is {fitness.problem}" if fitness.successors else ""
 
     async def _audit_log(self) -> str:
         return "the audit log cannot be written" if self._audit is not None and self._audit.is_failing else ""

@@ -785,6 +785,7 @@ class Standing(_message.Message):
     MEMBER_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
     SHIPPING_FIELD_NUMBER: _builtins.int
+    UNFIT_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The member's release of kvstore."""
     term: _builtins.int
@@ -797,6 +798,8 @@ class Standing(_message.Message):
     """The member's id. Older members send 0."""
     zone: _builtins.str
     """The member's --zone."""
+    unfit: _builtins.str
+    """Why the member is not fit, such as "slow: fsync takes 620 ms". Empty if it is."""
     @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___Link]:
         """Whether the member can reach each of the others."""
@@ -821,10 +824,11 @@ class Standing(_message.Message):
         member: _builtins.int = ...,
         zone: _builtins.str = ...,
         shipping: Global___ShippingStatus | None = ...,
+        unfit: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["shipping", b"shipping"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "leader", b"leader", "links", b"links", "member", b"member", "next", b"next", "shipping", b"shipping", "term", b"term", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "leader", b"leader", "links", b"links", "member", b"member", "next", b"next", "shipping", b"shipping", "term", b"term", "unfit", b"unfit", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -123,6 +123,7 @@ def node_config(member_id: int, config: ServerConfig) -> NodeConfig:
         snapshot_bytes_per_second=config.snapshot_bytes_per_second,
         catch_up_bytes=config.snapshot_catchup_bytes,
         catch_up_entries=config.snapshot_catchup_entries,
+        check_fitness=True,
     )
 
 

@@ -14,11 +14,11 @@ from kvstore.server.server import KvServer
 from kvstore.services import health
 from kvstore.services.auth import AuthService
 from kvstore.services.cluster import ClusterService
+from kvstore.services.diversion import FitnessDiversion
 from kvstore.services.election import ElectionService
 from kvstore.services.history.service import HistoryService
 from kvstore.services.keys import KeysService
 from kvstore.services.kv import KvService
-from kvstore.services.leader_streams import LeaderStreams
 from kvstore.services.lease import LeaseService
 from kvstore.services.lock import LockService
 from kvstore.services.lock_queue import Waiters
@@ -45,9 +45,8 @@ class Services:
         writes = Writes(server, background)
         self.kv = KvService(server, writes, background)
         self.keys = KeysService(server, writes, background)
-        leader_streams = LeaderStreams(server)
-        self.watch = WatchService(server, leader_streams)
-        self.lease = LeaseService(server, writes, leader_streams, background)
+        self.watch = WatchService(server)
+        self.lease = LeaseService(server, writes, background)
         self.tasks = TaskService(server, writes, background)
         self.waiters = Waiters()
         self._dispatchers = Dispatchers(server, background)
@@ -70,7 +69,7 @@ class Services:
 def register(rpc: RpcServer, server: KvServer) -> Services:
     """Add all services to an RPC server that has not started yet."""
     rpc.refusal = partial(_refusal, server)
-    rpc.is_leaderless = lambda: not server.has_leader
+    rpc.diversion = FitnessDiversion(server)
     rpc.declares = METHODS.__contains__
     rpc.guard = server.auth
     server.user_quotas.guard(rpc)

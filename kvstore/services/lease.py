@@ -39,7 +39,6 @@ from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.calls import fail_on_error, parsed
-from kvstore.services.leader_streams import LeaderStreams
 from kvstore.services.permissions import check, check_leases
 from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.services.writes import REQUEST_ID, Writes
@@ -59,11 +58,10 @@ UNSIGNED: Final = 1 << 64  # protobuf encodes a negative id as the id plus this 
 
 @final
 class LeaseService:
-    def __init__(self, server: KvServer, writes: Writes, leader_streams: LeaderStreams, background: Background) -> None:
+    def __init__(self, server: KvServer, writes: Writes, background: Background) -> None:
         self._server = server
         self._writes = writes
         self._leases = server.leases
-        self._leader_streams = leader_streams
         self._background = background
         self._shares = LeaseShares(server.leases.lessor)
 
@@ -207,19 +205,17 @@ class LeaseService:
         return used
 
     def open(self, stream: Stream) -> "KeepAliveHandler":
-        self._leader_streams.opened(stream)
-        return KeepAliveHandler(stream, self._server, self._leader_streams, self._background)
+        return KeepAliveHandler(stream, self._server, self._background)
 
 
 @final
 class KeepAliveHandler:
     """One stream of keep-alives."""
 
-    def __init__(self, stream: Stream, server: KvServer, leader_streams: LeaderStreams, background: Background) -> None:
+    def __init__(self, stream: Stream, server: KvServer, background: Background) -> None:
         self._stream = stream
         self._server = server
         self._store, self._leases, self._headers = server.store, server.leases, server.headers
-        self._leader_streams = leader_streams
         self._background = background
         self._waiting = 0  # lists of keep-alives that have no response yet
         self._half_closed = False
@@ -306,4 +302,4 @@ class KeepAliveHandler:
             self._stream.close()
 
     def closed(self) -> None:
-        self._leader_streams.closed(self._stream)
+        pass

@@ -11,7 +11,7 @@ etcd has no error for that case, so the original code is kept.
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from dataclasses import replace
-from typing import Any, Final, final
+from typing import Any, final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import COMPACTED, PERMISSION_DENIED, Code, KvError
@@ -31,9 +31,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.rpc.server.generated import ContextCaller
 from kvstore.rpc.server.local import LocalCall, LocalMethods, Origin
 from kvstore.server.auth import LOGGED_OUT, Auth
-
-# The metadata key that makes a call fail when there is no leader. It is not passed on to inner calls.
-LEADER_WANTED: Final = "hasleader"
+from kvstore.services.diversion import LEADER_WANTED, STAYS
 
 
 def unknown(error: KvError) -> KvError:
@@ -52,6 +50,7 @@ def origin_of(context: Any) -> Origin:
     metadata = {str(key).lower(): value for key, value in context.invocation_metadata() or ()}
     metadata.pop(LEADER_WANTED, None)
     metadata.pop(IDEMPOTENCY_KEY, None)  # one idempotency key cannot cover several inner requests
+    metadata[STAYS] = "true"  # a Lock call that failed here could not delete its key, which would block the others
     return Origin(metadata, context.peer(), common_name=ContextCaller(context).common_name, is_inner=True)
 
 

@@ -1,8 +1,7 @@
 """etcdserverpb.Watch: connects clients' streams to the watch hub, and runs its two background tasks.
 
 One task sends past events to watchers that are behind, a slice for each, as long as their streams accept more. The hub
-or a drained stream wakes it. The other task tells the hub the time for its progress notifications, and closes the watch
-and keep-alive streams that require a leader when there is none (leader_streams.py).
+or a drained stream wakes it. The other task tells the hub the time for its progress notifications.
 """
 
 import asyncio
@@ -21,7 +20,6 @@ from kvstore.rpc.server.base import Stream
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.auth import HELD_BYTES_MAX, LOGGED_OUT, Login
 from kvstore.server.server import KvServer
-from kvstore.services.leader_streams import LeaderStreams
 from kvstore.services.permissions import check
 
 log = structlog.get_logger(__name__)
@@ -32,12 +30,11 @@ TICK_SECONDS_MAX: Final = 1.0
 
 @final
 class WatchService:
-    def __init__(self, server: KvServer, leader_streams: LeaderStreams) -> None:
+    def __init__(self, server: KvServer) -> None:
         self._server = server
         self._hub = server.hub
         self._wakeup = asyncio.Event()
         self._hub.wake = self._wakeup.set
-        self._leader_streams = leader_streams
         self._handlers: dict[WatchHandler, None] = {}
         server.auth.on_change.append(self._check_again)
 
@@ -47,12 +44,10 @@ class WatchService:
     def open(self, stream: Stream) -> "WatchHandler":
         handler = WatchHandler(stream, self._hub.open_stream(stream), self._closed, self._server)
         self._handlers[handler] = None
-        self._leader_streams.opened(stream)
         return handler
 
     def _closed(self, handler: "WatchHandler") -> None:
         self._handlers.pop(handler, None)
-        self._leader_streams.closed(handler.stream)
 
     def _check_again(self) -> None:
         for handler in list(self._handlers):
@@ -73,10 +68,9 @@ class WatchService:
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
-        seconds = min(TICK_SECONDS_MAX, self._hub.limits.progress_seconds / 4, self._leader_streams.seconds_max / 4)
+        seconds = min(TICK_SECONDS_MAX, self._hub.limits.progress_seconds / 4)
         while True:
             self._hub.tick(loop.time())
-            self._leader_streams.tick(loop.time())
             await asyncio.sleep(seconds)
 
 

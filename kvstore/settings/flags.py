@@ -116,7 +116,7 @@ _MEMBER: Final = [
         "sync",
         "choice:inline|thread",
         "inline",
-        "Whether the Raft log's fsync of up to 64 KiB runs on the event loop or in a thread.",
+        "Where a fast fsync of up to 64 KiB of the Raft log runs. Slow ones move to a thread by themselves.",
     ),
 ]
 

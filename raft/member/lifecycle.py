@@ -130,7 +130,12 @@ class Lifecycle:
         cluster.node = Node(
             # The event loop is shared with the application, so an fsync must not block it.
             NodeConfig(
-                core=core, tick_seconds=self.tick_seconds, sync="thread", thrift_seconds=0.005, catch_up_entries=0
+                core=core,
+                tick_seconds=self.tick_seconds,
+                sync="thread",
+                thrift_seconds=0.005,
+                catch_up_entries=0,
+                check_fitness=True,
             ),
             directory.log,
             self.machine,

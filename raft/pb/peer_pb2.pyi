@@ -502,19 +502,62 @@ class HeartbeatResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     READ_ROUND_FIELD_NUMBER: _builtins.int
+    VITALS_FIELD_NUMBER: _builtins.int
     read_round: _builtins.int
+    @_builtins.property
+    def vitals(self) -> Global___Vitals:
+        """If set, the message responds to nothing. Its term is 0, so that older releases ignore it."""
+
     def __init__(
         self,
         *,
         read_round: _builtins.int = ...,
+        vitals: Global___Vitals | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["vitals", b"vitals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["read_round", b"read_round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["read_round", b"read_round", "vitals", b"vitals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HeartbeatResponse: _TypeAlias = HeartbeatResponse  # noqa: Y015
+
+@_typing.final
+class Vitals(_message.Message):
+    """What a member tells its peers about its own progress."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    APPLIED_FIELD_NUMBER: _builtins.int
+    SAVE_MS_FIELD_NUMBER: _builtins.int
+    APPLY_MS_FIELD_NUMBER: _builtins.int
+    IS_FIT_FIELD_NUMBER: _builtins.int
+    HEARS_RECEIVER_FIELD_NUMBER: _builtins.int
+    applied: _builtins.int
+    save_ms: _builtins.int
+    """Its longest recent save."""
+    apply_ms: _builtins.int
+    """Its longest recent apply."""
+    is_fit: _builtins.bool
+    """It is fit, and in contact with a leader."""
+    hears_receiver: _builtins.bool
+    """It has recently got the receiver's vitals."""
+    def __init__(
+        self,
+        *,
+        applied: _builtins.int = ...,
+        save_ms: _builtins.int = ...,
+        apply_ms: _builtins.int = ...,
+        is_fit: _builtins.bool = ...,
+        hears_receiver: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "apply_ms", b"apply_ms", "hears_receiver", b"hears_receiver", "is_fit", b"is_fit", "save_ms", b"save_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Vitals: _TypeAlias = Vitals  # noqa: Y015
 
 @_typing.final
 class ReadIndex(_message.Message):

@@ -54,7 +54,7 @@ class Process:
     def clock(self) -> int:
         """Return the process's own clock in nanoseconds. While the process is busy, this is the end of that period."""
         true, own = self._base
-        return own + int((max(self._loop.now, self.busy_until) - true) * self._rate)
+        return own + int((max(self._loop.now, self.busy_until) + self._loop.thread_busy - true) * self._rate)
 
     def true_time(self, own_time: int) -> int:
         true, own = self._base
@@ -83,7 +83,11 @@ class Process:
         self._held.append(handle)
 
     def be_busy(self, span: int) -> None:
-        self.busy_until = max(self._loop.now, self.busy_until) + span
+        """Block the calling thread, which is the event loop unless the caller was passed to an executor."""
+        if self._loop.in_thread:
+            self._loop.thread_busy += span
+        else:
+            self.busy_until = max(self._loop.now, self.busy_until) + span
 
     def spawn(self, coroutine: Any) -> "asyncio.Task[Any]":
         """Start a task in this process. An exception that escapes from the task is recorded as an error."""
@@ -128,6 +132,7 @@ class SimLoop(BaseEventLoop):
         self.root = Process(self, "world")
         self.current = self.root
         self.in_thread = False  # True while running work that was passed to an executor
+        self.thread_busy = 0  # for how long that work has blocked its thread so far
         self.set_task_factory(_make_task)
         self.set_exception_handler(_note_error)
 
@@ -191,7 +196,8 @@ class SimLoop(BaseEventLoop):
             result, error = None, raised
         finally:
             self.in_thread = False
-        self.at(self.now + delay, _finish, done, result, error)
+        self.at(self.now + delay + self.thread_busy, _finish, done, result, error)
+        self.thread_busy = 0
 
     async def shutdown_asyncgens(self) -> None:
         pass

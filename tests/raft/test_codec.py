@@ -20,6 +20,7 @@ from raft.messages import (
     RequestVote,
     RequestVoteResponse,
     TimeoutNow,
+    Vitals,
 )
 from raft.pb import peer_pb2 as pb
 from raft.types import INDEX_MAX, Entry, EntryKind
@@ -57,7 +58,14 @@ messages = st.one_of(
     appends(),
     st.builds(AppendEntriesResponse, ids, ids, numbers, numbers, flags, numbers, numbers, numbers),
     st.builds(Heartbeat, ids, ids, numbers, numbers, numbers, numbers, flags, numbers),
-    st.builds(HeartbeatResponse, ids, ids, numbers, numbers),
+    st.builds(
+        HeartbeatResponse,
+        ids,
+        ids,
+        numbers,
+        numbers,
+        st.none() | st.builds(Vitals, numbers, numbers, numbers, st.booleans(), st.booleans()),
+    ),
     st.builds(ReadIndex, ids, ids, numbers, numbers),
     st.builds(ReadIndexResponse, ids, ids, numbers, numbers, numbers, flags),
     st.builds(TimeoutNow, ids, ids, numbers),

@@ -125,6 +125,16 @@ groups:
           action: "Set a retention policy, such as `kvctl history retention --size 10GB`."
           runbook: docs/operations/troubleshooting.md#the-disk-is-full
 
+      # A leaderless member is left to KvstoreNoQuorum and KvstoreMembersDisconnected.
+      - alert: KvstoreMemberUnfit
+        expr: max by (namespace, job, instance) (kvstore_member_unfit{job=~"kvstore.*", condition!="leaderless"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is much slower than the other members, or makes no progress"
+          action: "`kvctl peers` gives the reason. Check the member's disk and network before another member fails."
+          runbook: docs/operations/troubleshooting.md#a-member-is-slow-or-stalled
+
       - alert: KvstoreDiskSlow
         expr: |
           histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~"kvstore.*"}[5m])) > 0.5

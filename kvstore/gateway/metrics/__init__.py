@@ -42,6 +42,7 @@ from kvstore.server.audit.record import STREAM
 from kvstore.server.maintenance.alarms import name_of
 from kvstore.settings.config import ServerConfig
 from kvstore.version import ETCD_VERSION
+from raft.fitness.rule import Condition
 
 if TYPE_CHECKING:
     from kvstore.gateway.health import Health
@@ -168,6 +169,13 @@ class Metrics(Collector):
         leads = server.leader_id == server.member_id
         yield gauge(
             "etcd_server_has_leader", "Whether or not a leader exists. 1 is existence, 0 is not.", server.has_leader
+        )
+        condition = server.node.fitness.condition
+        yield gauges(
+            "kvstore_member_unfit",
+            "1 if this member is slow, stalled or leaderless. Its log and `kvctl peers` give the reason.",
+            ("condition",),
+            {(unfit.value,): unfit is condition for unfit in Condition if unfit is not Condition.FIT},
         )
         yield gauge("etcd_server_is_leader", "Whether or not this member is a leader. 1 if is, 0 otherwise.", leads)
         yield gauge(

@@ -66,7 +66,8 @@ async def peers(
 def _stable_fields(peer: Peer) -> tuple[Any, ...]:
     """Return the fields that `--watch` compares to decide whether to print again. Durations and lag are excluded."""
     links = {link.member_id: link.is_reachable for link in peer.links}
-    return peer.member.id, peer.member.name, _role(peer), peer.version, peer.zone, links
+    condition = peer.unfit.partition(":")[0]
+    return peer.member.id, peer.member.name, _role(peer), peer.version, peer.zone, links, condition
 
 
 def _write(found: PeerList, write_out: WriteOut) -> None:
@@ -94,7 +95,8 @@ def _row(peer: Peer, names: dict[int, str]) -> tuple[str, ...]:
     else:
         seen = (escaped(peer.version), escaped(peer.zone), str(peer.lag), _reaches(peer, names))
     id_ = peer.member.id
-    return f"{id_:x}", names[id_], _role(peer), *seen, escaped(peer.next)
+    notes = [note for note in (peer.unfit, peer.next) if note]
+    return f"{id_:x}", names[id_], _role(peer), *seen, escaped("; ".join(notes))
 
 
 def _role(peer: Peer) -> str:
@@ -138,5 +140,5 @@ def _json(peer: Peer, names: dict[int, str]) -> dict[str, Any]:
         "role": _role(peer),
         "answers": peer.is_reachable,
         "lag": peer.lag,
-        **present(version=peer.version, zone=peer.zone, links=links, next=peer.next),
+        **present(version=peer.version, zone=peer.zone, links=links, next=peer.next, unfit=peer.unfit),
     }

@@ -1,4 +1,4 @@
-"""Admission checks for each method: availability, rate, leader requirement, permissions and open streams."""
+"""Admission checks for each method: availability, rate, fitness, permissions and open streams."""
 
 import asyncio
 from collections.abc import Callable
@@ -9,7 +9,7 @@ import structlog
 
 from kvstore.common.histogram import Histogram
 from kvstore.common.reserved import HEARTBEAT_SECONDS, HEARTBEATS
-from kvstore.errors import NO_LEADER, PERMISSION_DENIED, KvError
+from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.rpc.server.base import (
     UNEXPECTED,
     Call,
@@ -41,6 +41,22 @@ class Guard(Protocol):
     def open(self, stream: Stream, factory: StreamHandlerFactory) -> StreamHandler: ...
 
 
+class Diversion(Protocol):
+    """Sends clients to other members while this one cannot serve them."""
+
+    @property
+    def is_on(self) -> bool:
+        """False if `refusal` would refuse nobody."""
+
+    def refusal(self, method: str, caller: Caller, request: bytes) -> KvError | None: ...
+
+    def ends(self, method: str) -> bool:
+        """Return whether the open streams of this method may have to be closed."""
+
+    def watching(self, method: str, caller: Caller, close: Callable[[KvError], None]) -> AbstractContextManager[None]:
+        """Return a context in which `close` is called once if the caller's stream should move to another member."""
+
+
 class AuditEvent(Protocol):
     def started(self) -> None:
         """Called when the request for a stream of responses has been admitted."""
@@ -66,9 +82,8 @@ class Rules:
     # Returns why the method with this full path is currently unavailable, or None.
     refusal: Callable[[str], KvError | None] = staticmethod(lambda method: None)
 
-    # Returns whether the member has no leader, in which case calls that require a leader are refused. Fast-path streams
-    # do their own check instead.
-    is_leaderless: Callable[[], bool] = staticmethod(lambda: False)
+    # None means that no caller is sent elsewhere. Set this before the server starts.
+    diversion: Diversion | None = None
 
     # Returns whether the method's required permissions have been declared. Set this before adding any method.
     declares: Callable[[str], bool] = staticmethod(lambda method: True)
@@ -105,8 +120,13 @@ class Gate:
         """Return why the method is refused, or None. A method without declared permissions is always refused."""
         return self.rules.refusal(self.method) if self._is_declared else PERMISSION_DENIED
 
+    def diverted(self, caller: Caller, request: bytes = b"") -> KvError | None:
+        """Return the error that sends the caller to another member, or None."""
+        diversion = self.rules.diversion
+        return None if diversion is None else diversion.refusal(self.method, caller, request)
+
     def opening(self, factory: StreamHandlerFactory) -> StreamHandlerFactory:
-        """Wrap a stream handler factory in the permission check and in `Rules.open_stream`."""
+        """Wrap a stream handler factory in the permission check, the diversion and `Rules.open_stream`."""
 
         def counted(stream: Stream) -> StreamHandler:
             with ExitStack() as stack:
@@ -115,6 +135,8 @@ class Gate:
                 except KvError as error:
                     stream.close(error.fresh())
                     return _Refused()
+                if self.rules.diversion is not None:
+                    stack.enter_context(self.rules.diversion.watching(self.method, stream, stream.close))
                 if stream.text(HEARTBEATS):
                     stack.callback(asyncio.create_task(_send_heartbeats(stream)).cancel)
                 return _Counted(factory(stream), stack.pop_all())
@@ -123,6 +145,9 @@ class Gate:
             return counted(stream) if self.audit is None else self.audit.open(stream, counted)
 
         def open_(stream: Stream) -> StreamHandler:
+            if (error := self.diverted(stream)) is not None:
+                stream.close(error)
+                return _Refused()
             guard = self.rules.guard
             return guard.open(stream, audited) if guard is not None and guard.is_on else audited(stream)
 
@@ -194,8 +219,9 @@ def _deliver_admitted(calls: list[Call], handler: CallHandler, gate: Gate, count
         for call in calls:
             call.fail(refused)
         return
-    if gate.rules.is_leaderless():
-        calls = [call for call in calls if not _refuse_if_leader_required(call)]
+    diversion = gate.rules.diversion
+    if diversion is not None and diversion.is_on:
+        calls = [call for call in calls if not _divert(call, gate)]
     guard = gate.rules.guard
     if guard is not None and guard.is_on:
         calls = guard.admit(gate.method, calls, handler)
@@ -207,16 +233,12 @@ def _measuring(seconds: Histogram) -> Callable[[KvError | None], None]:
     return lambda _: seconds.observe(seconds.now() - began)
 
 
-def wants_leader(caller: Caller) -> bool:
-    """Return whether the client set `hasleader`, which asks to fail instead of waiting if there is no leader."""
-    return caller.text("hasleader") == "true"
-
-
-def _refuse_if_leader_required(call: Call) -> bool:
-    wants = wants_leader(call)
-    if wants:
-        call.fail(NO_LEADER)
-    return wants
+def _divert(call: Call, gate: Gate) -> bool:
+    """Fail the call if it should go to another member, and return whether it should."""
+    error = gate.diverted(call, call.request)
+    if error is not None:
+        call.fail(error)
+    return error is not None
 
 
 def handle(calls: list[Call], handler: CallHandler) -> None:

@@ -5,8 +5,9 @@ A KvError becomes its status with its exact text, a malformed message gets INTER
 without an implementation gets UNIMPLEMENTED.
 """
 
+import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, nullcontext
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, final
 
@@ -15,10 +16,10 @@ import grpc.aio
 import structlog
 from google.protobuf.message import DecodeError
 
-from kvstore.errors import MALFORMED, NO_LEADER, REQUEST_CANCELED, Code, KvError, unimplemented
-from kvstore.rpc.server.base import UNEXPECTED, text_of
+from kvstore.errors import MALFORMED, REQUEST_CANCELED, Code, KvError, unimplemented
+from kvstore.rpc.server.base import UNEXPECTED, Caller, text_of
 from kvstore.rpc.server.counts import Counts
-from kvstore.rpc.server.gate import AuditEvent, Gate, wants_leader
+from kvstore.rpc.server.gate import AuditEvent, Diversion, Gate
 from kvstore.rpc.server.local import LocalMethods
 
 log = structlog.get_logger(__name__)
@@ -99,7 +100,7 @@ class GeneratedMethod:
                 event.started()
             with self._gate.rules.open_stream(self._path, ContextCaller(context)):
                 parsed = self._parse(request) if isinstance(request, bytes) else self._parsed(request)
-                async with aclosing(self._behaviour(parsed, context)) as answers:
+                async with aclosing(self._responses(parsed, context)) as answers:
                     async for answer in answers:
                         self._counts.sent += 1
                         yield self._serialize(answer)
@@ -110,6 +111,37 @@ class GeneratedMethod:
             raise
         self._ended(event, None)
 
+    def _responses(self, request: Any, context: Any) -> AsyncGenerator[Any, None]:
+        responses: AsyncGenerator[Any, None] = self._behaviour(request, context)
+        diversion = self._gate.rules.diversion
+        if diversion is None or not diversion.ends(self._path):
+            return responses
+        return self._until_diverted(responses, diversion, ContextCaller(context))
+
+    async def _until_diverted(
+        self, responses: AsyncGenerator[Any, None], diversion: Diversion, caller: Caller
+    ) -> AsyncGenerator[Any, None]:
+        """Yield the responses. If the diversion closes the stream while it waits for one, raise its error."""
+        errors: list[KvError] = []
+
+        def close(error: KvError) -> None:
+            errors.append(error)
+            wait.reschedule(0)
+
+        async with aclosing(responses):
+            while True:
+                try:
+                    async with asyncio.timeout(None) as wait:
+                        with diversion.watching(self._path, caller, close):
+                            response = await anext(responses)
+                except StopAsyncIteration:
+                    return
+                except TimeoutError:
+                    if not errors:
+                        raise
+                    raise errors[0].fresh() from None
+                yield response
+
     def _ended(self, event: AuditEvent | None, error: KvError | None, response: bytes = b"") -> None:
         self._counts.ended(Code.OK if error is None else error.code)
         if event is not None:
@@ -119,11 +151,9 @@ class GeneratedMethod:
         limiter = self._gate.rules.limiter
         if limiter is not None:
             await limiter.check(self._path, ContextCaller(context), context.time_remaining())
-        refused = self._gate.refusal()
+        refused = self._gate.refusal() or self._gate.diverted(ContextCaller(context), request)
         if refused is not None:
             raise refused.fresh()
-        if self._gate.rules.is_leaderless() and wants_leader(ContextCaller(context)):
-            raise NO_LEADER.fresh()
         guard = self._gate.rules.guard
         if guard is not None:
             await guard.check(self._path, ContextCaller(context), request)

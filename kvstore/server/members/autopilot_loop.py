@@ -6,9 +6,7 @@ from typing import Final, final
 import structlog
 
 from kvstore.errors import KvError
-from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import MemberView
-from kvstore.pb.rpc_pb2 import Member as MemberMessage
 from kvstore.server.audit.record import recording
 from kvstore.server.members.autopilot import Autopilot, Plan, Seen
 from kvstore.server.members.failure_detector import FailureDetector
@@ -113,8 +111,8 @@ class AutopilotLoop:
             return "it does not respond"
         if view.is_stopping:
             return "it is stopping"
-        if view.lacks_majority:
-            return "it reaches no majority"
+        if view.lacks_majority or member in self._replica.node.unfit_peers:
+            return "it reaches no majority" if view.lacks_majority else "it is not fit"
         if any(alarm.memberID == member for alarm in read_alarms(self._replica.store)):
             return "it has an alarm"
         # A member that is behind in applying the log could not serve clients as the leader.
@@ -138,7 +136,6 @@ class AutopilotLoop:
                 elif plan.replaces:
                     await self._membership.replace(plan.replaces, plan.member)
                 else:
-                    promotion = MemberChange(op=MemberChange.PROMOTE, member=MemberMessage(ID=plan.member))
-                    await self._membership.make(promotion)
+                    await self._membership.promote(plan.member)
         except KvError as error:
             log.warning("could not change the voters yet", peer=self._peers.name_of(plan.member), reason=error.message)

@@ -45,6 +45,7 @@ from kvstore.pb.command_pb2 import MemberChange
 from kvstore.pb.peer_pb2 import ChangeMembersResponse
 from kvstore.server.audit.record import recording
 from kvstore.server.members.failure_detector import FailureDetector
+from kvstore.server.members.features import query_members
 from kvstore.server.members.leader_calls import CHANGE_MEMBERS, LeaderCalls
 from kvstore.server.members.peers import Peers, endpoints_of
 from kvstore.server.replica import Replica
@@ -203,6 +204,21 @@ class Membership:
         if not unreachable or not config.autopilot or not config.replace_after:
             raise TOO_MANY_LEARNERS.fresh()
         return min(unreachable)[1]
+
+    async def promote(self, learner: int) -> None:
+        """Promote a learner for the autopilot, if it and all voters respond now. Raises KvError.
+
+        The plan may be seconds old, and a connection outlives its peer. The larger quorum counts as soon as the change
+        is in the log, so with a voter and the learner dead, the cluster could not even take the change back.
+        """
+        async with self._turn():
+            needed = [voter.id for voter in self._peers.voters() if voter.id != self._replica.member_id]
+            needed.append(learner)
+            views = await query_members(self._calls, self._peers, needed)
+            for member in needed:
+                if views.get(member) is None:
+                    raise KvError(Code.FAILED_PRECONDITION, f"kvstore: {self._peers.name_of(member)} does not respond")
+            await self._change(MemberChange(op=MemberChange.PROMOTE, member=rpc_pb2.Member(ID=learner)))
 
     async def replace(self, unreachable: int, learner: int) -> None:
         """Promote a learner and demote an unreachable voter in one change. Raises KvError."""

@@ -109,4 +109,5 @@ class Overview:
             ],
             next=[NextStep(member=plan.member, text=plan.text) for plan in self._autopilot.plans],
             shipping=self._shipping(),
+            unfit=replica.node.fitness.problem,
         )

@@ -20,6 +20,9 @@ from kvstore.state.tasks.ledger.queue_state import Worker
 from kvstore.state.tasks.permissions import refuse_work_isolated
 
 GONE_SECONDS: Final = 2.0  # the time that a worker has to reconnect before its tasks are reassigned
+# The same for a worker that this member has sent away. If all members have done so, as without a quorum, the worker is
+# backing off, and needs longer to notice that the cluster is back.
+DIVERTED_GONE_SECONDS: Final = 10.0
 RETRY_SECONDS: Final = 1.0
 
 
@@ -35,7 +38,8 @@ class WorkerCleanup:
 
     def closed(self, worker: int, stream: int) -> None:
         """Stop assigning tasks to a worker whose stream has closed. Its tasks are reassigned unless it returns soon."""
-        later = partial(asyncio.get_running_loop().call_later, GONE_SECONDS, self._gone, worker, stream)
+        seconds = GONE_SECONDS if self._server.node.fitness.makes_progress else DIVERTED_GONE_SECONDS
+        later = partial(asyncio.get_running_loop().call_later, seconds, self._gone, worker, stream)
         self._close(worker, stream, later)
 
     def denied(self, worker: int, stream: int) -> None:

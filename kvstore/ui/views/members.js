@@ -39,8 +39,12 @@ export function view() {
   return html`
     <h1>${summary()}</h1>
     ${status?.errors?.map((error) => html`<p class="problem" role="alert">${error}</p>`)} ${shippedLog()}
-    ${status ? statistics() : nothing} ${table(COLUMNS, peers.map(cells))}
+    ${peers.map(unfitness)} ${status ? statistics() : nothing} ${table(COLUMNS, peers.map(cells))}
   `;
+}
+
+function unfitness({ member, standing }) {
+  return standing?.unfit ? html`<p class="problem" role="alert">${nameOf(member)} is ${standing.unfit}.</p>` : nothing;
 }
 
 function summary() {

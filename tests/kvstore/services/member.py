@@ -35,6 +35,7 @@ from kvstore.services import register
 from kvstore.state.applier import AppliedResult, Applier, Result
 from kvstore.state.cluster.members import Member
 from kvstore.state.command import Op, encode_batch, encode_request
+from raft.fitness.rule import Fitness
 from raft.node import Node
 from tests.kvstore.state.support import Entry
 
@@ -56,6 +57,17 @@ class FakeNode(Node):
 
     def __init__(self, server: "FakeServer") -> None:
         self._server = server
+        self.on_fitness = []
+        self._fitness = Fitness()
+
+    @property
+    def fitness(self) -> Fitness:
+        return self._fitness
+
+    def judge(self, fitness: Fitness) -> None:
+        self._fitness = fitness
+        for listener in self.on_fitness:
+            listener(fitness)
 
     def status(self) -> Any:
         return self._server.status()
@@ -73,6 +85,7 @@ class FakeServer:
 
     member_id, cluster_id, raft_term = 0xA1, 0xC1, 5
     term = raft_term
+    leader_changes = 1
 
     def __init__(
         self,

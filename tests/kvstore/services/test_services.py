@@ -12,9 +12,11 @@ import pytest
 from kvstore import errors
 from kvstore.pb import history_pb2, history_pb2_grpc
 from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.rpc_pb2_grpc import ClusterStub, KVStub, MaintenanceStub, WatchStub
 from kvstore.rpc import make_channel
 from kvstore.version import VERSION
+from raft.fitness.rule import Condition, Fitness
 from tests.kvstore.services.member import FakeServer, RunningMember
 
 MALFORMED = b"\x0a\x7fabc"
@@ -222,18 +224,51 @@ async def test_malformed_watch_request_closes_the_stream(peer: Peer) -> None:
 
 
 async def test_streams_with_hasleader_fail_without_a_leader(peer: Peer) -> None:
-    """S-57: open streams close after three election timeouts without a leader, and new streams are refused at once."""
+    """S-57: open streams close once the member is leaderless, and new streams are refused at once."""
     call = peer.watch.Watch(metadata=[("hasleader", "true")])
     other = peer.watch.Watch()
     for stream in (call, other):
         await stream.write(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
         assert (await peer.read(stream)).created
     peer.server.leader_id = 0
+    peer.server.node.judge(Fitness(Condition.LEADERLESS))
     assert await refused(call.read()) == errors.NO_LEADER
     again = peer.watch.Watch(metadata=[("hasleader", "true")])
     assert await refused(again.read()) == errors.NO_LEADER
     await peer.put(b"k")
     assert len((await peer.read(other)).events) == 1, "who did not ask goes on"
+
+
+async def test_new_leader_ends_the_refusals_before_the_next_verdict(peer: Peer) -> None:
+    peer.server.node.judge(Fitness(Condition.LEADERLESS))
+    metadata = (("hasleader", "true"),)
+    assert await refused(peer.kv.Range(pb.RangeRequest(key=b"k"), metadata=metadata)) == errors.NO_LEADER
+    peer.server.leader_changes += 1
+    await peer.kv.Range(pb.RangeRequest(key=b"k"), metadata=metadata)
+
+
+async def test_stalled_member_sends_every_kind_of_call_elsewhere(peer: Peer) -> None:
+    watch = peer.watch.Watch()
+    await watch.write(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
+    await peer.read(watch)
+    follow = peer.history.Follow(FollowRequest(key=b"k"))
+    while not (await follow.read()).caught_up:
+        pass
+    peer.server.config.name = "m1"
+    peer.server.node.judge(Fitness(Condition.STALLED, "why"))
+
+    stalled = errors.KvError(errors.Code.UNAVAILABLE, errors.NOT_APPLIED + "member m1 is stalled: why")
+    for stream in (watch, follow, peer.watch.Watch(), peer.kv.RangeStream(pb.RangeRequest(key=b"k"))):
+        assert await refused(stream.read()) == stalled
+    assert await refused(peer.put(b"k")) == stalled
+    assert await refused(peer.kv.Range(pb.RangeRequest(key=b"k"))) == stalled
+
+    stale_read = pb.RangeRequest(key=b"k", serializable=True)
+    assert (await peer.kv.Range(stale_read)).count == 0
+    await peer.kv.Txn(pb.TxnRequest(success=[pb.RequestOp(request_range=stale_read)]))
+    await peer.maintenance.Status(pb.StatusRequest())
+    peer.server.node.judge(Fitness(Condition.SLOW))
+    await peer.put(b"k")
 
 
 async def test_unary_calls_with_hasleader_fail_without_a_leader(peer: Peer) -> None:

@@ -11,6 +11,7 @@ from typing import Any, Final, final
 
 from kvstore.errors import Code, KvError
 from kvstore.rpc.server.base import Call, CallHandler, Stream, StreamHandler, StreamHandlerFactory
+from kvstore.rpc.server.gate import Gate, Rules
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.rpc.server.local import LocalMethods
 from raft.testing.loop import SECOND, Process
@@ -334,7 +335,24 @@ class SimRpc(RpcServer):
         self._calls[method] = handler
 
     def add_stream(self, method: str, factory: StreamHandlerFactory) -> None:
-        self.factories[method] = factory
+        self.factories[method] = self._gate(method).opening(factory)
+
+    def _gate(self, method: str) -> Gate:
+        """Return a gate that checks nothing but the member's fitness."""
+        rules = Rules()
+        rules.diversion = self.diversion
+        return Gate(rules, method)
+
+    def _admit(self, method: str, calls: list[Call]) -> list[Call]:
+        gate = self._gate(method)
+        admitted = []
+        for call in calls:
+            error = gate.diverted(call, call.request)
+            if error is None:
+                admitted.append(call)
+            else:
+                call.fail(error)
+        return admitted
 
     def add_servicer(self, add_to_server: Callable[[Any, Any], None], servicer: object) -> None:
         add_to_server(servicer, self)
@@ -347,6 +365,7 @@ class SimRpc(RpcServer):
             self._methods[f"/{service}/{name}"] = method
 
     def handle(self, method: str, calls: list[Call]) -> None:
+        calls = self._admit(method, calls)
         if method in self._calls:
             self._calls[method](calls)
             return

@@ -71,6 +71,7 @@ class Member:
         self.serves = False
         self.fail_next = False  # makes the next save fail
         self.cut_next = 0  # cuts the power after this many disk calls of the next save
+        self.fsync_ns = 0  # added to the time of each fsync
         self.slow_until = self.wall_offset = 0
         self._has_true_wall = options.wrong_clock or options.is_time_steady
         walls = options.stream(f"{self.name} wall")
@@ -264,6 +265,8 @@ class Member:
                 raise
             if must_sync and not self.env.loop.in_thread:
                 process.be_busy(self._sync_time())
+            if must_sync and self.fsync_ns:
+                process.be_busy(self.fsync_ns)
 
         log.save = timed_save  # type: ignore[method-assign]
         return log

@@ -1,7 +1,7 @@
 """Loads a mutant, applies it to a copy of the code, and searches for a seed that detects it.
 
 A mutant's `level` names the simulator that must detect it: "raft" (the default) for Raft alone, "member" for whole
-members, "gossip", "backups", "workflows" or "front_door". The levels "apply" and "isolation" name tests in
+members, "gossip", "backups", "workflows", "sick" or "front_door". The levels "apply" and "isolation" name tests in
 tests/properties, and "paper" names the tests of the core's rules in tests/raft/paper.
 """
 
@@ -35,6 +35,7 @@ FOLDERS = {  # by level: the folders whose code a cached result depends on
     "gossip": ["raft/testing/sim", "kvstore/gossip", "tests/sim/gossip"],
     "backups": ["raft", "kvstore", "tests/sim/member", "tests/sim/backups"],
     "workflows": ["raft", "kvstore", "tests/sim/member", "tests/sim/workflows"],
+    "sick": ["raft", "kvstore", "tests/sim/member", "tests/sim/sick"],
     "front_door": ["raft", "tests/sim/front_door"],
     "apply": ["kvstore", "tests/properties/apply"],
     "isolation": ["kvstore", "tests/properties/isolation"],

@@ -1,0 +1,124 @@
+"""Sends clients to other members while this one makes no progress (raft/fitness/rule.py).
+
+    stalled      The others are known to work. Every call and stream that needs the cluster gets Unavailable.
+    leaderless   The others may be no better off, so callers wait, as in etcd. Only those with the metadata `hasleader`
+                 (etcd's WithRequireLeader) get "no leader". Their new calls get it even during an election.
+
+A member that is merely slow serves everybody, since a client may know no other.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final, final
+
+from google.protobuf import message_factory
+from google.protobuf.message import DecodeError
+
+from kvstore.errors import NO_LEADER, NOT_APPLIED, Code, KvError
+from kvstore.pb import POOL
+from kvstore.pb.rpc_pb2 import TxnRequest
+from kvstore.rpc.server.base import Caller
+from kvstore.server.server import KvServer
+from kvstore.services.kv import MAX_STALENESS, is_serializable
+from raft.fitness.rule import Condition, Fitness
+
+LEADER_WANTED: Final = "hasleader"
+STAYS: Final = "kvstore-stays"  # the metadata of a member's calls to itself, which have nowhere else to go
+RANGE: Final = "/etcdserverpb.KV/Range"
+
+# Prefixes of the methods with which an operator logs in, and inspects and repairs a member.
+OPERATOR_METHODS: Final = (
+    "/etcdserverpb.Auth/Authenticate",
+    "/etcdserverpb.Cluster/",
+    "/etcdserverpb.Maintenance/",
+    "/kvstore.v1.Peers/",
+    "/grpc.",
+)
+# The streams that wait for events. The others have what they need, and are left to finish.
+ENDLESS_STREAMS: Final = frozenset(
+    (
+        "/etcdserverpb.Watch/Watch",
+        "/etcdserverpb.Lease/LeaseKeepAlive",
+        "/v3electionpb.Election/Observe",
+        "/kvstore.v1.History/Follow",
+        "/kvstore.v1.Tasks/Work",
+    )
+)
+
+Close = Callable[[KvError], None]
+
+
+@final
+class FitnessDiversion:
+    def __init__(self, server: KvServer) -> None:
+        self._server = server
+        self._leaderless_at = -1  # while this member is leaderless, its number of leader changes at that verdict
+        self._stalled: KvError | None = None  # the error for callers while this member is stalled
+        self._streams: dict[object, tuple[str, Caller, Close]] = {}
+        server.node.on_fitness.append(self._judged)
+
+    @property
+    def is_on(self) -> bool:
+        server = self._server
+        # A new leader counts at once, and not only from the next verdict.
+        return self._stalled is not None or not server.has_leader or self._leaderless_at == server.leader_changes
+
+    def refusal(self, method: str, caller: Caller, request: bytes) -> KvError | None:
+        if self._stalled is not None:
+            # Not "no leader", at which etcd's client gives a watch up instead of resuming it elsewhere.
+            return None if self._may_stay(method, caller, request) else self._stalled
+        return NO_LEADER if self.is_on and caller.text(LEADER_WANTED) == "true" else None
+
+    def ends(self, method: str) -> bool:
+        return method in ENDLESS_STREAMS
+
+    @contextmanager
+    def watching(self, method: str, caller: Caller, close: Close) -> Iterator[None]:
+        key = object()
+        if self.ends(method):
+            self._streams[key] = (method, caller, close)
+        try:
+            yield
+        finally:
+            self._streams.pop(key, None)
+
+    def _judged(self, fitness: Fitness) -> None:
+        self._leaderless_at = self._server.leader_changes if fitness.condition is Condition.LEADERLESS else -1
+        self._stalled = None
+        if fitness.condition is Condition.STALLED:
+            text = f"{NOT_APPLIED}member {self._server.config.name} is stalled: {fitness.reason}"
+            self._stalled = KvError(Code.UNAVAILABLE, text)
+        if not fitness.makes_progress:
+            self._close_streams()
+
+    def _close_streams(self) -> None:
+        for key, (method, caller, close) in list(self._streams.items()):
+            error = self.refusal(method, caller, b"")
+            if error is not None:
+                self._streams.pop(key, None)
+                close(error)
+
+    def _may_stay(self, method: str, caller: Caller, request: bytes) -> bool:
+        """Return whether a stalled member serves this call."""
+        if method.startswith(OPERATOR_METHODS) or caller.text(STAYS):
+            return True
+        return _is_serializable(method, request) or (method == RANGE and self._is_fresh_enough(caller))
+
+    def _is_fresh_enough(self, caller: Caller) -> bool:
+        try:
+            bound_ms = int(caller.text(MAX_STALENESS))
+        except ValueError:
+            return False
+        return 1000 * self._server.reads.staleness(self._server.now()) <= bound_ms
+
+
+def _is_serializable(method: str, request: bytes) -> bool:
+    """Return whether the request, of whatever type, asks for a serializable read."""
+    try:
+        descriptor = POOL.FindMethodByName(method[1:].replace("/", "."))
+        message = message_factory.GetMessageClass(descriptor.input_type).FromString(request)
+    except (KeyError, DecodeError):
+        return False
+    if isinstance(message, TxnRequest):
+        return is_serializable(message)
+    return getattr(message, "serializable", False)

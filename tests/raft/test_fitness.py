@@ -1,0 +1,107 @@
+"""Tests the fitness rule and its meters. tests/sim/sick runs them in whole members."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from raft.fitness.meters import MILLISECOND, SliceCounter, Stopwatch
+from raft.fitness.rule import Condition, Fitness, FitnessRule, Observation
+from raft.messages import HeartbeatResponse, Vitals
+from raft.types import NO_NODE, Configuration
+from tests.raft.nodes import Cluster, HandClock
+
+WELL = Vitals(applied=10, save_ms=2, apply_ms=1, is_fit=True, hears_receiver=True)
+AHEAD = WELL._replace(applied=11)
+
+
+def judge(peers: list[Vitals], seconds: float = 10, rule: FitnessRule | None = None, **own: Any) -> Fitness:
+    """Return the fitness of member 1 after members 2, 3, ... have reported the same for a while."""
+    rule = rule or FitnessRule(1000)
+    usual: dict[str, Any] = {"configuration": Configuration((1, 2, 3)), "leader_id": 2, "applied": 10}
+    for _ in range(round(1000 * seconds / rule.poll_ms)):
+        for sender, vitals in enumerate(peers, 2):
+            rule.receive(sender, vitals)
+        fitness = rule.poll(Observation(**usual | own))
+    return fitness
+
+
+@pytest.mark.parametrize(
+    ("peer", "own", "problem"),
+    [
+        (WELL, {"save_ms": 620}, "slow: fsync takes 620 ms"),
+        (WELL, {"apply_ms": 700}, "slow: applying entries takes 700 ms"),
+        (AHEAD, {"saving_ms": 3000}, "stalled: fsync has not returned for 3 s"),
+        (AHEAD, {"applying_ms": 3000}, "stalled: applying an entry has not finished for 3 s"),
+        (AHEAD, {}, "stalled: it is waiting for entries or a snapshot"),
+        (WELL._replace(hears_receiver=False), {}, "stalled: it does not reach the leader that the other members have"),
+        (WELL._replace(is_fit=False), {"leader_id": NO_NODE}, "leaderless: it reaches no leader"),
+        (WELL, {"save_ms": 99, "apply_ms": 499}, ""),
+        (WELL._replace(save_ms=200), {"save_ms": 620}, ""),
+        (AHEAD._replace(apply_ms=3000), {}, ""),
+        (AHEAD._replace(is_fit=False), {}, ""),
+    ],
+)
+def test_verdict(peer: Vitals, own: dict[str, int], problem: str) -> None:
+    assert judge([peer, peer], **own).problem == problem
+
+
+@pytest.mark.parametrize(
+    "configuration",
+    [Configuration(()), Configuration((1,), (2, 3)), Configuration((1, 2), (3,)), Configuration((1, 2, 3, 4, 5))],
+)
+def test_member_is_fit_unless_a_quorum_of_voters_does_better(configuration: Configuration) -> None:
+    assert judge([AHEAD, AHEAD], configuration=configuration, save_ms=620) == Fitness()
+
+
+def test_verdict_ends_when_a_better_peer_falls_silent() -> None:
+    rule = FitnessRule(1000)
+    assert judge([AHEAD, AHEAD], rule=rule).successors == (2, 3)
+    assert judge([AHEAD], 1.2, rule) == Fitness()
+
+
+def test_short_election_timeout_does_not_make_a_pause_a_stall() -> None:
+    assert judge([AHEAD, AHEAD], 1.8, FitnessRule(100)) == Fitness()
+
+
+def test_election_is_no_sickness() -> None:
+    campaigning = WELL._replace(is_fit=False)
+    assert judge([campaigning], 2.8, leader_id=NO_NODE).condition is Condition.FIT
+
+
+def test_stopwatch_ignores_hiccups_and_forgets_when_idle() -> None:
+    clock = HandClock()
+    stopwatch = Stopwatch(clock)
+    shortest = []
+    for _ in range(3):
+        stopwatch.start()
+        clock.now += 600 * MILLISECOND
+        stopwatch.stop()
+        shortest.append(stopwatch.shortest_ms(1000))
+    assert shortest == [0, 0, 600]
+    clock.now += 1001 * MILLISECOND
+    assert stopwatch.shortest_ms(1000) == 0
+
+
+async def test_slice_counter_counts_no_waits_and_passes_a_cancellation_on() -> None:
+    counter = SliceCounter()
+
+    async def work() -> None:
+        await asyncio.sleep(0)
+        await asyncio.sleep(0.001)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
+    task = asyncio.create_task(counter.run(work()))
+    await task
+    assert counter.count == 1
+
+
+async def test_core_ignores_vitals_as_an_older_release_decodes_them() -> None:
+    async with Cluster(clock=True) as cluster:
+        await cluster.settled()
+        for node_id, member in cluster.members.items():
+            before = member.node.status()
+            member.node._running().step(HeartbeatResponse(node_id, node_id % 3 + 1, 0))
+            assert member.node.status() == before

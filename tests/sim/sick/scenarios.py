@@ -1,0 +1,224 @@
+"""The scenarios and their checks. Seeds take turns through SCENARIOS, with three members and then with five."""
+
+import asyncio
+import logging
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+from unittest import mock
+
+from structlog.testing import capture_logs
+
+from kvstore.pb.rpc_pb2 import RangeRequest
+from raft.fitness.rule import Condition
+from raft.testing.loop import MILLISECOND, SECOND
+from tests.sim.member.member import Member
+from tests.sim.member.options import draw
+from tests.sim.member.world import World
+from tests.sim.sick import faults
+from tests.sim.sick.clients import KEY, RANGE, Clients
+from tests.sim.sick.faults import HELD_SECONDS, Fault
+
+PAUSE_SECONDS_MAX: Final = 5.0
+HEDGE_SECONDS: Final = 1.0  # after this time, the Python client tries the next member
+PATIENT_SECONDS: Final = 60.0
+
+
+@dataclass
+class Outcome:
+    seed: int
+    seconds: float = 0.0
+    real_seconds: float = 0.0
+    commits: int = 0
+    hash: int = 0
+    injected: Counter[str] = field(default_factory=Counter)
+    marks: Counter[str] = field(default_factory=Counter)
+    violation: str = ""
+
+    @property
+    def ok(self) -> bool:
+        return not self.violation
+
+
+async def until(condition: Callable[[], object], what: str) -> None:
+    for _ in range(150):
+        if condition():
+            return
+        await asyncio.sleep(0.1)
+    raise AssertionError(f"not within 15 s: {what}")
+
+
+def leader_of(world: World) -> Member:
+    return max([member for member in world.members if member.leads], key=lambda member: member.term)
+
+
+def condition_of(member: Member) -> Condition:
+    return member.server.node.fitness.condition
+
+
+async def start(world: World, timeout: float) -> Clients:
+    for member in world.members:
+        member.start()
+    await until(lambda: all(member.serves and member.server.published.is_set() for member in world.members), "start")
+    clients = Clients(world, timeout)
+    clients.start()
+    await asyncio.sleep(1 + world.rng.random())
+    assert len(clients.served) == 4 * len(world.members), "a client was never served"
+    return clients
+
+
+async def one_is_sick(fault: Fault, expected: Condition, at_leader: bool, world: World) -> None:
+    """Every client is served during the fault, and the leadership moves only away from the sick member."""
+    clients = await start(world, HEDGE_SECONDS)
+    victim = next(member for member in world.members if member.leads == at_leader)
+    witness = next(member for member in world.members if member is not victim)
+    changes = witness.server.leader_changes
+    victim.note("falls sick")
+    with fault(world, victim):
+        await asyncio.sleep(HELD_SECONDS)
+        assert condition_of(victim) is expected, f"the sick member is {condition_of(victim).value}"
+        assert leader_of(world) is not victim, "the sick member leads"
+        await victim.link.call(RANGE, RangeRequest(key=KEY, serializable=True).SerializeToString(), 0.1)
+        pause, client = clients.longest_pause()
+        assert pause <= PAUSE_SECONDS_MAX, f"the {client} paused for {pause:.1f} s"
+    await until(lambda: all(condition_of(member) is Condition.FIT for member in world.members), "recovery")
+    assert witness.server.leader_changes - changes == int(at_leader), "the leader changed needlessly"
+    assert not world.gone_at, "a lease was lost"
+
+
+async def does_no_harm(trouble: Callable[[World, ExitStack], None], world: World) -> None:
+    """No call fails and the leader stays, also while the trouble begins and ends."""
+    clients = await start(world, PATIENT_SECONDS)
+    term = leader_of(world).term
+    with ExitStack() as stack:
+        trouble(world, stack)
+        await asyncio.sleep(HELD_SECONDS)
+    await asyncio.sleep(5)
+    # A follower gives up forwarding keep-alives to a leader that takes more than a second, whatever its fitness.
+    failures = [failure for failure in clients.failures if not ("lease" in failure and "timed out" in failure)]
+    assert not failures, failures[0]
+    assert leader_of(world).term == term, "the leader changed"
+
+
+def all_disks_are_slow(world: World, stack: ExitStack) -> None:
+    for member in world.members:
+        stack.enter_context(mock.patch.object(member, "fsync_ns", world.rng.between(150, 400) * MILLISECOND))
+
+
+def only_one_disk_is_fast(world: World, stack: ExitStack) -> None:
+    all_disks_are_slow(world, stack)
+    next(member for member in world.members if not member.leads).fsync_ns = 0
+
+
+def all_wait_for_a_large_entry(world: World, stack: ExitStack) -> None:
+    for member in world.members:
+        seconds = iter([5 if member.leads else 1.5])
+        stack.enter_context(faults.before_apply(member, lambda seconds=seconds: asyncio.sleep(next(seconds, 0))))
+
+
+def leader_computes_a_large_entry(world: World, stack: ExitStack) -> None:
+    """Only the member of a big delete's client builds the response."""
+    leader = leader_of(world)
+    slices = iter(range(800))
+
+    async def compute() -> None:
+        for _ in slices:
+            leader.process.be_busy(5 * MILLISECOND)
+            await asyncio.sleep(0)
+
+    stack.enter_context(faults.before_apply(leader, compute))
+
+
+async def preferred_member_is_slow(world: World) -> None:
+    preferred = world.members[0]
+    preferred.config = replace(preferred.config, leader_priority=5)
+    await start(world, HEDGE_SECONDS)
+    await until(lambda: preferred.leads, "the preferred member leads")
+    term = preferred.term
+    preferred.fsync_ns = 150 * MILLISECOND
+    await asyncio.sleep(2 * HELD_SECONDS)
+    assert leader_of(world).term == term + 1, "the leadership did not move exactly once"
+
+
+async def whoever_leads_is_slow(world: World) -> None:
+    await start(world, HEDGE_SECONDS)
+    term = leader_of(world).term
+    for _ in range(1200):
+        for member in world.members:
+            member.fsync_ns = 150 * MILLISECOND if member.leads else 0
+        await asyncio.sleep(0.1)
+    changes = max(member.term for member in world.members) - term
+    assert changes <= 3 * len(world.members), f"the leader changed {changes} times"
+
+
+_SICKNESSES: Final = {
+    faults.hung_apply: Condition.STALLED,
+    faults.slow_fsync: Condition.SLOW,
+    faults.hung_fsync: Condition.STALLED,
+    faults.slow_apply: Condition.SLOW,
+    faults.cannot_send: Condition.STALLED,
+    faults.cannot_receive: Condition.LEADERLESS,
+    faults.cut_off: Condition.LEADERLESS,
+}
+_TROUBLES: Final = (
+    all_disks_are_slow,
+    only_one_disk_is_fast,
+    all_wait_for_a_large_entry,
+    leader_computes_a_large_entry,
+)
+SCENARIOS: Final = {
+    **{
+        f"{fault.__name__}_at_{role}": partial(one_is_sick, fault, expected, role == "leader")
+        for fault, expected in _SICKNESSES.items()
+        for role in ("leader", "follower")
+    },
+    **{trouble.__name__: partial(does_no_harm, trouble) for trouble in _TROUBLES},
+    **{scenario.__name__: scenario for scenario in (preferred_member_is_slow, whoever_leads_is_slow)},
+}
+MARKS: Final = tuple(SCENARIOS)
+
+
+def make_world(seed: int, size: int, path: Path, trace: list[str] | None = None) -> World:
+    """Return a cluster with the default timeouts and no random faults."""
+    calm = {"message_faults": {}, "fault_rates": {}, "clock_error": 0.0, "wrong_clock": 0, "client_loss": 0.0}
+    delays = dict.fromkeys(("sync_delay", "thread_delay", "client_delay", "client_grain"), MILLISECOND)
+    settings = {"heartbeat_ms": 100, "election_ms": 1000, "pre_vote": True, "voters": 0, "snapshot_count": 10_000}
+    options = replace(draw(seed, 0), members=size, network_delay=500, fifo=True, **calm, **delays, **settings)
+    return World(options, path, trace)
+
+
+def run(seed: int, trace: list[str] | None = None) -> Outcome:
+    turn, position = divmod(seed - 1, len(MARKS))
+    name = MARKS[position]
+    outcome = Outcome(seed, marks=Counter([name]))
+    began = time.perf_counter()
+    with (
+        tempfile.TemporaryDirectory() as path,
+        capture_logs(),
+        mock.patch.object(logging.getLogger("raft.fitness"), "disabled", True),
+    ):
+        world = make_world(seed, 5 if turn % 2 else 3, Path(path), trace)
+        asyncio.set_event_loop(world.loop)
+        try:
+            world.loop.run_until_complete(SCENARIOS[name](world))
+            assert not world.complaints, world.complaints
+            assert not world.loop.errors, world.loop.errors
+        except Exception as error:  # every exception is a finding
+            outcome.violation = f"{name}: {error!r}"
+        finally:
+            for member in world.members:
+                if member.process is not None:
+                    member.kill(power=False)
+            asyncio.set_event_loop(None)
+            world.loop.bury()
+    outcome.seconds = world.loop.now / SECOND
+    outcome.real_seconds = time.perf_counter() - began
+    outcome.commits = len(world.log)
+    outcome.hash = world.hash
+    return outcome
