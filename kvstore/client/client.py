@@ -40,6 +40,7 @@ from kvstore.client.watch import WatchHub
 from kvstore.common.client_urls import TOKEN_FILE_VARIABLE, default_endpoints, parse_endpoints
 
 PROBE_MS: Final = 1000  # so that a connection that was dropped is replaced well within the 10 s of a lock's lease
+CONNECTIONS_MAX: Final = 64  # to one endpoint; a proxy allows about 100 calls on each, and some calls wait for long
 
 
 class Client(
@@ -110,7 +111,9 @@ class Client(
             # Only the native transport can skip certificate verification; grpcio cannot.
             transport = "native" if tls is not None and not tls.verify else None
             make_channel = partial(
-                rpc.make_channel, options=rpc.ChannelOptions(tls=tls, probe_ms=PROBE_MS), front=transport
+                rpc.make_channel,
+                options=rpc.ChannelOptions(tls=tls, probe_ms=PROBE_MS, connections_max=CONNECTIONS_MAX),
+                front=transport,
             )
         credentials = TokenFile(Path(token_file)) if token_file else Credentials(user, password) if user else None
         self._pool = EndpointPool(endpoints, make_channel, credentials)

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from kvstore.common.urls import unix_path
 from kvstore.rpc.certificate_address import is_address
+from kvstore.rpc.names import look_up
 
 UNIX: Final = "unix:"
 HEAD_START_SECONDS: Final = 0.25
@@ -72,9 +73,9 @@ async def connect(address: str, protocol: Callable[[], asyncio.BaseProtocol], sk
     if options.get("ssl"):
         options["server_hostname"] = options.get("server_hostname") or host
     if not is_address(host):
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        found = await look_up(host, port)
         first = skipped % len(found)
-        await loop.create_connection(protocol, sock=await _race(found[first:] + found[:first]), **options)
+        await loop.create_connection(protocol, sock=await _race([*found[first:], *found[:first]]), **options)
     else:
         await loop.create_connection(protocol, host, port, **options)
 

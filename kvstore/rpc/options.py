@@ -96,6 +96,9 @@ class ChannelOptions:
     # If nothing arrives for this long after a call has begun, the server is pinged. If that gets no response either,
     # although a new connection does, the new one replaces it. 0: never. Only the native implementation does this.
     probe_ms: int = 0
+    # While all connections are at the server's limit of concurrent streams, more are opened, up to this number. Beyond
+    # that, calls queue. Only the native implementation does this.
+    connections_max: int = 1
     connect_timeout_ms: int = 1_000  # for the first attempt, including the TLS handshake
     reconnect_backoff_ms_min: int = 100
     reconnect_backoff_ms_max: int = 1_000  # a restarted member is found within a second

@@ -166,7 +166,7 @@ class Calls:
             return None
         if not hasattr(endpoint.keys.PutMany, "begin") or asyncio.get_running_loop().time() < endpoint.batches_from:
             return None
-        self._batch = PutBatch(endpoint, timeout, len(self._pool.endpoints) > 1, room_bytes)
+        self._batch = PutBatch(endpoint, timeout, self._pool.can_hedge, room_bytes)
         return self._batch
 
     def _write_kind(self, request: Any) -> type[Write[Any, Any]]:
@@ -194,6 +194,8 @@ class Calls:
                     wake_seconds = slow_seconds(timeout)
                 elif is_idempotent:
                     seconds = wake_seconds = timeout / 2
+            elif is_hedged and endpoint.is_balanced:
+                wake_seconds = slow_seconds(timeout)
             stream = rpc.begin(request, seconds, wake_seconds, trace_headers(), key)
             since = stream.deadline - seconds
             if stream.code is None:
@@ -205,6 +207,8 @@ class Calls:
             if stream.code is _OK:
                 pool.succeeded(endpoint)
                 response: R = stream.response
+                if endpoint.samples_left:
+                    endpoint.sample(response)
                 return response
             begun = Begun(endpoint, rpc.call_of(stream), since, is_hedged, key, cluster_id, has_user)
         arguments = (pool, method, request, timeout, self._dial_timeout)

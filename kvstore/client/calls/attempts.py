@@ -20,7 +20,7 @@ import grpc.aio
 from kvstore import errors as table
 from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
-from kvstore.client.calls.hedge import HEDGES_MAX, Hedge, slow_seconds
+from kvstore.client.calls.hedge import BALANCED_HEDGES_MAX, HEDGES_MAX, Hedge, slow_seconds
 from kvstore.client.errors import (
     CLIENT_CLOSED,
     ClientError,
@@ -163,11 +163,14 @@ class Call(Generic[Q, R]):
         except grpc.aio.AioRpcError as failure:
             raise self._convert(failure, endpoint) from None
         self._pool.succeeded(endpoint)
+        if endpoint.samples_left:
+            endpoint.sample(response)
         return response
 
     async def _send_hedged(self, endpoint: Endpoint, begun: Begun[R] | None = None) -> R:
         """Like `_send`, but if the member is slow, continue with the other members in a second task."""
-        if len(self._pool.endpoints) == 1 or self._hedges >= HEDGES_MAX:
+        hedges_max = HEDGES_MAX if len(self._pool.endpoints) > 1 else BALANCED_HEDGES_MAX
+        if not self._pool.can_hedge or self._hedges >= hedges_max:
             return await self._send(endpoint, self._left, begun)
         since = self._loop.time() if begun is None else begun.since
         hedge = Hedge(self, endpoint, self._loop, self._pool.timers, since + slow_seconds(self._timeout))
@@ -188,7 +191,7 @@ class Call(Generic[Q, R]):
                 hedge.task.cancel()
 
     def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
-        if len(self._busy) + 1 >= len(self._pool.endpoints):
+        if 1 < len(self._pool.endpoints) <= len(self._busy) + 1:
             return None
         self._hedges += 1
         self._busy |= {slow}
@@ -219,7 +222,14 @@ class Call(Generic[Q, R]):
         return endpoint.call_with_login(partial(self._send_once, endpoint, seconds), seconds, response)
 
     def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
-        return self._method(endpoint)(self._request, timeout=seconds, metadata=trace_headers())
+        return self._method(endpoint)(self._request, timeout=seconds, metadata=self._headers())
+
+    def _headers(self) -> Headers:
+        headers = trace_headers()
+        if self._hedges and len(self._pool.endpoints) == 1:
+            # The load balancer may choose a cut-off member again. The first attempt is waiting there already.
+            return [*(headers or ()), ("hasleader", "true")]
+        return headers
 
     def _convert(self, failure: grpc.aio.AioRpcError, endpoint: Endpoint) -> ClientError:
         return to_client_error(failure, endpoint, mutation=False)

@@ -35,6 +35,7 @@ LOGIN_SECONDS: Final = 5.0  # password hashing is slow on purpose, and the token
 BACKOFF_SECONDS_MIN: Final = 0.05
 BACKOFF_SECONDS_MAX: Final = 2.0
 QUOTA_RETRY_SECONDS: Final = 2.0
+SAMPLES: Final = 16  # how many responses are checked for their member, at first and after each failure
 
 # The error text with which grpc-core reports that a call found no connection, and so was never sent.
 _NEVER_LEFT: Final = "failed to connect to all addresses"
@@ -63,7 +64,18 @@ class Endpoint:
         self.failures = 0  # consecutive failures
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
         self.batches_from = 0.0  # the event loop's time until which puts are sent alone, after a batch was refused
+        self.is_balanced = False  # different members have responded here, so this is a load balancer
+        self.samples_left = SAMPLES
+        self._member_id = 0  # the member of the last sampled response
         self._make_channel = make_channel
+
+    def sample(self, response: Any) -> None:
+        """Note which member has sent a response."""
+        self.samples_left = max(0, self.samples_left - 1)
+        member_id = response.header.member_id if hasattr(response, "header") else 0
+        if member_id:
+            self.is_balanced |= self._member_id not in (0, member_id)
+            self._member_id = member_id
 
     @cached_property
     def channel(self) -> grpc.aio.Channel:
@@ -182,6 +194,7 @@ class Endpoint:
         state = self.channel.get_state(try_to_connect=True)
         if state is grpc.ChannelConnectivity.READY:
             return
+        self._member_id = 0  # that a new connection leads to another member says nothing about the calls of one
         try:
             async with asyncio.timeout(timeout):
                 while state not in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
@@ -279,6 +292,11 @@ class EndpointPool:
     def preferred(self) -> Endpoint:
         return self.endpoints[self._preferred]
 
+    @property
+    def can_hedge(self) -> bool:
+        """Whether a second attempt can reach another member."""
+        return len(self.endpoints) > 1 or self.endpoints[0].is_balanced
+
     def pick(self, avoid: Collection[Endpoint] = ()) -> Endpoint:
         """Return the next endpoint that is not backing off, or else the one whose backoff ends first."""
         preferred = self.endpoints[self._preferred]
@@ -299,6 +317,7 @@ class EndpointPool:
 
     def failed(self, endpoint: Endpoint) -> None:
         backoff = min(BACKOFF_SECONDS_MIN * 2.0**endpoint.failures, BACKOFF_SECONDS_MAX)
+        endpoint.samples_left = SAMPLES
         endpoint.failures = min(endpoint.failures + 1, 16)
         endpoint.retry_at = _now() + backoff * random.uniform(0.5, 1.0)
         self._preferred = (self._index(endpoint) + 1) % len(self.endpoints)
@@ -336,10 +355,17 @@ def to_client_error(error: grpc.aio.AioRpcError, endpoint: Endpoint, *, mutation
     code = Code(error.code().value[0])
     if code is Code.UNAVAILABLE and details.startswith(_NEVER_LEFT):
         return _not_connected(endpoint, details)
+    if has_no_route(error):
+        return Unavailable(f"the proxy at {endpoint.url} has no route for the call")
     # The program's own cancellation is no status, so this one is a proxy's, or that of a member which is stopping.
     if code is Code.CANCELLED or _INTERRUPTED.match(details):
         return Unavailable(f"the call to {endpoint.url} was interrupted: {details}", outcome_unknown=mutation)
     return from_status(code, details, mutation=mutation)
+
+
+def has_no_route(error: grpc.aio.AioRpcError) -> bool:
+    """Return whether this is a proxy's 404 in gRPC's form, as Envoy sends it. kvstore and etcd always give a reason."""
+    return error.code() is grpc.StatusCode.UNIMPLEMENTED and not error.details()
 
 
 def _not_connected(endpoint: Endpoint, details: str) -> NotConnected:

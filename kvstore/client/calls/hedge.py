@@ -2,7 +2,8 @@
 
 A paused or partitioned member never responds, so the next member gets the request as well, and the first outcome
 counts. The slow attempt is not cancelled, because then a cluster that is merely slow would complete no attempt at all.
-Each member has at most one attempt of a call at a time.
+Each member has at most one attempt of a call at a time. A single endpoint gets further attempts only if it has
+turned out to be a load balancer, since a member that is busy gains nothing from the same request twice.
 
 The slow attempt stays in its caller's task, and all hedges of a client share one timer. A task and a timer for each
 attempt would cost more than the attempt itself, and hardly any attempt is slow.
@@ -17,6 +18,7 @@ from kvstore.rpc.wire.deadlines import Deadlines
 ATTEMPT_SECONDS: Final = 1.0  # delay before trying the next member; equal to the shortest election timeout
 ATTEMPTS_MIN: Final = 4  # an attempt that has used 1/ATTEMPTS_MIN of the call's timeout counts as slow
 HEDGES_MAX: Final = 100  # maximum number of hedged attempts per call; they nest, so this bounds the recursion depth
+BALANCED_HEDGES_MAX: Final = 3  # the same through a load balancer, which may give all of them to one member
 POLL_SECONDS: Final = 0.1  # polling interval while every member already has a pending attempt of this call
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, final
 
 import grpc.aio
 
-from kvstore.client.calls.endpoints import Endpoint, to_client_error
+from kvstore.client.calls.endpoints import Endpoint, has_no_route, to_client_error
 from kvstore.client.errors import Overloaded, Unavailable
 from kvstore.common.idempotency import KEY_LENGTH_MAX, KEYED_METHODS, timed_key
 from kvstore.pb.peer_pb2 import FeaturesRequest
@@ -80,10 +80,11 @@ class KeySource:
             features = await endpoint.peers.Features(FeaturesRequest(), timeout=timeout)
         except grpc.aio.AioRpcError as failure:
             error = to_client_error(failure, endpoint, mutation=False)
-            if isinstance(error, Unavailable | Overloaded):
+            if isinstance(error, Unavailable | Overloaded) and not has_no_route(failure):
                 raise error from None
             self.is_supported = False  # etcd, an older member, or a proxy that passes only etcd's API
         else:
+            endpoint.sample(features)
             self.is_supported = features.retention_ms > 0
             self.cluster_id, self.level = features.header.cluster_id, features.level
             self.limits = Limits(features.max_txn_ops, features.max_request_bytes)

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, final
 
 from kvstore import errors as table
-from kvstore.client.calls.attempts import Begun, Call, Method, Q, R, Write, trace_headers
+from kvstore.client.calls.attempts import Begun, Call, Method, Q, R, Write
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool
 from kvstore.client.calls.hedge import slow_seconds
 from kvstore.client.calls.idempotency import KeySource
@@ -94,7 +94,7 @@ class KeyedWrite(Write[Q, R]):
         The query's timeout doubles each time that it expires, in case all members are slow.
         """
         seconds = self._share(self._left)
-        if len(self._pool.endpoints) > 1:
+        if self._pool.can_hedge:
             seconds = min(seconds, slow_seconds(self._timeout) * 2**self._query_timeouts)
         try:
             await self._keys.refresh(endpoint, seconds)
@@ -113,7 +113,7 @@ class KeyedWrite(Write[Q, R]):
         elif (cluster_id, has_user) != (self._cluster_id, self._has_user) and not self.is_idempotent:
             reason = "authentication was switched" if cluster_id == self._cluster_id else "the cluster was replaced"
             raise PreconditionFailed(f"cannot repeat the write safely, because {reason}", outcome_unknown=True)
-        headers = trace_headers() or []
+        headers = self._headers() or []
         headers.append((IDEMPOTENCY_KEY, self._key))  # members parse a request faster if the key is last
         return self._method(endpoint)(self._request, timeout=seconds, metadata=headers)
 

@@ -10,6 +10,8 @@ Calls wait for the first attempt. In TRANSIENT_FAILURE they fail immediately wit
 they were made with `wait_for_ready`. A draining connection stays open until its last call finishes.
 
 A connection that does not respond is replaced only if a new one does. So a server that is merely busy loses no calls.
+
+Calls beyond the server's limit of streams overflow to extra connections, which have no part in the state.
 """
 
 import asyncio
@@ -44,6 +46,7 @@ TIMEOUT_FACTOR_MAX: Final = 4
 # sent, and gRPC servers never send close_notify.
 TLS_END_SECONDS: Final = 1.0
 GRACE_SECONDS: Final = 0.1  # a server that was paused responds on both connections at about the same time
+GROW_RETRY_SECONDS: Final = 1.0  # the pause after an extra connection has failed
 USER_AGENT: Final = b"grpc-python-kvstore/1"
 
 State = grpc.ChannelConnectivity
@@ -72,6 +75,8 @@ class Connector:
         self._failures = 0  # consecutive failed attempts
         self._skipped = 0  # how many of the name's addresses to try last, because they may accept and not respond
         self._replacing: asyncio.Task[None] | None = None
+        self._growing: asyncio.Task[None] | None = None  # opens an extra connection
+        self._grow_at = 0.0  # no extra connection is opened before this time
         self._reason = ""  # why the last attempt failed
 
     # For calls
@@ -110,6 +115,8 @@ class Connector:
     def _start(self, stream: Stream) -> None:
         session = self._session
         if session is not None:
+            if len(session.streams) >= session.streams_max and self._overflow(stream):
+                return
             if session.open(stream):
                 return
             session.drain()
@@ -122,6 +129,38 @@ class Connector:
         stream.has_waited = True
         self._waiting[stream] = None
         self.connect()
+
+    def _overflow(self, stream: Stream) -> bool:
+        """Start the call on an extra connection, or let it wait for one. Return False if there can be none."""
+        for session in self._sessions:
+            has_room = not session.is_draining and len(session.streams) < session.streams_max
+            if has_room and session.open(stream):
+                return True
+        may_grow = len(self._sessions) < self._options.connections_max and self._loop.time() >= self._grow_at
+        if not may_grow or self.state is State.SHUTDOWN:
+            return False
+        stream.has_waited = True
+        self._waiting[stream] = None
+        if self._growing is None:
+            self._growing = self._loop.create_task(self._grow())
+        return True
+
+    async def _grow(self) -> None:
+        session: ClientSession | None = None
+        try:
+            with suppress(OSError, ValueError):
+                async with asyncio.timeout(TIMEOUT_FACTOR_MAX * self._options.connect_timeout_ms / 1000):
+                    session = await self._connected()
+                    await session.ready
+                if not session.is_draining:
+                    self._sessions.add(session)
+        finally:
+            self._growing = None
+            if session is not None and session not in self._sessions:
+                session.abort("the connection is not needed")
+        if session not in self._sessions:
+            self._grow_at = self._loop.time() + GROW_RETRY_SECONDS
+        self._start_waiting()
 
     def _streams(self) -> list[Stream]:
         """Return all unfinished streams."""
@@ -161,7 +200,7 @@ class Connector:
         for timer in (self._retry, self._reload_timer):
             if timer is not None:
                 timer.cancel()
-        for task in (self._dialing, self._replacing):
+        for task in (self._dialing, self._replacing, self._growing):
             if task is not None:
                 task.cancel()
         for session in list(self._sessions):
@@ -304,6 +343,9 @@ class Connector:
         self._sessions.add(session)
         self._session = session
         self._set(State.READY)
+        self._start_waiting()
+
+    def _start_waiting(self) -> None:
         waiting = list(self._waiting)
         self._waiting.clear()
         for stream in waiting:

@@ -34,6 +34,7 @@ from kvstore.rpc.wire.framing import ENCODINGS, IDENTITY
 from kvstore.rpc.wire.metadata import size_of
 from kvstore.rpc.wire.session import Flusher
 
+STREAMS_SETTING: Final = 3  # SETTINGS_MAX_CONCURRENT_STREAMS
 HEADER_LIST_SETTING: Final = 6  # SETTINGS_MAX_HEADER_LIST_SIZE
 HEADER_BYTES_MAX: Final = 1024 * 1024  # larger headers would close the connection
 WRITE_BYTES: Final = 256 * 1024  # maximum number of bytes taken from the Connection per write
@@ -59,6 +60,7 @@ class ClientSession(ClientSending[Stream]):
         # Resolves when the server's settings arrive, or fails with OSError
         self.ready: asyncio.Future[None] = self._loop.create_future()
         self.is_draining = False  # the connection accepts no new calls
+        self.streams_max = 2**31  # the server's limit of concurrent streams; libnghttp2 queues any more
         self.is_worn_out = False  # stream resets have permanently shrunk the flow-control window (see sending.py)
         # The keepalive interval for the connection that replaces this one
         self.next_keepalive_seconds = keepalive_seconds
@@ -345,6 +347,7 @@ class ClientSession(ClientSending[Stream]):
         stream.end(code, details)
 
     def _on_settings(self, event: SettingsReceived) -> None:
+        self.streams_max = event.settings.get(STREAMS_SETTING, self.streams_max)
         limit = event.settings.get(HEADER_LIST_SETTING, HEADER_BYTES_MAX)
         self._peer_header_bytes_max = min(limit, HEADER_BYTES_MAX)
         if not self.ready.done():

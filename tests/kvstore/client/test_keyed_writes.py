@@ -127,6 +127,41 @@ async def test_write_on_an_established_connection_keeps_its_key_on_failover(
         assert first.keys[0] != first.keys[1] == second.keys[-1]
 
 
+def answer_as(member_id: int) -> Script:
+    async def script(member: FakeMember, request: Any, context: Any) -> Any:
+        return rpc_pb2.PutResponse(header=rpc_pb2.ResponseHeader(member_id=member_id))
+
+    return script
+
+
+async def test_write_is_hedged_through_a_load_balancer(monkeypatch: pytest.MonkeyPatch) -> None:
+    scripts = (answer_as(1), answer_as(2), hang, fail(table.NO_LEADER), answer_as(1))
+    async with Member(*scripts) as balancer, connect(balancer) as client:
+        for _ in range(2):
+            await client.put("k", "v")
+        monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
+        await client.put("k", "v")
+        assert len(set(balancer.keys[2:])) == 1
+
+
+@pytest.mark.usefixtures("quick_hedges")
+async def test_write_is_not_hedged_at_a_single_member() -> None:
+    async with Member(answer_as(1), answer_as(1), hang, answer_as(1)) as member, connect(member) as client:
+        for _ in range(2):
+            await client.put("k", "v")
+        writing = asyncio.create_task(client.put("k", "v"))
+        await until(lambda: len(member.keys) >= 3, "the third write")
+        finished, _ = await asyncio.wait([writing], timeout=0.3)
+        writing.cancel()
+        assert not finished
+
+
+async def test_write_waits_until_the_proxy_has_a_route() -> None:
+    no_route = fail(KvError(table.Code.UNIMPLEMENTED, ""))
+    async with Member(no_route, answer) as proxy, connect(proxy, retry_writes=False) as client:
+        await client.put("k", "v")
+
+
 async def test_each_write_has_its_own_key_and_features_are_queried_once() -> None:
     async with Member() as member, connect(member) as client:
         for _ in range(3):

@@ -209,6 +209,23 @@ async def test_calls_queue_at_the_servers_concurrent_stream_limit() -> None:
         assert len(held) == 5
 
 
+async def test_calls_beyond_the_stream_limit_overflow_to_a_bounded_number_of_connections() -> None:
+    held: list[tuple[Peer, int]] = []
+    async with (
+        scripted(lambda peer, stream_id, path: held.append((peer, stream_id)), streams_max=2) as server,
+        Channel(server.target, ChannelOptions(connections_max=3, connect_timeout_ms=30_000)) as channel,
+    ):
+        for _ in range(2):
+            calls = [channel.unary_unary("/x")(b"") for _ in range(7)]
+            for count in (6, 1):
+                await server.until(lambda count=count: len(held) == count)  # type: ignore[misc]
+                while held:
+                    peer, stream_id = held.pop()
+                    peer.answer(stream_id, b"done")
+            assert await asyncio.gather(*calls) == [b"done"] * 7
+        assert len(server.peers) == 3
+
+
 async def test_garbage_collected_stream_is_cancelled() -> None:
     def script(peer: Peer, stream_id: int, path: str) -> None:
         peer.connection.send_response(stream_id, HEAD)
