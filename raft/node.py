@@ -337,7 +337,7 @@ class Node(Copyable):
     @property
     def fitness(self) -> Fitness:
         """Whether this node keeps up with its peers, and why not. Without `check_fitness`, it always counts as fit."""
-        return self._monitor.fitness
+        return Fitness() if self._raw is None else self._monitor.current(self._raw)
 
     @property
     def unfit_peers(self) -> frozenset[NodeId]:

@@ -52,22 +52,25 @@ Close = Callable[[KvError], None]
 class FitnessDiversion:
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._leaderless_at = -1  # while this member is leaderless, its number of leader changes at that verdict
-        self._stalled: KvError | None = None  # the error for callers while this member is stalled
+        self._makes_progress = True  # at the last verdict
+        self._has_started = False  # this member has been ready and made progress; until then its callers wait for it
         self._streams: dict[object, tuple[str, Caller, Close]] = {}
         server.node.on_fitness.append(self._judged)
 
     @property
     def is_on(self) -> bool:
-        server = self._server
-        # A new leader counts at once, and not only from the next verdict.
-        return self._stalled is not None or not server.has_leader or self._leaderless_at == server.leader_changes
+        return not (self._makes_progress and self._server.has_leader)
 
     def refusal(self, method: str, caller: Caller, request: bytes) -> KvError | None:
-        if self._stalled is not None:
+        if not self.is_on:
+            return None
+        server = self._server
+        fitness = server.node.fitness
+        if fitness.condition is Condition.STALLED and self._has_started and not self._may_stay(method, caller, request):
             # Not "no leader", at which etcd's client gives a watch up instead of resuming it elsewhere.
-            return None if self._may_stay(method, caller, request) else self._stalled
-        return NO_LEADER if self.is_on and caller.text(LEADER_WANTED) == "true" else None
+            return KvError(Code.UNAVAILABLE, f"{NOT_APPLIED}member {server.config.name} is {fitness.problem}")
+        is_leaderless = fitness.condition is Condition.LEADERLESS or not server.has_leader
+        return NO_LEADER if is_leaderless and caller.text(LEADER_WANTED) == "true" else None
 
     def ends(self, method: str) -> bool:
         return method in ENDLESS_STREAMS
@@ -83,13 +86,11 @@ class FitnessDiversion:
             self._streams.pop(key, None)
 
     def _judged(self, fitness: Fitness) -> None:
-        self._leaderless_at = self._server.leader_changes if fitness.condition is Condition.LEADERLESS else -1
-        self._stalled = None
-        if fitness.condition is Condition.STALLED:
-            text = f"{NOT_APPLIED}member {self._server.config.name} is stalled: {fitness.reason}"
-            self._stalled = KvError(Code.UNAVAILABLE, text)
+        self._makes_progress = fitness.makes_progress
         if not fitness.makes_progress:
             self._close_streams()
+        elif self._server.published.is_set():
+            self._has_started = True
 
     def _close_streams(self) -> None:
         for key, (method, caller, close) in list(self._streams.items()):

@@ -34,7 +34,7 @@ class FitnessMonitor:
         self, config: NodeConfig, clock: Clock, transport: Transport, transfer: Callable[[NodeId], None]
     ) -> None:
         """`transfer` asks the driver to transfer the leadership to a voter."""
-        self.fitness = Fitness()
+        self.fitness = Fitness()  # as of the last poll
         self.listeners: list[Callable[[Fitness], None]] = []
         self.saves = Stopwatch(clock)
         self.applies = Stopwatch(clock)
@@ -56,6 +56,10 @@ class FitnessMonitor:
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
+
+    def current(self, raw: RawNode) -> Fitness:
+        """Return the fitness now. A member that has caught up must not refuse clients until the next poll."""
+        return self.fitness if self.fitness.makes_progress else self.rule.recheck(self._observe(raw))
 
     def _poll(self, raw: RawNode) -> None:
         self.start(raw)

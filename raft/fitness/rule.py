@@ -126,6 +126,17 @@ class FitnessRule:
         self._position = position
         return self._verdict(own)
 
+    def recheck(self, own: Observation) -> Fitness:
+        """Return this member's fitness between two polls. No time passes, so it can only have recovered."""
+        if own.leader_id not in (NO_NODE, self._leader_id):
+            self._leaderless_ms = 0
+        for peer in self._peers.values():
+            if self.has_contact:
+                peer.lead.contact = 0
+            if (own.applied, own.apply_slices) != self._position:
+                peer.lead.progress = 0
+        return self._verdict(own)
+
     def _age_reports(self) -> None:
         for node_id, peer in list(self._peers.items()):
             peer.silent_polls += 1

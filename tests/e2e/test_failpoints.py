@@ -22,6 +22,7 @@ from kvstore.debug.trace import chosen, read_trace
 from kvstore.pb import history_pb2, history_pb2_grpc, rpc_pb2, rpc_pb2_grpc
 from raft.failpoints import PANIC_EXIT, POINTS
 from tests.e2e.test_chaos import check_history, write
+from tests.e2e.test_sick_member import page
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.consistency.agreement import check_members
 from tests.support.consistency.history import Workload
@@ -258,6 +259,8 @@ def test_a_leader_whose_process_stalls_loses_leadership(make_cluster: Callable[.
         revision = write(cluster)
         read = rpc_pb2.RangeRequest(key=b"probe")
         wait_for(lambda: _follows(leader, other), "the old leader follows")
+        # After a slow fsync, the sleep is in a thread. The member then notices its stall, and refuses reads meanwhile.
+        wait_for(lambda: page(leader, "/readyz/fitness") == "ok\n", "the old leader is fit")
         answer = cluster.kv(leader).Range(read, timeout=10)
         assert answer.header.revision >= revision
         asked.cancel()

@@ -60,6 +60,16 @@ def test_verdict_ends_when_a_better_peer_falls_silent() -> None:
     assert judge([AHEAD], 1.2, rule) == Fitness()
 
 
+@pytest.mark.parametrize("leader_id", [2, NO_NODE])
+def test_recovery_does_not_wait_for_a_poll(leader_id: int) -> None:
+    rule = FitnessRule(1000)
+    voters = Configuration((1, 2, 3))
+    stalled = judge([AHEAD, AHEAD], rule=rule, leader_id=leader_id)
+    assert stalled.condition is Condition.STALLED
+    assert rule.recheck(Observation(configuration=voters, leader_id=leader_id, applied=10)) == stalled
+    assert rule.recheck(Observation(configuration=voters, leader_id=2, applied=11)) == Fitness()
+
+
 def test_short_election_timeout_does_not_make_a_pause_a_stall() -> None:
     assert judge([AHEAD, AHEAD], 1.8, FitnessRule(100)) == Fitness()
 

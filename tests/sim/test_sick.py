@@ -24,7 +24,7 @@ def test_scenario(name: str) -> None:
 def test_stale_plan_promotes_nobody_after_a_voter_and_the_learner_have_frozen(tmp_path: Path) -> None:
     async def script(world: World, leader: Member, learner: Member) -> None:
         membership = leader.server.membership
-        await until(learner.server.published.is_set)
+        await until(lambda: learner.server.published.is_set() and leader.server.peers.answers(learner.id))
         await leader.spawn(membership.demote(learner.id, {member.id: True for member in world.members}))
         await asyncio.sleep(1)
         learner.process.pause()

@@ -134,6 +134,8 @@ def drop_entries(leader: LiveMember, to: int = 0) -> Callable[[], None]:
     send = transport.send
 
     def is_lost(message: Message) -> bool:
+        if getattr(message, "vitals", None):
+            return True  # or the member would find that it is stalled, if the test takes long enough
         return isinstance(message, AppendEntries) and bool(message.entries) and to in (0, message.to)
 
     transport.send = lambda messages: send([one for one in messages if not is_lost(one)])

@@ -85,7 +85,6 @@ class FakeServer:
 
     member_id, cluster_id, raft_term = 0xA1, 0xC1, 5
     term = raft_term
-    leader_changes = 1
 
     def __init__(
         self,

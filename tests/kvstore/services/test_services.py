@@ -239,11 +239,11 @@ async def test_streams_with_hasleader_fail_without_a_leader(peer: Peer) -> None:
     assert len((await peer.read(other)).events) == 1, "who did not ask goes on"
 
 
-async def test_new_leader_ends_the_refusals_before_the_next_verdict(peer: Peer) -> None:
+async def test_recovery_ends_the_refusals_before_the_next_verdict(peer: Peer) -> None:
     peer.server.node.judge(Fitness(Condition.LEADERLESS))
     metadata = (("hasleader", "true"),)
     assert await refused(peer.kv.Range(pb.RangeRequest(key=b"k"), metadata=metadata)) == errors.NO_LEADER
-    peer.server.leader_changes += 1
+    peer.server.node._fitness = Fitness()
     await peer.kv.Range(pb.RangeRequest(key=b"k"), metadata=metadata)
 
 
@@ -255,6 +255,9 @@ async def test_stalled_member_sends_every_kind_of_call_elsewhere(peer: Peer) -> 
     while not (await follow.read()).caught_up:
         pass
     peer.server.config.name = "m1"
+    peer.server.node.judge(Fitness(Condition.STALLED, "it is starting"))
+    await peer.put(b"other")
+    peer.server.node.judge(Fitness())
     peer.server.node.judge(Fitness(Condition.STALLED, "why"))
 
     stalled = errors.KvError(errors.Code.UNAVAILABLE, errors.NOT_APPLIED + "member m1 is stalled: why")
