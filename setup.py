@@ -77,7 +77,7 @@ def class_option(file: str, class_: ast.ClassDef) -> str | None:
     bases = {ast.unparse(base) for base in class_.bases}
     if any(base.endswith(("Error", "Exception")) for base in bases):
         return "native_class=False"
-    if "IntEnum" in bases:
+    if bases & {"IntEnum", "NamedTuple"}:
         return None
     return "allow_interpreted_subclasses=True" if "ABC" in bases or file.startswith(PUBLIC_FILES) else None
 

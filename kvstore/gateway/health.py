@@ -22,8 +22,8 @@ from starlette.routing import Route
 
 from kvstore.errors import KvError
 from kvstore.server.audit.record import STREAM
+from kvstore.server.fitness import Condition
 from kvstore.server.maintenance.alarms import name_of
-from raft.fitness.rule import Condition
 
 if TYPE_CHECKING:
     from kvstore.server.server import KvServer

@@ -18,9 +18,9 @@ from kvstore.errors import NO_LEADER, NOT_APPLIED, Code, KvError
 from kvstore.pb import POOL
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.rpc.server.base import Caller
+from kvstore.server.fitness import Condition, Fitness
 from kvstore.server.server import KvServer
 from kvstore.services.kv import MAX_STALENESS, is_serializable
-from raft.fitness.rule import Condition, Fitness
 
 LEADER_WANTED: Final = "hasleader"
 STAYS: Final = "kvstore-stays"  # the metadata of a member's calls to itself, which have nowhere else to go

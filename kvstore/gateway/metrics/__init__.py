@@ -39,10 +39,10 @@ from kvstore.mvcc.history.records import first_known
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.rpc.server.counts import Counts
 from kvstore.server.audit.record import STREAM
+from kvstore.server.fitness import Condition
 from kvstore.server.maintenance.alarms import name_of
 from kvstore.settings.config import ServerConfig
 from kvstore.version import ETCD_VERSION
-from raft.fitness.rule import Condition
 
 if TYPE_CHECKING:
     from kvstore.gateway.health import Health
