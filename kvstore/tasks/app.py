@@ -5,6 +5,7 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast, final, overload
 
@@ -76,6 +77,7 @@ class App:
     endpoints, options: as for `kvstore.client.Client`. Setting `app.endpoints` moves later calls to another cluster.
     name: identifies the app as the owner of the schedules that it declares. It must be unique in the cluster.
     task_defaults: the `TaskOptions` of functions that do not give their own.
+    strict_workflows: the default of `strict` in `workflow`. New programs should set it.
 
     Any event loop, thread or forked process can use the app. Each loop connects on first use, and its connection is
     closed at the end of `async with` or of `asyncio.run`.
@@ -87,11 +89,13 @@ class App:
         *,
         name: str = "",
         task_defaults: TaskOptions | None = None,
+        strict_workflows: bool = False,
         **options: Unpack[ClientOptions],
     ) -> None:
         if not isinstance(name, str):
             raise InvalidOption(f"an app's name must be text, not {name!r:.200}")
         self.name = name
+        self._strict_workflows = _checked_flag("strict_workflows", strict_workflows)
         self._defaults = Defaults(task_defaults or {})
         task_template("", self.task_defaults)  # validates the defaults now, instead of at the first `@app.task`
         self._schedules: dict[str, tuple[Task, ScheduleOptions]] = {}
@@ -165,7 +169,7 @@ class App:
     def workflow(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
     @overload
     def workflow(
-        self, /, *, name: str = "", isolated: bool = False, **options: Unpack[TaskOptions]
+        self, /, *, name: str = "", isolated: bool = False, strict: bool | None = None, **options: Unpack[TaskOptions]
     ) -> "TaskDecorator": ...
     def workflow(
         self,
@@ -174,17 +178,27 @@ class App:
         *,
         name: str = "",
         isolated: bool = False,
+        strict: bool | None = None,
         **options: Unpack[TaskOptions],
     ) -> Any:
         """Register a workflow: a task function that uses `kvstore.tasks.workflows` to record its steps and to wait.
 
         The arguments are those of `task`. An exception fails the run at once, so `retries` applies only to attempts
         that are lost or time out. `run_timeout` limits the time between two waits, and `deadline` the whole run.
+
+        strict: a cancellation is asyncio's, and changed code stops the runs that have passed the change, unless it is
+            behind `patched`. The default is the app's `strict_workflows`.
         """
-        return self._register(WorkflowFunction, function, name, isolated, options)
+        strict = self._strict_workflows if strict is None else _checked_flag("strict", strict)
+        return self._register(partial(WorkflowFunction, strict=strict), function, name, isolated, options)
 
     def _register(
-        self, kind: type[Any], function: Callable[..., Any] | None, name: str, isolated: bool, options: TaskOptions
+        self,
+        kind: Callable[..., Any],
+        function: Callable[..., Any] | None,
+        name: str,
+        isolated: bool,
+        options: TaskOptions,
     ) -> Any:
         own = options
         options = {**self.task_defaults, **options}
@@ -359,6 +373,12 @@ class App:
         change = Transaction(self, self.client._calls.limits)
         yield change
         await change._commit(self.client)
+
+
+def _checked_flag(option: str, value: object) -> bool:
+    if not isinstance(value, bool):
+        raise InvalidOption(f"{option} must be True or False, not {value!r:.200}")
+    return value
 
 
 class TaskDecorator(Protocol):

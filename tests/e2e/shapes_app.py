@@ -129,3 +129,16 @@ async def compensating() -> None:
         await wf.wait_for("never")
     except wf.Cancelled:
         await rounds("equal_steps")
+
+
+@app.workflow(name="persisting")
+async def persisting() -> None:
+    """Version 2dfad5a9 goes through the handler in each round after a cancellation."""
+    try:
+        for at in range(3):
+            try:
+                await wf.wait_for("never")
+            except Exception:
+                await wf.step(work, f"handled {at}")
+    finally:
+        await rounds("linear")

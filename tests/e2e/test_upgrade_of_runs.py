@@ -5,10 +5,12 @@ import subprocess
 import sys
 from itertools import cycle, islice
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from kvstore.client import Client, errors, txn
+from kvstore.embedded import Member
 from kvstore.mvcc import schema
 from tests.e2e import shapes_app as shapes
 from tests.e2e.test_old_logs import check_all_alike, old_cluster
@@ -92,3 +94,38 @@ async def test_runs_of_every_shape_survive_a_rolling_upgrade_of_members_and_work
 
             await until(have_left)
         assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMAT_TASK_INDEX
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", [RELEASED, "2dfad5a9"])
+async def test_runs_that_a_released_worker_has_left_unfinished_finish(release):
+    calls = CALLS if release == RELEASED else [*CALLS, (shapes.persisting,)]
+    tasks = [function.task(*args) for function, *args in calls]
+
+    async def advance(rounds):
+        for _ in range(rounds):
+            await client.txn(then=[txn.signal(task.id, "next") for task in tasks])
+            await settled(client, 1)
+
+    with Member() as member:
+        cluster = SimpleNamespace(endpoints=[member.address])
+        async with Client(member.address, timeout=60) as client:
+            await client.put("repaired", "yes")
+            await client.tasks.submit(tasks)
+            worker = start_worker(cluster, build_of(commit_of(release)))
+            try:
+                await settled(client, 1)
+                for task in tasks:
+                    if task.name in ("compensating", "persisting"):
+                        await client.tasks.cancel(task.id)
+                await advance(2)
+                await asyncio.to_thread(stop, worker)
+                worker = start_worker(cluster, Path(__file__).parents[2])
+                await advance(shapes.ROUNDS - 2)
+            finally:
+                await asyncio.to_thread(stop, worker)
+            ends = [await client.tasks.get(task.id) for task in tasks]
+            counts = [kv.value for kv in (await client.get("count/", prefix=True)).kvs]
+    assert [end.state for end in ends] == ["cancelled" if end.name == "persisting" else "done" for end in ends], ends
+    assert counts == [b"1"] * (141 if release == RELEASED else 156)

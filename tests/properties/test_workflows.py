@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.properties.workflows.changes import check_change
 from tests.properties.workflows.checks import check, check_careless, quiet_engine
 from tests.support.seed import simulated, tries_all
 
@@ -22,3 +23,15 @@ def test_cancellation_is_not_lost_if_a_timeout_reaches_the_function_first():
 def test_program_that_is_not_deterministic_stops_before_it_repeats_a_step():
     with quiet_engine():
         assert {check_careless(seed)[1] for seed in range(50)} == {"stopped", "unharmed"}
+
+
+@pytest.mark.parametrize("seed", simulated("PROGRAMS_SEED", [2], in_a_row=1))
+def test_strict_program_behaves_as_with_plain_asyncio_also_when_it_is_cancelled(seed):
+    with quiet_engine():
+        assert sum([len(check(seed * PROGRAMS + at, strict=True)) for at in range(PROGRAMS)]) > PROGRAMS
+
+
+@pytest.mark.parametrize("strict", [True, False])
+def test_run_keeps_its_past_or_stops_when_its_code_changes(strict):
+    with quiet_engine():
+        assert {"went on", "stopped"} <= {check_change(seed, strict=strict)[1] for seed in range(2 * PROGRAMS)}

@@ -1,6 +1,6 @@
 """Durable workflows: functions that survive crashes and deploys, because each of their steps is recorded.
 
-    @app.workflow
+    @app.workflow(strict=True)
     async def order(number: int) -> str:
         await step(charge, number)
         await wait_for("confirmed", timeout=timedelta(days=1))

@@ -40,7 +40,7 @@ class Actions:
         self.ready_writes.pop(want, None)
 
     def _queue(self, want: Want) -> OrderedDict[Want, None]:
-        return self.ready_steps if want.operation.has_effect and not want.is_interrupted else self.ready_writes
+        return self.ready_steps if want.is_effect else self.ready_writes
 
     def interrupt(self, want: Want, record: Action) -> None:
         """Cancel a step, and call `record` once it has ended."""
@@ -69,13 +69,12 @@ class Actions:
             self._queue(want)[want] = None
 
     def start_ready(self, may_start: Callable[[Want], bool]) -> None:
-        """may_start: whether a step may start."""
         for ready, running in ((self.ready_writes, self.writes), (self.ready_steps, self.steps)):
             chosen: list[Want] = []
             for want in ready:
                 if len(running) + len(chosen) >= ACTIONS_MAX:
                     break
-                if running is self.writes or may_start(want):
+                if may_start(want):
                     chosen.append(want)
             for want in chosen:
                 del ready[want]

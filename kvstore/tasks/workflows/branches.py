@@ -8,11 +8,12 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context, ContextVar, copy_context
 from itertools import count
 from types import FrameType
-from typing import Any, Final, cast, final
+from typing import Any, Final, TypeAlias, cast, final
 
-from kvstore.tasks.workflows.errors import has_cancelled
 from kvstore.tasks.workflows.identity import short_digest
-from kvstore.tasks.workflows.sites import Site, site_of
+from kvstore.tasks.workflows.lines import shown_line, user_frames
+
+DelayedError: TypeAlias = tuple[asyncio.Future[None], Exception]
 
 _UNSET: Final = object()
 
@@ -42,57 +43,17 @@ def follow_attempt(earlier: Context, later: Context) -> None:
             variable.set(value)
 
 
-def find_site(outer: Site) -> Site:
-    """Return the caller's site. `outer` is where its branch was started."""
-    frames, end = [], _Watched._resume.__code__
+def calling_frames() -> list[FrameType]:
+    """Return the caller's stack within its branch, from the innermost frame."""
+    frames = []
+    end = _Watched._resume.__code__
     frame: FrameType | None = sys._getframe(1)  # this function's own frame would make a cycle with `frames`
     while frame is not None and frame.f_code is not end:
         frames.append(frame)
         frame = frame.f_back
-    return site_of(frames, outer)
+    return frames
 
 
-@final
-class Branches:
-    """The branches of one run."""
-
-    def __init__(self, refuse_io: Callable[[str], BaseException], run_id: str) -> None:
-        self.refuse_io = refuse_io
-        self.root: Branch | None = None  # runs the workflow's function
-        self.live: dict[Branch, None] = {}
-        self.live_ids: set[int] = set()
-        # Those that await a future which the loop has not made. Only something unknown, like a thread, can complete it.
-        self.outside: set[Branch] = set()
-        self.outer_error: BaseException | None = None  # what the host is handling while it runs the loop
-        self.late_errors: list[BaseException] = []  # those of the branches that have outlived the function
-        # The hashes of the branches. They differ between runs, because asyncio keeps all tasks in one set.
-        self.serials = count(zlib.crc32(run_id.encode()) << 12)
-        self.attempt_context = copy_context()  # a run that stays in memory gets a new one with each attempt
-        self.is_cancelled = False  # the run's cancellation has begun
-        self.is_passing_cancel = False  # branches are ending with `Cancelled` right now
-        # Called with a branch that is about to raise. If it returns a future, the branch first waits for that.
-        self.on_error: Callable[[Branch, Exception], asyncio.Future[None] | None] = lambda *_: None
-
-    def current(self) -> "Branch":
-        """Return the running branch. A plain callback counts as part of the root."""
-        task = asyncio.current_task()
-        found = task if isinstance(task, Branch) else self.root
-        assert found is not None
-        return found
-
-    def remove(self, branch: "Branch") -> None:
-        del self.live[branch]
-        self.live_ids.discard(branch.id)
-        self.outside.discard(branch)
-        branch.release()
-        is_late = self.root is not None and self.root is not branch and self.root.done()
-        # Once an exception is retrieved, asyncio does not log it.
-        error = branch.exception() if (is_late or branch.has_failed_before) and not branch.cancelled() else None
-        if is_late and error is not None:
-            self.late_errors.append(error)
-
-
-@final
 class Branch(asyncio.Task[Any]):
     """A task of a run's loop.
 
@@ -104,7 +65,7 @@ class Branch(asyncio.Task[Any]):
         self,
         coroutine: Coroutine[Any, Any, Any],
         loop: asyncio.AbstractEventLoop,
-        branches: Branches,
+        branches: "Branches",
         name: str | None,
         context: Context | None,
     ) -> None:
@@ -114,19 +75,13 @@ class Branch(asyncio.Task[Any]):
         self.branches = branches
         self.counts: dict[object, int] = {}  # of its equal operations, and of its equal children
         self.id: int = 0 if parent is None else parent.next_id(*_identity(coroutine))
-        self.depth: int = 0 if parent is None else parent.depth + 1
-        self.site: Site = Site() if parent is None else find_site(parent.site)  # where it was started
-        self.position: int = 0 if parent is None else parent.position  # the record of its last operation, in a replay
-        self.has_seen_cancel: bool = parent is not None and parent.has_seen_cancel  # `Cancelled` was raised in it
-        self.is_persisting: bool = parent is not None and parent.is_persisting  # it has come back to cancelled work
-        self.late_parent = parent if branches.is_cancelled else None  # has started it after the cancellation began
         self.attempt_context: Context = (branches if parent is None else parent).attempt_context
-        # The branches of the last `gather` that has raised in it, which asyncio does not stop.
-        self.left_running: tuple[Branch, ...] = () if parent is None else parent.left_running
         self.has_failed_before = False  # it has raised in a part of the run that is being replayed
         self.was_thrown_into = False  # it has last been resumed with an exception
         self.awaited: Any = None  # the future on which it is blocked
         self.last_timer: list[int] = []  # the entries of its last asyncio timer that has fired, outside of handlers
+        if parent is not None:
+            self._inherit(parent)
         self._watched = _Watched(coroutine, self)
         super().__init__(self._watched, loop=loop, name=name, context=context or branch_context())
         branches.root = branches.root or self
@@ -151,29 +106,79 @@ class Branch(asyncio.Task[Any]):
     def get_coro(self) -> Any:
         return self._coroutine
 
-    def result(self) -> Any:
-        try:
-            return super().result()
-        except Exception as error:
-            caller = asyncio._get_running_loop() and asyncio.current_task()
-            if isinstance(caller, Branch) and has_cancelled(error):
-                caller.has_seen_cancel = True
-            raise
+    def _coroutines(self) -> Iterator[Any]:
+        """Yield the coroutine of a blocked branch, the one that it awaits, and so on."""
+        coroutine: Any = self._coroutine
+        while hasattr(coroutine, "cr_await"):
+            yield coroutine
+            coroutine = coroutine.cr_await
 
-    def throw(self, error: Exception) -> None:
-        """Raise an exception where the branch is blocked."""
-        if self.awaited is None:
-            self._watched.to_throw = error
-        else:
-            self.awaited.set_exception(error)
+    @property
+    def is_exiting(self) -> bool:
+        """Whether the branch is blocked at the end of an `async with` block."""
+        return any(coroutine.__name__ == "__aexit__" for coroutine in self._coroutines())
 
-    def blocked_at(self) -> Site:
-        def frames(awaited: Any) -> Iterator[FrameType]:
-            while (frame := getattr(awaited, "cr_frame", None)) is not None:
-                yield frame
-                awaited = awaited.cr_await
+    # For messages
 
-        return site_of(list(frames(self._coroutine))[::-1], self.site)
+    def calling_line(self) -> str:
+        return self.line_of(calling_frames())
+
+    def blocked_line(self) -> str:
+        return self.line_of([coroutine.cr_frame for coroutine in self._coroutines() if coroutine.cr_frame][::-1])
+
+    def line_of(self, frames: list[FrameType]) -> str:
+        return shown_line([(frame.f_code.co_filename, frame.f_lineno) for frame in user_frames(frames)])
+
+    # For subclasses
+
+    def _inherit(self, parent: "Branch") -> None:
+        """Called when `parent` starts this branch."""
+
+    def note_throw(self, error: BaseException) -> None:
+        """Called before the branch is resumed with an exception."""
+
+    def follow_thread(self) -> Callable[[], None]:
+        """Return a function that the thread of an ordinary function calls before each of its operations."""
+        return lambda: None
+
+
+class Branches:
+    """The branches of one run."""
+
+    branch_type = Branch
+
+    def __init__(self, refuse_io: Callable[[str], BaseException], run_id: str) -> None:
+        self.refuse_io = refuse_io
+        self.root: Branch | None = None  # runs the workflow's function
+        self.live: dict[Branch, None] = {}
+        self.live_ids: set[int] = set()
+        # Those that await a future which the loop has not made. Only something unknown, like a thread, can complete it.
+        self.outside: set[Branch] = set()
+        self.outer_error: BaseException | None = None  # what the host is handling while it runs the loop
+        self.late_errors: list[BaseException] = []  # those of the branches that have outlived the function
+        # The hashes of the branches. They differ between runs, because asyncio keeps all tasks in one set.
+        self.serials = count(zlib.crc32(run_id.encode()) << 12)
+        self.attempt_context = copy_context()  # a run that stays in memory gets a new one with each attempt
+        # Called with a branch that is about to raise. It may return a future to wait for, and what to raise then.
+        self.on_error: Callable[[Branch, BaseException], DelayedError | None] = lambda *_: None
+
+    def current(self) -> Branch:
+        """Return the running branch. A plain callback counts as part of the root."""
+        task = asyncio.current_task()
+        found = task if isinstance(task, Branch) else self.root
+        assert found is not None
+        return found
+
+    def remove(self, branch: Branch) -> None:
+        del self.live[branch]
+        self.live_ids.discard(branch.id)
+        self.outside.discard(branch)
+        branch.release()
+        is_late = self.root is not None and self.root is not branch and self.root.done()
+        # Once an exception is retrieved, asyncio does not log it.
+        error = branch.exception() if (is_late or branch.has_failed_before) and not branch.cancelled() else None
+        if is_late and error is not None:
+            self.late_errors.append(error)
 
 
 def _identity(coroutine: Any) -> list[object]:
@@ -203,12 +208,8 @@ class _Watched(Coroutine[Any, Any, Any]):
         return self.throw(error)
 
     def throw(self, error: Any, *_: Any) -> Any:
-        # A `TaskGroup` cancels its parent when a task has failed, and raises that task's exception itself.
-        is_from_group = self._branch.branches.is_passing_cancel and isinstance(error, asyncio.CancelledError)
-        self._branch.has_seen_cancel |= is_from_group or has_cancelled(error)
         self._branch.was_thrown_into = True
-        if (gathered := getattr(self._branch.awaited, "_children", ())) and not has_cancelled(error):
-            self._branch.left_running = tuple(one for one in gathered if isinstance(one, Branch) and not one.done())
+        self._branch.note_throw(error)
         return self._resume(self._coroutine.throw, error)
 
     def close(self) -> None:
@@ -233,10 +234,11 @@ class _Watched(Coroutine[Any, Any, Any]):
                 awaited = self._await_foreign(awaited)
         except StopIteration:
             raise
-        except Exception as error:
-            if (delay := branches.on_error(branch, error)) is None:
+        except BaseException as error:
+            if (delayed := branches.on_error(branch, error)) is None:
                 raise
-            self._error, awaited = error, next(delay.__await__())
+            delay, self._error = delayed
+            awaited = next(delay.__await__())
         branch.awaited = awaited
         if type(awaited) is asyncio.Future:
             branches.outside.add(branch)
@@ -247,8 +249,8 @@ class _Watched(Coroutine[Any, Any, Any]):
     def _await_foreign(self, future: "asyncio.Future[Any]") -> Any:
         """The end of a `with` block may close what a step has opened on the host, such as an agent's MCP session."""
         future._asyncio_future_blocking = False
-        site, loop = self._branch.blocked_at(), cast(Any, self._branch.get_loop())
-        if site.is_exiting and future.get_loop() is loop.host:
+        loop = cast(Any, self._branch.get_loop())
+        if self._branch.is_exiting and future.get_loop() is loop.host:
             return next(loop.on_host(lambda: asyncio.wait([future])).__await__())
-        refusal = self._branch.branches.refuse_io(f"awaits a future of another loop at {site.line}")
+        refusal = self._branch.branches.refuse_io(f"awaits a future of another loop at {self._branch.blocked_line()}")
         return self._coroutine.throw(refusal)

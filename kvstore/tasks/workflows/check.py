@@ -12,9 +12,8 @@ from kvstore.tasks.attempt.group_results import group_results
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt
 from kvstore.tasks.errors import FailedTask
-from kvstore.tasks.workflows.dry import Finding
 from kvstore.tasks.workflows.function import WorkflowFunction
-from kvstore.tasks.workflows.replay import describe
+from kvstore.tasks.workflows.run import Verdict
 
 _UNFINISHED: Final = ("waiting", "delayed", "running")
 
@@ -57,16 +56,7 @@ async def _check(app: App, run: TaskInfo) -> Checked:
     try:
         results = await group_results(app.client.tasks, task) if task.waits_for else ()
         attempt.results = [app.decode_result(*one) if isinstance(one, tuple) else one for one in results]
-        found = await function.dry_run(attempt, journal)
+        verdict = await function.dry_run(function._run_type.check, attempt, journal)
     except ValueError as error:  # the run's arguments no longer fit
-        found = Finding(Failure(str(error)), True, set())
-    if found.failure is not None:
-        return Checked(run.id, run.name, "astray", found.failure.error.rstrip().rpartition("\n")[2])
-    if not found.is_complete:
-        return Checked(
-            run.id, run.name, "undecided", "the rest depends on an added operation, or on I/O outside a step"
-        )
-    if found.unused:
-        detail = f"it skips {describe(found.unused[0])}, and goes astray if it calls that later with other arguments"
-        return Checked(run.id, run.name, "undecided", detail)
-    return Checked(run.id, run.name, "ok")
+        verdict = Verdict.of(Failure(str(error)))
+    return Checked(run.id, run.name, *verdict)

@@ -12,9 +12,7 @@ from kvstore.pb.tasks_pb2 import CANCELLED, DONE, JournalEntry, Task
 from kvstore.tasks.change import current
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import TaskFunction
-from kvstore.tasks.workflows.branches import find_site
 from kvstore.tasks.workflows.deliveries import Want
-from kvstore.tasks.workflows.dry import Unknown, is_invented
 from kvstore.tasks.workflows.errors import load_error
 from kvstore.tasks.workflows.journal import Kind
 from kvstore.tasks.workflows.replay import Operation
@@ -35,7 +33,7 @@ class Child(Generic[R]):
         self._run = run
         self._operation = operation
         self._decode = decode
-        self._is_invented = is_invented(run, started)
+        self._unknown = run.unknown_result(started)
         self._end: JournalEntry | None = None
         self._waiting = asyncio.Lock()  # the end is delivered once, but several branches may ask for it
 
@@ -46,13 +44,12 @@ class Child(Generic[R]):
         timeout: raise `TimeoutError` if the child has not finished in this time. The child goes on.
         """
         run, started = self._run, self._operation
-        if self._is_invented:
-            return cast(R, Unknown(run))
+        if self._unknown is not None:
+            return cast(R, self._unknown)
         branch = run.loop.branches.current()
-        site = find_site(branch.site)
         seconds = None if timeout is None else max(duration_ms("timeout", timeout), 1) / 1000
         async with asyncio.timeout(seconds), self._waiting:
-            operation = replace(started, kind="result", branch=branch, site=site, record=0)
+            operation = replace(started, kind="result", branch=branch, record=0)
             action = self._resume if started.key in run.journal.resumed else None
             want = Want(operation, action, reason=f"child {started.name}", is_wait=True)
             end = self._end = self._end or await run.receive(want)

@@ -15,7 +15,6 @@ from typing import Any, TypeAlias, final
 
 from kvstore.common.task_rules import is_record
 from kvstore.pb.tasks_pb2 import JournalEntry
-from kvstore.tasks.workflows.branches import Branches
 from kvstore.tasks.workflows.journal import Journal, Kind, signal_slot
 from kvstore.tasks.workflows.replay import Operation, Replay
 
@@ -47,7 +46,6 @@ class Want(asyncio.Future[JournalEntry]):
         self.due_ms, self.reason, self.is_wait = due_ms, reason, is_wait
         self.context, self.attempt_context = copy_context(), operation.branch.attempt_context
         self.task: asyncio.Task[object] | None = None  # runs the action
-        self.is_compensation = False  # the run's cancellation waits for it before it reaches further branches
         # For a step: called instead of cancelling. The want is then cancelled by its next entry.
         self.interrupt: Callable[[Want], None] | None = None
         self.is_interrupted = False
@@ -57,6 +55,11 @@ class Want(asyncio.Future[JournalEntry]):
     def slots(self) -> tuple[str, ...]:
         return (self.operation.key, signal_slot(self.signal)) if self.signal else (self.operation.key,)
 
+    @property
+    def is_effect(self) -> bool:
+        """Whether the action runs a step or starts a child."""
+        return self.operation.has_effect and not self.is_interrupted
+
     def cancel(self, msg: object = None) -> bool:
         if self.interrupt is None or self.done():
             return super().cancel(msg)
@@ -65,6 +68,10 @@ class Want(asyncio.Future[JournalEntry]):
             self.interrupt(self)
         return True
 
+    def accepts(self, entry: JournalEntry) -> bool:
+        is_late = entry.kind == Kind.SIGNAL and 0 < self.due_ms < entry.time_ms
+        return not (self.done() or is_late)
+
     def complete(self, entry: JournalEntry) -> None:
         if self.is_interrupted:
             super().cancel(self._message)
@@ -72,19 +79,15 @@ class Want(asyncio.Future[JournalEntry]):
             self.set_result(entry)
 
 
-@final
 class Deliveries:
-    def __init__(self, journal: Journal, replay: Replay, branches: Branches) -> None:
+    def __init__(self, journal: Journal, replay: Replay) -> None:
         self._journal = journal
         self._replay = replay
-        self._branches = branches
         self.wants: dict[Want, None] = {}
         self.waits = 0  # the number of wants with `is_wait`
-        self.compensations = 0  # the number of wants with `is_compensation`
         self.reasons: dict[str, int] = defaultdict(int)
         self._listeners: dict[str, dict[Want, None]] = defaultdict(dict)  # by slot
-        self._unmatched: dict[str, dict[Want, None]] = defaultdict(dict)  # by identity: those without a record
-        self._offers: list[tuple[int, str]] = []  # a heap of the entries that may be wanted: (number, slot)
+        self._offers: list[tuple[float, int, str]] = []  # a heap of the entries that may be wanted: rank, number, slot
         self._timers: list[tuple[int, int, Want]] = []  # a heap of asyncio's timers, by their due time
         self._postponed: dict[str, None] = {}  # the slots whose next entry has arrived after a timer was due
         self._order = count()
@@ -92,8 +95,6 @@ class Deliveries:
     def add(self, want: Want) -> None:
         self.wants[want] = None
         self._count(want, 1)
-        if not want.operation.is_matched and self._replay.unclaimed:
-            self._unmatched[want.operation.identity][want] = None
         if want.operation.kind == "timer" and want.due_ms:
             heappush(self._timers, (want.due_ms, next(self._order), want))
         for slot in want.slots:
@@ -103,10 +104,8 @@ class Deliveries:
     def remove(self, want: Want) -> None:
         del self.wants[want]
         self._count(want, -1)
-        if self._unmatched:
-            _discard(self._unmatched, want.operation.identity, want)
         for slot in want.slots:
-            _discard(self._listeners, slot, want)
+            discard(self._listeners, slot, want)
         if want.operation.kind == "timer":
             postponed, self._postponed = self._postponed, {}
             for slot in postponed:
@@ -114,7 +113,6 @@ class Deliveries:
 
     def _count(self, want: Want, sign: int) -> None:
         self.waits += sign * want.is_wait
-        self.compensations += sign * want.is_compensation
         if want.reason:
             self.reasons[want.reason] += sign
             if not self.reasons[want.reason]:
@@ -122,33 +120,42 @@ class Deliveries:
 
     def offer(self, slot: str) -> None:
         if (entries := self._journal.undelivered.get(slot)) and slot in self._listeners:
-            heappush(self._offers, (entries[0].number, slot))
+            heappush(self._offers, (self._rank(entries[0]), entries[0].number, slot))
+
+    def _rank(self, entry: JournalEntry) -> float:
+        return entry.number
 
     def oldest(self, closed_from: float) -> float:
-        """Return the number of the entry that `deliver` would deliver, or infinity.
+        """Return the rank of the entry that `deliver` would deliver, or infinity.
 
         closed_from: hold back the signals and the ends of children from this number on.
         """
-        while True:
-            while self._offers and self._receiver(*self._offers[0], closed_from) is None:
-                heappop(self._offers)
-            number = self._offers[0][0] if self._offers else inf
-            # An operation that the cancellation has kept from starting must not take a record of the compensation.
-            limit = inf if self._branches.is_cancelled else self._journal.cancelling or inf
-            if not (self._unmatched and self._adopt(min(number, limit))):
-                return number
+        while self._offers and self._receiver(*self._offers[0][1:], closed_from) is None:
+            heappop(self._offers)
+        return self._offers[0][0] if self._offers else inf
+
+    def peek(self) -> tuple[Want, JournalEntry]:
+        """Return the entry that `oldest` has just found, with its receiver."""
+        _, number, slot = self._offers[0]
+        want = self._receiver(number, slot, inf)
+        assert want is not None
+        return want, self._journal.undelivered[slot][0]
 
     def deliver(self) -> JournalEntry:
         """Deliver the entry that `oldest` has just found."""
-        number, slot = heappop(self._offers)
-        want = self._receiver(number, slot, inf)
-        assert want is not None
+        want, _ = self.peek()
+        return self._deliver_from(heappop(self._offers)[2], want)
+
+    def _deliver_from(self, slot: str, want: Want) -> JournalEntry:
         entry = self._journal.undelivered[slot].popleft()
         self._journal.received_signals += entry.kind == Kind.SIGNAL
-        self._replay.note_delivery(want.operation, entry)
-        want.complete(entry)
+        self._complete(want, entry)
         self.offer(slot)
         return entry
+
+    def _complete(self, want: Want, entry: JournalEntry) -> None:
+        self._replay.note_delivery(want.operation, entry)
+        want.complete(entry)
 
     def _receiver(self, number: int, slot: str, closed_from: float) -> Want | None:
         entries = self._journal.undelivered[slot]
@@ -163,37 +170,12 @@ class Deliveries:
                 self._postponed[slot] = None
                 return None
         for want in self._listeners.get(slot, ()):
-            if not (want.done() or (entry.kind == Kind.SIGNAL and 0 < want.due_ms < entry.time_ms)):
+            if want.accepts(entry):
                 return want
         return None
 
-    def _adopt(self, before: float) -> bool:
-        """Give a record whose turn has come to an equal operation, since new code may have changed the branches."""
-        is_next = True
-        for key, entry in self._replay.unclaimed.items():
-            if entry.number > before:
-                break
-            wants = [
-                one for one in self._unmatched.get(key.rpartition(".")[0], ()) if one.task is None and not one.done()
-            ]
-            equal = [
-                one for one in wants if one.operation.kind != "timer" or 0 < one.operation.wait_ms == entry.wait_ms
-            ]
-            # A timer with another duration adopts only the very next record, and none of another live branch.
-            is_due = is_next and entry.number > self._replay.position
-            similar = [one for one in wants if is_due and one.operation.source == entry.data]
-            want = next((one for one in (*equal, *similar) if one.operation.branch.id == entry.branch), None)
-            want = want or next(iter(equal or (() if entry.branch in self._branches.live_ids else similar)), None)
-            if want is not None:
-                self.remove(want)
-                self._replay.claim(want.operation, key)
-                self.add(want)
-                return True
-            is_next &= entry.number < self._replay.position
-        return False
 
-
-def _discard(groups: dict[str, dict[Want, None]], name: str, want: Want) -> None:
+def discard(groups: dict[str, dict[Want, None]], name: str, want: Want) -> None:
     if (group := groups.get(name)) is not None:
         group.pop(want, None)
         if not group:

@@ -3,7 +3,6 @@
 import json
 from bisect import bisect_left
 from collections.abc import Iterator
-from types import CodeType
 from typing import Final, final
 
 from kvstore.client.logs import Logger, log_once
@@ -18,7 +17,11 @@ UNDECIDED: Final = Failure("a dry run cannot tell how the function goes on")
 
 
 class Cancelled(TaskCancelled):
-    """Raised in each branch of a run that was cancelled. It may run steps to compensate, and should then re-raise."""
+    """Raised in each branch of a cancelled run, unless its workflow is strict: that gets `asyncio.CancelledError`."""
+
+
+class ContinueAsNew(BaseException):
+    """Carries the new arguments out of the function, past any `except Exception`."""
 
 
 def has_cancelled(error: BaseException) -> bool:
@@ -64,11 +67,8 @@ class Causes:
         """Return the entries from which the error comes, or else the error during whose handling it was raised."""
         return {number for leaf in leaves(error) if (found := self._find(leaf)) for number in found[1]}
 
-    def is_cancel_named(self, workflow: CodeType | None) -> bool:
-        """Return whether the workflow's function, or a function that has caught `Cancelled`, names that class."""
-        caught = [error.__traceback__ for error, _, _ in self._errors.values() if isinstance(error, Cancelled)]
-        codes = [workflow, *[one.tb_frame.f_code for one in caught if one is not None]]
-        return any(name.endswith("Cancelled") for code in codes if code for name in code.co_names + code.co_freevars)
+    def errors(self) -> list[BaseException]:
+        return [error for error, _, _ in self._errors.values()]
 
     def first_compensation(self, error: BaseException) -> int:
         """Return the entry of the first step that has compensated for the error with which the function has ended."""

@@ -15,25 +15,21 @@ from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, Task, TaskJournalResp
 from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.change import Attempt, current, running
 from kvstore.tasks.function import TaskFunction
-from kvstore.tasks.workflows.branches import Branch
 from kvstore.tasks.workflows.cache import RunCache
-from kvstore.tasks.workflows.dry import DryStore, Finding, find_out
-from kvstore.tasks.workflows.errors import Cancelled, RunStopped
-from kvstore.tasks.workflows.journal import EFFECTS, Journal, Kind
-from kvstore.tasks.workflows.replay import describe
-from kvstore.tasks.workflows.run import Run, current_run
-from kvstore.tasks.workflows.store import Store
+from kvstore.tasks.workflows.errors import Cancelled, ContinueAsNew, RunStopped
+from kvstore.tasks.workflows.journal import Journal, Kind
+from kvstore.tasks.workflows.lenient.run import LenientRun
+from kvstore.tasks.workflows.run import Run, Starter, current_run
+from kvstore.tasks.workflows.store import DryStore, Store
+from kvstore.tasks.workflows.strict.run import StrictRun
 from kvstore.tasks.workflows.threads import run_branch
 
 P = ParamSpec("P")
+T = TypeVar("T")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
 log = Logger(__name__)
 _bodies = WeakSet[CodeType]()  # the code of all workflows, by which a direct call is found on the stack
-
-
-class _ContinueAsNew(BaseException):
-    """Carries the new arguments out of the function, past any `except Exception`."""
 
 
 def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
@@ -47,7 +43,7 @@ def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
     if inner is not None and inner != function._code:
         text = "continue_as_new in a directly called workflow restarts its caller; start it with `child` instead"
         log_once(log, text, workflow=inner.co_name, caller=function.name)
-    raise _ContinueAsNew(function.task(*args, **kwargs).payload)
+    raise ContinueAsNew(function.task(*args, **kwargs).payload)
 
 
 @final
@@ -57,8 +53,9 @@ class WorkflowFunction(TaskFunction[P, R]):
     Calling it from another workflow runs it as a part of that run.
     """
 
-    def __init__(self, function: Callable[P, Any], name: str, **options: Any) -> None:
+    def __init__(self, function: Callable[P, Any], name: str, *, strict: bool = False, **options: Any) -> None:
         super().__init__(function, name, **options)
+        self._run_type: type[Run] = StrictRun if strict else LenientRun
         self._body = function
         self._code = getattr(inspect.unwrap(function), "__code__", None)
         if self._code is not None:
@@ -88,24 +85,16 @@ class WorkflowFunction(TaskFunction[P, R]):
         cache: RunCache | None = attempt._run_cache
         run = await self._cached(attempt) or await self._start(Store(attempt), (args, kwargs))
         try:
-            suspension = await run.advance(partial(self._look_ahead, attempt, run))
-            if run.replay.unclaimed and run.has_claimed_all and (failure := run.replay.verdict(is_complete=True)):
-                raise RunStopped(failure)
+            suspension = await run.advance()
         except BaseException:
             await run.close()
             raise
-        if suspension is None or run.has_claimed_all:
-            _warn_of_unused(run, is_finished=suspension is None)
         # What the function has collected in `current()` would be missing in the next attempt.
         is_kept = suspension is not None and not (
             attempt.operations or attempt.tasks or attempt.compares or attempt._reads
         )
         await (cache.keep(run) if is_kept and cache is not None and not attempt._is_stopping() else run.close())
         if suspension is not None:
-            # Of the timers of asyncio, only a sleep has data.
-            sleeps = [one for one in run.replay.unclaimed.values() if one.kind == Kind.SLEEP]
-            if any(one.number > run.replay.position and (one.data or one.name != "asyncio") for one in sleeps):
-                log_once(log, "a run waits anew, ahead of a recorded sleep; the code has changed", workflow=self.name)
             failure = Failure("", is_released=True, is_leaving=attempt._is_stopping(), suspension=suspension)
             if failed := next(iter(run.step_failures.values()), None):
                 failure = replace(failure, step_error=failed.error, exception=failed.exception)
@@ -117,7 +106,7 @@ class WorkflowFunction(TaskFunction[P, R]):
         await journal.load(loaded)
         args, kwargs = self.decode_arguments(journal.continued.data) if journal.continued.number else call
         body = partial(self._body, *args, **kwargs)
-        return Run(journal, self, partial(_call, body) if self.is_async else partial(run_branch, body))
+        return self._run_type(journal, self, partial(_call, body) if self.is_async else partial(run_branch, body))
 
     async def _cached(self, attempt: Attempt) -> Run | None:
         run: Run | None = attempt._run_cache and attempt._run_cache.take(attempt.id)
@@ -134,20 +123,14 @@ class WorkflowFunction(TaskFunction[P, R]):
         run.enter_attempt(attempt)
         return run
 
-    async def _look_ahead(self, attempt: Attempt, run: Run) -> Failure | None:
-        """Tell whether a replay that has come to a step without a record would still claim the remaining records."""
-        journal, added, at_worst = run.journal, run.replay.added, run.replay.verdict(is_complete=True)
-        copy = TaskJournalResponse(
-            entries=journal.entries, serial=journal.serial, now_ms=journal.now_ms, offset_ms=journal.offset_ms
-        )
-        found = await self.dry_run(attempt, copy, journal.loaded)
-        if not added <= found.added:  # the dry run has not made the same calls, so it proves nothing
-            return at_worst
-        run.replay.harmless |= found.added if found.is_complete else set()
-        return found.failure
-
-    async def dry_run(self, real: Attempt, journal: TaskJournalResponse, loaded: int | None = None) -> Finding:
-        """Replay a journal without running a step. `loaded` is that of a real attempt, which is looking ahead."""
+    async def dry_run(
+        self,
+        play: Callable[[Starter], Awaitable[T]],
+        real: Attempt,
+        journal: TaskJournalResponse,
+        loaded: int | None = None,
+    ) -> T:
+        """Let `play` start runs that have no effect. `loaded` is that of a real attempt, which is looking ahead."""
 
         def start() -> Awaitable[Run]:
             store = DryStore(attempt, journal, repeats_io=loaded is not None)
@@ -155,9 +138,10 @@ class WorkflowFunction(TaskFunction[P, R]):
 
         attempt = Attempt(real.id, real.number, lambda _: None, real.results, app=real._app)
         attempt.name, attempt.failure, attempt.headers = self.name, real.failure, real.headers
+        attempt._payload = real._payload
         token = running.set(attempt)
         try:
-            return await find_out(start)
+            return await play(start)
         finally:
             running.reset(token)
 
@@ -166,49 +150,23 @@ async def _call(body: Callable[[], Any]) -> Any:
     return await body()
 
 
-def _warn_of_unused(run: Run, *, is_finished: bool) -> None:
-    """A step that was renamed and moved looks like a removed step and an added one, which is no reason to stop."""
-    journal, task = run.journal, run.journal.store.id
-    # During a deploy, the older code does not come to the steps that the newer code has inserted.
-    if records := sorted({describe(one) for one in run.replay.effects.values() if is_finished or not one.is_inserted}):
-        new = [one for one in journal.entries if one.is_inserted or one.number > journal.loaded]
-        if added := sorted({describe(one) for one in new if one.kind in EFFECTS} - {*records}):
-            text = "the replay left records unused and ran new steps; if one was renamed, it has run twice"
-            log_once(log, text, task=task, records=tuple(records[:10]), new=tuple(added[:10]))
-        elif is_finished:
-            log.warning("the replay left records unused; the code has changed", task=task, records=records[:10])
-
-
 async def _finish(run: Run, attempt: Attempt) -> Any:
     """Return the result of a function that has ended, or write its last entry and raise."""
     journal = run.journal
     try:
-        if run.is_root_cancelled and _has_ignored_cancel(run.root):
-            raise run.cancelled()
-        result = run.root.result()
+        result = run.result()
     except BaseException as error:  # even `SystemExit` must end only this run
         await _close_journal(run, attempt, error)
         raise
-    if run.is_root_cancelled and not run.causes.is_cancel_named(run.function._code):
-        text = "a cancelled run completes, because a general handler has caught Cancelled; add `except Cancelled`"
-        log_once(log, text, workflow=run.function.name)
     attempt._received_signals = journal.received_signals
     run.release()
     return result
 
 
-def _has_ignored_cancel(root: Branch) -> bool:
-    """Only a function that has caught `Cancelled` itself, and has not tried to go on, may end its run otherwise."""
-    error = asyncio.CancelledError() if root.cancelled() else root.exception()
-    if error is not None:
-        return all(isinstance(one, _ContinueAsNew) for one in leaves(error))
-    return root.is_persisting or not root.has_seen_cancel
-
-
 async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> None:
     """Write the last entry of a function that has raised, and decide what the worker reports."""
     journal, errors = run.journal, leaves(error)
-    if all(isinstance(one, _ContinueAsNew) for one in errors):
+    if all(isinstance(one, ContinueAsNew) for one in errors):
         if attempt.operations or attempt.tasks:
             text = "continue_as_new discards what was written or submitted outside steps; do that in a step"
             log_once(log, text, workflow=run.function.name)
@@ -216,7 +174,7 @@ async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> No
             one.number for one in journal.entries if one.kind == Kind.VALUE and one.number < journal.continued.number
         ]
         kept = {one.number for one in journal.unread_signals()} | {run.status or max(earlier, default=0)}
-        kept.update(journal.cancel_requests)
+        kept.update(run.open_cancel_requests)
         obsolete = [one.number for one in journal.entries if one.number not in kept]
         await journal.write(
             JournalEntry(kind=Kind.CONTINUED, key="continued", data=errors[0].args[0], numbers=obsolete)
@@ -225,7 +183,9 @@ async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> No
     kinds = Cancelled | asyncio.CancelledError if run.is_root_cancelled else Cancelled
     found, is_cancelled = Failure.of(error), all(isinstance(one, kinds) for one in errors)
     summary = "" if is_cancelled else found.error.rstrip().rpartition("\n")[2]
-    numbers = sorted(run.causes.entries(error) or (run.causes.entries(run.cancelled()) if is_cancelled else ()))
+    numbers = sorted(run.causes.entries(error))
+    if is_cancelled and not numbers:
+        numbers = sorted([*journal.cancel_requests, journal.cancelling])
     # Resuming also retries the failures that the function has never seen, as in the other branches of a `gather`.
     unseen = {
         one.number

@@ -17,6 +17,16 @@ Kind: Final = JournalEntry  # holds the constants of JournalEntry.Kind
 EFFECTS: Final = (Kind.STEP, Kind.RETRY, Kind.CHILD)
 BEGINNINGS: Final = (*EFFECTS, Kind.VALUE, Kind.PATCH, Kind.SLEEP, Kind.WAIT)
 
+NOTE: Final = "note"  # the key of the VALUE entries that belong to no operation
+# In an operation's entry, `numbers` is a *stamp*: one of these, and then what that mode needs for later replays.
+STRICT_STAMP: Final = 1
+LENIENT_STAMP: Final = 2
+
+
+def stamp_of(entry: JournalEntry, mode: int) -> Sequence[int]:
+    numbers = entry.numbers
+    return numbers[1:] if numbers and entry.kind <= Kind.CHILD and numbers[0] == mode else ()
+
 
 def signal_slot(name: str) -> str:
     return f"signal {name}"
@@ -35,6 +45,10 @@ class Journal:
         self.seen = 0  # the number of the newest entry
         self.loaded = 0  # the number of the newest entry when this attempt began
         self.replayed = -1  # earlier attempts have acted on the entries up to this one
+        self.suspended_at = 0  # the `seen` of the run's last suspension
+        self.rewound = 0  # the newest RESUME entry that has made the run forget something
+        # What followed a failure, with the entry at which that began. It counts, but a resumed run need not come to it.
+        self.abandoned: dict[int, int] = {}
         self.serial = 0
         self.offset_ms = 0
         self.continued = JournalEntry()  # the newest CONTINUED entry; its number tells the run's generations apart
@@ -50,6 +64,7 @@ class Journal:
         self.received_signals = 0
         self.first: dict[str, int] = {}  # by key: the number of the operation's first entry that counts
         self.expected: list[JournalEntry] = []  # the first entries of earlier attempts that a replay should come to
+        self.unseen_records: list[JournalEntry] = []  # all entries of earlier attempts, until the replay takes them
         self._last: dict[str, int] = {}  # by key: the number of the last entry that a worker has written
         self._clock_ms = 0.0  # the log time at which `store.clock` was 0, or a little earlier
         self._reading = asyncio.Lock()
@@ -74,16 +89,17 @@ class Journal:
         entries = await self._read(0)
         obsolete: set[int] = set()  # what the run has left behind when it continued as new
         forgotten: set[int] = set()  # failures and cancellations that no longer count, because the run was resumed
-        abandoned: set[int] = set()  # what followed a failure: it counts, but the resumed run need not come to it
         failure: JournalEntry | None = None
         for at, entry in enumerate(entries):
             if entry.kind == Kind.CONTINUED:
                 self.continued = entry
                 obsolete.update(entry.numbers)
             elif entry.kind == Kind.RESUME:
+                if failure is not None or entry.numbers:
+                    self.rewound = entry.number
                 if failure is not None:
                     since = _since_failure(entries[:at], failure)
-                    abandoned.update([one.number for one in since])
+                    self.abandoned.update({one.number: since[0].number for one in since})
                     forgotten.update(failure.numbers, [one.number for one in since if one.state == CANCELLED])
                 if entry.numbers:
                     forgotten.update(self._discard(entries[:at], entry.numbers[0]))
@@ -93,7 +109,7 @@ class Journal:
         self.loaded = entries[-1].number if entries and loaded is None else loaded or 0
         for entry in entries:
             if entry.number not in obsolete:
-                self._add(entry, is_forgotten=entry.number in forgotten, is_expected=entry.number not in abandoned)
+                self._add(entry, is_forgotten=entry.number in forgotten)
 
     async def load_more(self, store: Store) -> bool:
         """Go on with this copy in a new attempt. Returns False if the run needs a replay from its start instead."""
@@ -166,6 +182,7 @@ class Journal:
             entries += page.entries
             more, self.serial, self.offset_ms = page.more, page.serial, page.offset_ms
             self.replayed = max(self.replayed, page.seen or -1)
+            self.suspended_at = max(self.suspended_at, page.seen)
             self._note_time(page.now_ms)
         return entries
 
@@ -179,7 +196,7 @@ class Journal:
                 await self.store.write(Checkpoint(drop=numbers), None, ())
                 numbers, size = [], 0
 
-    def _add(self, entry: JournalEntry, *, is_forgotten: bool = False, is_expected: bool = True) -> None:
+    def _add(self, entry: JournalEntry, *, is_forgotten: bool = False) -> None:
         if entry.number <= self.seen:
             return
         key, self.seen = entry.key, entry.number
@@ -190,7 +207,9 @@ class Journal:
             self._last[key] = entry.number
             if entry.number <= self.loaded:
                 self.replayed = max(self.replayed, entry.number - 1)
-        if key in self.discarded:
+            if self.continued.number < entry.number <= self.loaded:
+                self.unseen_records.append(entry)
+        if key in self.discarded or key == NOTE:
             return
         if entry.call:
             self.keys[entry.call] = key
@@ -198,15 +217,15 @@ class Journal:
         if is_forgotten:
             self.resumed.add(key)
             return
-        self._index(entry, is_expected=is_expected)
+        self._index(entry)
 
-    def _index(self, entry: JournalEntry, *, is_expected: bool) -> None:
+    def _index(self, entry: JournalEntry) -> None:
         kind, key = entry.kind, entry.key
         if entry.call:
             self.owners[key] = entry.branch
         if kind in BEGINNINGS and key not in self.first:
             self.first[key] = entry.number
-            if is_expected and self.continued.number < entry.number <= self.loaded:
+            if self.continued.number < entry.number <= self.loaded and entry.number not in self.abandoned:
                 self.expected.append(entry)
         if kind == Kind.CANCEL:
             self.cancel_requests.append(entry.number)

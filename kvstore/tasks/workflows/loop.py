@@ -20,13 +20,14 @@ from typing import Any, Final, NoReturn, Protocol, final
 from kvstore.client.logs import Logger
 from kvstore.tasks.attempt.outcome import leaves
 from kvstore.tasks.workflows.branches import Branch, Branches, branch_context
-from kvstore.tasks.workflows.errors import Cancelled
+from kvstore.tasks.workflows.errors import Cancelled, ContinueAsNew
 from kvstore.tasks.workflows.ordering import OrderedLoop
 
 log = Logger(__name__)
 
 TURNS_MAX: Final = 1000  # the host's loop gets a turn after this many
 _END_SLEEP: Final = vars(asyncio.futures)["_set_result_unless_cancelled"]  # the callback of `asyncio.sleep`
+_CONTROL_FLOW: Final = (Cancelled, asyncio.CancelledError, ContinueAsNew)
 _IO_METHODS: Final = ("sock_", "create_", "connect_", "subprocess_", "add_", "getaddr", "getname", "start_")
 
 
@@ -50,9 +51,9 @@ class _Future(asyncio.Future[Any]):
 
 
 class RunLoop(OrderedLoop):
-    def __init__(self, owner: Owner, run_id: str) -> None:
+    def __init__(self, owner: Owner, branches: Branches) -> None:
         self.host = asyncio.get_running_loop()
-        self.branches = Branches(owner.refuse_io, run_id)
+        self.branches = branches
         self.host_calls: deque[tuple[Callable[[], Awaitable[Any]], asyncio.Future[Any]]] = deque()
         self.seconds = 0.0  # the loop's time, which the entries of the journal advance
         self._owner = owner
@@ -175,7 +176,7 @@ class RunLoop(OrderedLoop):
     def create_task(self, coro: Any, *, name: str | None = None, context: Context | None = None, **_: object) -> Branch:
         if not asyncio.iscoroutine(coro):
             raise TypeError(f"a coroutine was expected, got {coro!r}")
-        return Branch(coro, self, self.branches, name, context)
+        return self.branches.branch_type(coro, self, self.branches, name, context)
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> "asyncio.Future[Any]":
         self._owner.allow_io()
@@ -184,7 +185,7 @@ class RunLoop(OrderedLoop):
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         error = context.get("exception")
-        if error is not None and not all(isinstance(one, Cancelled | asyncio.CancelledError) for one in leaves(error)):
+        if error is not None and not all(isinstance(one, _CONTROL_FLOW) for one in leaves(error)):
             log.error("workflow has left an exception unhandled", reason=context["message"], exc_info=error)
 
     def get_task_factory(self) -> None:

@@ -4,29 +4,29 @@ The function runs on an event loop of its own (loop.py). An operation *wants* an
 writes it. Whenever all branches are blocked, the run does the first of these that it can:
 
 1. It delivers the oldest entry that is wanted (deliveries.py).
-2. It starts the actions (actions.py), unless the replay has gone astray (replay.py). So a replay does not start a step
-   that had lost a race.
+2. It starts the actions (actions.py). So a replay does not start a step that had lost a race.
 3. If no action is running either, it suspends.
+
+A subclass for each mode (strict/ and lenient/) decides what a cancellation and a change of code do.
 """
 
 import asyncio
 import math
-import sys
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
-from itertools import islice
-from typing import Any, Final, final
+from itertools import count, islice
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from kvstore.client.logs import Logger, log_once
+from kvstore.client.logs import Logger
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
-from kvstore.tasks.workflows.actions import Actions
-from kvstore.tasks.workflows.branches import Branch, active, find_site, is_handling
-from kvstore.tasks.workflows.cancellation import Cancellation
+from kvstore.tasks.workflows.actions import ACTIONS_MAX, Actions
+from kvstore.tasks.workflows.branches import Branch, Branches, DelayedError, active, is_handling
 from kvstore.tasks.workflows.deliveries import Deliveries, Want
 from kvstore.tasks.workflows.errors import UNDECIDED, Causes, RunStopped
 from kvstore.tasks.workflows.journal import Journal, Kind
@@ -36,6 +36,7 @@ from kvstore.tasks.workflows.replay import Operation, Replay
 log = Logger(__name__)
 
 POLL_SECONDS: Final = 0.5  # how often to look for signals while one branch waits and another one runs a step
+CANCEL_POLLS: Final = 2  # a run that only runs steps looks for a cancellation after this many such intervals
 SPIN_SECONDS: Final = 0.005  # the pause of a function that polls with `asyncio.sleep(0)`
 CLOSE_SECONDS: Final = 2.0  # the time that an interrupted function has to return
 CLOSE_ROUNDS: Final = 100  # how often a function is interrupted that goes on waiting
@@ -56,8 +57,26 @@ def current_run() -> "Run":
     return run
 
 
-@final
-class Run:
+class Verdict(NamedTuple):
+    """What `kvstore replay` says about a run."""
+
+    word: Literal["ok", "astray", "undecided"]
+    reason: str = ""
+
+    @staticmethod
+    def of(failure: Failure) -> "Verdict":
+        return Verdict("astray", failure.error.rstrip().rpartition("\n")[2])
+
+
+Starter: TypeAlias = Callable[[], Awaitable["Run"]]  # returns a new run on a `DryStore`
+
+
+class Run(ABC):
+    replay: Replay
+    deliveries: Deliveries
+    _branches_type = Branches
+    _operation_type: Callable[..., Operation] = Operation
+
     def __init__(self, journal: Journal, function: Any, body: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         self.journal = journal
         self.function = function  # the WorkflowFunction
@@ -65,19 +84,20 @@ class Run:
         self.step_failures: dict[str, Failure] = {}  # by key: the tries of this attempt that await a retry
         self.status = 0  # the number of the entry that holds the run's status
         self.causes = Causes()
-        self.replay = Replay(journal)
-        self.loop = RunLoop(self, journal.store.id)  # type: ignore[abstract]
-        self.deliveries = Deliveries(journal, self.replay, self.loop.branches)
+        self.loop = RunLoop(self, self._branches_type(self.refuse_io, journal.store.id))  # type: ignore[abstract]
         self.is_closed = False
+        self.is_repeatable = True  # only the journal has woken branches: none has polled, or awaited a foreign thread
+        self.is_cancelled = False  # the cancellation has begun
         self.is_root_cancelled = False  # the cancellation began before the function had ended
         self._attempt = current()
         self._actions = Actions(self._action_ended)
-        self._cancellation = Cancellation(journal, self.replay, self.loop, self.deliveries, self.causes, self.stop)
         self._changed = asyncio.Event()
         self._error: BaseException | None = None
         self._origin_ms: int | None = None  # the log time at which the loop's time was 0
         self._busy_rounds = 0
         self._io_sites: set[str] = set()
+        self._set_up()
+        self._expect_more()
         journal.on_entry = self._offer
         self.loop.branches.on_error = self._branch_raises
         context = copy_context()
@@ -88,6 +108,56 @@ class Run:
     def is_replaying(self) -> bool:
         return self.is_closed or self.journal.store.is_dry or self.replay.delivered <= self.journal.replayed
 
+    # What a mode decides
+
+    @abstractmethod
+    def _set_up(self) -> None:
+        """Create `replay` and `deliveries`."""
+
+    @classmethod
+    @abstractmethod
+    async def check(cls, start: Starter) -> Verdict:
+        """Tell whether the function's code can go on with a run."""
+
+    @abstractmethod
+    async def patched(self, name: str) -> bool: ...
+
+    @abstractmethod
+    async def _deliver_next(self) -> bool:
+        """Deliver an entry or the cancellation to the blocked branches. Returns False if there is nothing."""
+
+    @abstractmethod
+    def _start_actions(self) -> None: ...
+
+    @property
+    def open_cancel_requests(self) -> list[int]:
+        """The CANCEL entries that still count after `continue_as_new`."""
+        return self.journal.cancel_requests
+
+    def result(self) -> Any:
+        """Return the result of the function that has ended, or raise its error."""
+        return self.root.result()
+
+    def unknown_result(self, _entry: JournalEntry, /) -> object:
+        """Return a stand-in for the result, if a dry run has invented the entry."""
+        return None
+
+    def note_sleep(self, _operation: Operation, _wait_ms: int, /) -> None:
+        """Called when a sleep without a name begins."""
+        return
+
+    def _admit(self, _want: Want, /) -> None:
+        """Called before an operation begins to wait for an entry."""
+        return
+
+    def _must_pause(self, operation: Operation) -> bool:
+        # Right after a `throw` into a coroutine, `sys.exception` does not see the handlers of its callers.
+        # The pause also keeps a function that catches everything in a loop from blocking the event loop.
+        return operation.branch.was_thrown_into or self.is_closed
+
+    def _expect_more(self) -> None:
+        self.replay.expect_more()
+
     # For the operations
 
     def key(self, *identity: object) -> str:
@@ -95,40 +165,33 @@ class Run:
         return self.replay.free_key(self.replay.identity(*identity))
 
     def operation(self, kind: str, name: str, *identity: object, variant: int = 0) -> Operation:
-        """Begin an operation. Its record is found by `kind` and `identity`, and preferably has the same `variant`."""
+        """Begin an operation. Its record is found by `kind`, `identity` and `variant`; its key lacks the last."""
         if asyncio.get_running_loop() is not self.loop:
             raise LookupError("this works only on the event loop on which the workflow's function was started")
-        branch, found = self.loop.branches.current(), self.replay.identity(kind, *identity)
-        site = find_site(branch.site)
-        operation = Operation(kind, name, found, branch, branch.next_id(found, variant), site)
+        branch = self.loop.branches.current()
+        digest = self.replay.identity(kind, *identity)
+        operation = self._operation_type(kind, name, digest, branch, branch.next_id(digest, variant))
         self.replay.begin(operation)
         return operation
 
     def entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
         """Make an entry of an operation."""
         entry = JournalEntry(kind=kind, key=operation.key, name=operation.name, **fields)
-        entry.branch, entry.call, entry.is_inserted = operation.branch.id, operation.call, self.replay.is_early
-        if kind == Kind.STEP and self._cancellation.is_raised:  # the run may end without a FAILED entry, by force
+        entry.branch = operation.branch.id
+        entry.call = operation.call
+        if kind == Kind.STEP and self.is_cancelled:  # the run may end without a FAILED entry, by force
             entry.compensated_from = self.journal.cancelling
         return entry
 
     async def receive(self, want: Want) -> JournalEntry:
-        """Wait for an entry. Raises `Cancelled` if the run is cancelled first."""
-        # Right after a `throw` into a coroutine, `sys.exception` does not see the handlers of its callers.
-        # The pause also keeps a function that catches everything in a loop from blocking the event loop.
+        """Wait for an entry."""
         operation = want.operation
-        if operation.branch.was_thrown_into or self.is_closed or self.loop.branches.is_cancelled:
+        if self._must_pause(operation):
             await asyncio.sleep(0)
             if self.is_closed:
                 raise asyncio.CancelledError
         operation.is_handling = is_handling()
-        if operation.is_handling and self.replay.unclaimed and (error := sys.exception()) is not None:
-            operation.handled = repr(error)
-        self._cancellation.check(want)
-        if operation.has_effect and not want.due_ms and not want.is_wait:
-            self.replay.note_call(operation)
-            if operation.is_handling and not (operation.record or self.journal.store.is_dry):
-                self._warn_of_overtaking(operation)
+        self._admit(want)
         if operation.kind == "step":
             want.interrupt = self._interrupt
         self.deliveries.add(want)
@@ -138,11 +201,6 @@ class Run:
         finally:
             self.deliveries.remove(want)
             self._actions.remove(want)
-
-    def _warn_of_overtaking(self, operation: Operation) -> None:
-        if any(not (one.done() or one.cancelling()) for one in operation.branch.left_running):
-            text = "compensation begins while other branches of a failed gather go on; use a TaskGroup"
-            log_once(log, text, workflow=self.function.name, line=operation.site.line)
 
     async def record(
         self,
@@ -173,7 +231,19 @@ class Run:
                 fields = {"state": CANCELLED, "error": "the step was interrupted", "wait_ms": 0}
                 await self.journal.write(self.entry(want.operation, Kind.RETRY, **fields))
 
+        want.operation.is_asked_to_stop = True
         self._actions.interrupt(want, record)
+
+    async def cancel_children(self, note: str = "") -> None:
+        """Cancel the unfinished children, and then write the CANCELLING entry."""
+        slots = asyncio.Semaphore(ACTIONS_MAX)
+
+        async def cancel(id_: str) -> None:
+            async with slots:
+                await self.journal.store.cancel_child(id_)
+
+        await asyncio.gather(*map(cancel, self.journal.children.values()))
+        await self.journal.write(JournalEntry(kind=Kind.CANCELLING, key="cancelling", data=note.encode()))
 
     def stop(self, reason: Failure | BaseException) -> BaseException:
         """End the attempt without the function's noticing why. The caller raises the returned exception."""
@@ -189,15 +259,10 @@ class Run:
         wait_ms = math.ceil(round(1000 * seconds, 3)) if 1000 * seconds <= DURATION_MS_MAX else None
         operation = self.operation("timer", "asyncio", is_sleep, variant=wait_ms or 0)
         if is_sleep:
-            # Its duration may differ in each replay, as with jitter. Its line then still tells it from other sleeps.
-            operation.wait_ms, operation.source = wait_ms or 0, operation.site.source
-            operation.is_handling = is_handling()
-            self._cancellation.check_repetition(operation)
+            self.note_sleep(operation, wait_ms or 0)
 
         async def sleep() -> None:
-            begun = await self.record(
-                operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms, "data": operation.source}, is_wait=True
-            )
+            begun = await self.record(operation, Kind.SLEEP, lambda: {"wait_ms": wait_ms}, is_wait=True)
             ended = await self.wait(operation, begun, "timer" if is_sleep else "timeout")
             if not operation.is_handling:
                 operation.branch.last_timer = [begun.number, ended.number]
@@ -205,14 +270,14 @@ class Run:
         return sleep()
 
     def refuse_io(self, what: str) -> BaseException:
-        line = find_site(self.loop.branches.current().site).line
+        line = self.loop.branches.current().calling_line()
         where = "" if " at " in what else f" at {line}"
         return self.stop(Failure(f"the workflow's function {what}{where}; do I/O in a step", is_final=True))
 
     def allow_io(self, what: str = "") -> None:
         if not self.journal.store.allows_io or self.is_closed:
             raise self.stop(UNDECIDED)
-        if what and (line := find_site(self.loop.branches.current().site).line) not in self._io_sites:
+        if what and (line := self.loop.branches.current().calling_line()) not in self._io_sites:
             self._io_sites.add(line)
             log.warning(
                 "workflow does I/O outside a step; each replay repeats it",
@@ -234,73 +299,61 @@ class Run:
             self.stop(error)
         self._changed.set()
 
-    def _branch_raises(self, branch: Branch, error: Exception) -> "asyncio.Future[None] | None":
-        branch.has_failed_before = self.is_replaying
-        self.causes.add_timeouts(error, branch.last_timer)
-        return None if self.is_closed else self._cancellation.delay_end(branch, error)
+    def _branch_raises(self, branch: Branch, error: BaseException) -> DelayedError | None:
+        if isinstance(error, Exception):
+            branch.has_failed_before = self.is_replaying
+            self.causes.add_timeouts(error, branch.last_timer)
+        return None
 
     # The attempt
 
     def enter_attempt(self, attempt: Attempt) -> None:
         """Go on in a new attempt, after `Journal.load_more`."""
         self._attempt.__dict__ = vars(attempt)  # `current()` is still the first attempt's object in all branches
-        self.replay.expect_more()
+        self._expect_more()
         self.step_failures.clear()
         self.loop.branches.attempt_context = copy_context()
 
-    async def advance(self, look_ahead: Callable[[], Awaitable[Failure | None]]) -> Suspension | None:
-        """Run the function until it has finished, or can be suspended. Raises `RunStopped`.
-
-        look_ahead: returns the verdict of a dry run.
-        """
-        actions, store = self._actions, self.journal.store
+    async def advance(self) -> Suspension | None:
+        """Run the function until it has finished, or can be suspended. Raises `RunStopped`."""
+        actions = self._actions
         while True:
             await self._deliver_all()
-            if store.is_dry and (self.replay.is_exhausted or self.is_finished):
-                return None
-            if actions.due_ms:
-                is_idle = not (actions.ready_steps or actions.ready_writes or actions.steps or actions.writes)
-                actions.advance_to(
-                    actions.due_ms if store.is_dry and is_idle else 0 if store.is_dry else self.journal.now_ms
-                )
-            has_work = actions.ready_steps or actions.ready_writes or self._cancellation.is_requested
-            if has_work and self.replay.is_unchecked and not store.is_dry:
-                self.replay.is_unchecked = False
-                if self.replay.verdict(is_complete=True) and (failure := await look_ahead()):
-                    raise RunStopped(failure)
-                continue
             if not self.is_finished:
                 self._start_actions()
             if not (actions.steps or actions.writes):
                 if self.is_finished:
                     return None
-                if not (self.loop.is_busy or self.loop.branches.outside) or (
-                    actions.ready_steps and store.is_stopping()
-                ):
+                if self._is_handing_over or not (self.loop.is_busy or self.loop.branches.outside):
                     return self._suspension()
             await self._wait()
+
+    @property
+    def _is_handing_over(self) -> bool:
+        return bool(self._actions.ready_steps) and self.journal.store.is_stopping()
 
     @property
     def is_finished(self) -> bool:
         """The function has ended, and the branches that it has left behind only wait."""
         return self.root.done() and len(self.deliveries.wants) == self.deliveries.waits
 
-    @property
-    def has_claimed_all(self) -> bool:
-        """After `advance`: no further records would be claimed, as they might after a wait that new code has added."""
-        if self.is_finished or self.replay.is_exhausted:
-            return True
-        waiting = [want.operation for want in self.deliveries.wants]
-        is_added = any(one.is_inserted or not (one.record or one.kind == "result") for one in waiting)
-        return not (is_added or self._actions.ready_steps)
-
     async def _deliver_all(self) -> None:
         """Let the branches run and deliver entries, until they are blocked and no entry is wanted."""
-        loop, cancellation, delivered = self.loop, self._cancellation, 0
+        for delivered in count(1):
+            await self._run_branches()
+            if not await self._deliver_next():
+                break
+            if not delivered % DELIVERIES_MAX:
+                await asyncio.sleep(0)
+        if self._actions.due_ms and not self.journal.store.is_dry:
+            self._actions.advance_to(self.journal.now_ms)
+
+    async def _run_branches(self) -> None:
+        """Let the branches run until they are blocked, or are taken to poll."""
+        loop = self.loop
         while True:
             self._changed.clear()
             loop.run_ready()
-            is_cancelled = bool(self.journal.cancel_requests)
             if self._error is not None:
                 raise self._error
             if self._busy_rounds < BUSY_ROUNDS:  # a function that has polled once is not waited for again
@@ -309,64 +362,47 @@ class Run:
                 await asyncio.sleep(0)
             elif loop.host_calls:
                 await loop.finish_host_call()
-            elif not (is_cancelled and cancellation.spread()):
-                # A signal must not go to a branch that the function has left behind.
-                number = self.deliveries.oldest(0 if self.root.done() else cancellation.closed_from)
-                if 0 < self.journal.cancelling < number and not self.is_finished and cancellation.may_begin:
-                    self.is_root_cancelled = not self.root.done()
-                    cancellation.raise_in_operations()
-                elif number == math.inf:
-                    return
-                else:
-                    self._note_time(self.deliveries.deliver())
-            if not (delivered := delivered + 1) % DELIVERIES_MAX:
-                await asyncio.sleep(0)
+            else:
+                break
+        if loop.is_busy or loop.branches.outside:
+            self.is_repeatable = False
 
-    def cancelled(self) -> Exception:
-        return self._cancellation.error()
-
-    def _note_time(self, entry: JournalEntry) -> None:
+    def _deliver(self) -> None:
+        """Deliver the oldest entry, which advances the loop's time."""
+        entry = self.deliveries.deliver()
         if self._origin_ms is None and entry.key:
             self._origin_ms = entry.time_ms - entry.took_ms
         if self._origin_ms is not None:
             self.loop.seconds = max(self.loop.seconds, (entry.time_ms - self._origin_ms) / 1000)
 
-    def _start_actions(self) -> None:
-        actions, cancellation = self._actions, self._cancellation
-        if not actions.steps and cancellation.may_begin:
-            if not actions.writes:
-                actions.start(cancellation.begin, actions.steps, copy_context())
-        elif not cancellation.is_beginning:
-            actions.start_ready(self._may_start)
-
     def _may_start(self, want: Want) -> bool:
-        if self.journal.store.is_stopping() or (want.operation.is_handling and self._actions.interrupted):
-            return False
-        return not self._cancellation.is_requested or self._cancellation.goes_first(want)
+        would_overtake = want.operation.is_handling and self._actions.interrupted
+        return not (want.is_effect and (would_overtake or self.journal.store.is_stopping()))
 
     async def _wait(self) -> None:
-        due_ms, is_dry = self._actions.due_ms, self.journal.store.is_dry
-        is_idle = not (self._actions.steps or self._actions.writes)
-        if not (due_ms or self.deliveries.waits or is_idle or self.loop.is_busy):
-            await self._changed.wait()
-            return
-        seconds = SPIN_SECONDS if self.loop.is_busy else POLL_SECONDS
-        seconds = min(seconds, (due_ms - self.journal.now_ms) / 1000) if due_ms else seconds
-        with suppress(TimeoutError):
-            async with asyncio.timeout(max(seconds, 0.001)):
-                await self._changed.wait()
-                return
-        if is_dry and is_idle:
-            raise RunStopped(UNDECIDED)
-        if self.deliveries.waits or is_idle:
+        """Wait until something has changed, an action is due, or it is time to look for new entries."""
+        if self.loop.is_busy:
+            seconds = SPIN_SECONDS
+        else:
+            seconds = POLL_SECONDS if self.deliveries.waits else CANCEL_POLLS * POLL_SECONDS
+        if due_ms := self._actions.due_ms:
+            seconds = min(seconds, (due_ms - self.journal.now_ms) / 1000)
+        if not await self._is_changed_within(max(seconds, 0.001)):
             await self.journal.refresh()
+
+    async def _is_changed_within(self, seconds: float) -> bool:
+        try:
+            async with asyncio.timeout(seconds):
+                return await self._changed.wait()
+        except TimeoutError:
+            return False
 
     def _suspension(self) -> Suspension:
         suspension = partial(Suspension, seen=self.journal.seen, received_signals=self.journal.received_signals)
-        if self._actions.ready_steps and self.journal.store.is_stopping():
+        if self._is_handing_over:
             return suspension(until_ms=1, reason="another worker")
         if not self.deliveries.wants:
-            lines = sorted({branch.blocked_at().line for branch in self.loop.branches.live})
+            lines = sorted({branch.blocked_line() for branch in self.loop.branches.live})
             problem = f"the workflow is blocked at {', '.join(lines[:5])}, and no step, timer or signal can wake it"
             raise RunStopped(Failure(f"{problem}; do I/O, and take locks that runs share, in a step", is_final=True))
         reason = "; ".join(islice(self.deliveries.reasons, REASONS_MAX))
@@ -399,4 +435,4 @@ class Run:
         """Break the cycles of a closed run whose function has returned, which would keep the garbage collector busy."""
         if not (self.loop.branches.live or self._actions.steps or self._actions.writes):
             self.loop.branches.root = None
-            del self.journal, self.replay, self.loop, self.deliveries, self.root, self._actions, self._cancellation
+            del self.journal, self.replay, self.loop, self.deliveries, self.root, self._actions

@@ -17,20 +17,20 @@ from kvstore.client.logs import Logger, log_once
 from kvstore.common.task_rules import backoff_ms, retries
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Task
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
-from kvstore.tasks.change import Attempt, running
+from kvstore.tasks.change import running
 from kvstore.tasks.django import check_async_connections
 from kvstore.tasks.errors import NonRetryable
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.options import task_template
 from kvstore.tasks.signature import Signature
 from kvstore.tasks.workflows.deliveries import Want
-from kvstore.tasks.workflows.dry import Unknown, is_invented
 from kvstore.tasks.workflows.error_records import dump_error
 from kvstore.tasks.workflows.errors import RunStopped, StepFailed, load_error, lost_parts
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Kind
 from kvstore.tasks.workflows.replay import Operation
 from kvstore.tasks.workflows.run import Run, current_run
+from kvstore.tasks.workflows.store import StepAttempt
 from kvstore.tasks.workflows.threads import awaited, call_in_thread
 
 P = ParamSpec("P")
@@ -159,15 +159,15 @@ class _Step:
     signature: Signature
     template: Task
     options: StepOptions
+    attempt: StepAttempt | None = None  # of the latest try
 
     async def outcome(self) -> Any:
         run, operation = self.run, self.operation
         failures: list[int] = []  # the numbers of the RETRY entries
         want = Want(operation, partial(self._try, 1))
         while (entry := await run.receive(want)).kind == Kind.RETRY:
-            if entry.state == CANCELLED:  # earlier code has interrupted the step, and may have done without it
-                operation.record, operation.after, due_ms = 0, run.replay.position, 0
-            else:
+            due_ms = 0
+            if entry.state != CANCELLED:  # an interruption is no failed try
                 failures.append(entry.number)
                 due_ms = entry.time_ms + entry.wait_ms
             action = partial(self._try, len(failures) + 1)
@@ -175,8 +175,8 @@ class _Step:
         if entry.error:
             raise run.causes.add(load_error(entry), [*failures, entry.number])
         run.causes.steps.append((entry.number, operation.is_handling, operation.branch is run.root))
-        if is_invented(run, entry):
-            return None if self.signature.returns_none else Unknown(run)
+        if (unknown := run.unknown_result(entry)) is not None:
+            return None if self.signature.returns_none else unknown
         result = decoded(run, self.signature.decode_result, entry.data)
         if operation.record and self.signature.contradicts(result):
             text = "a step's recorded result does not have its return type"
@@ -199,7 +199,7 @@ class _Step:
             task = asyncio.current_task()
             if isinstance(error, RunStopped):
                 raise
-            if task is not None and task.cancelling():
+            if (task is not None and task.cancelling()) or (self.attempt is not None and self.attempt._has_given_up):
                 raise asyncio.CancelledError from error
             failure = Failure.of(error)
             entry = failed_entry(run, self.operation, error, failure.error)
@@ -232,7 +232,9 @@ class _Step:
     async def _call_and_commit(self, number: int) -> None:
         journal, loop, before = self.run.journal, asyncio.get_running_loop(), None
         for conflicts in range(1, CONFLICTS_MAX + 1):
-            attempt, started = journal.store.new_attempt(self.operation.name, number), loop.time()
+            started = loop.time()
+            attempt = self.attempt = journal.store.new_attempt(self.operation.name, number)
+            attempt._is_asked_to_stop = partial(getattr, self.operation, "is_asked_to_stop")
             attempt.idempotency_key = self._idempotency_key()
             entry = self.run.entry(self.operation, Kind.STEP, data=await self._call(attempt))
             entry.took_ms = round(1000 * (loop.time() - started))
@@ -246,7 +248,7 @@ class _Step:
             await asyncio.sleep(random.uniform(0, CONFLICT_SECONDS * conflicts))
         raise StepFailed(CONDITION_FALSE)
 
-    async def _call(self, attempt: Attempt) -> bytes:
+    async def _call(self, attempt: StepAttempt) -> bytes:
         running.set(attempt)
         seconds = self.template.run_timeout_ms / 1000
         limit = asyncio.timeout(seconds) if seconds else None
@@ -267,6 +269,8 @@ class _Step:
             if limit is not None and limit.expired():
                 raise TimeoutError(f"the step took longer than {seconds:g} s") from error
             raise
+        if attempt._has_given_up:  # its result may be that of half the work
+            raise asyncio.CancelledError
         try:
             return self.signature.encode_result(result)
         except ClientError as error:

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final, TypeVar, final
 
 from kvstore.client import errors
 from kvstore.client.commits import txn_field
@@ -14,19 +14,37 @@ from kvstore.pb.tasks_pb2 import Checkpoint, Task, TaskCompleteRequest, TaskComp
 from kvstore.tasks.attempt.outcome import STOPPED, Failure
 from kvstore.tasks.change import RETRY_SECONDS, Attempt
 from kvstore.tasks.connections import is_outage
-from kvstore.tasks.workflows.errors import RunStopped
+from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
 
 T = TypeVar("T")
 
 log = Logger(__name__)
 
 REMINDER_SECONDS: Final = 60.0  # a wait for a quota may last until an operator acts
+INVENTED_MAX: Final = 10_000
+
+
+@final
+class StepAttempt(Attempt):
+    """What `current()` is in one try of a step."""
+
+    _is_asked_to_stop: Callable[[], bool] = bool
+    _has_given_up = False  # the step has seen that it is asked to stop, so its outcome does not count
+
+    @property
+    def is_cancelled(self) -> bool:
+        self._has_given_up |= self._is_asked_to_stop()
+        return self._has_given_up or self._is_over
+
+    @is_cancelled.setter
+    def is_cancelled(self, value: bool) -> None:
+        self._is_over = value
 
 
 class Store:
     """Retries each call for as long as the worker lets the attempt run. Raises `RunStopped` or `ClientError`."""
 
-    is_dry = False  # see dry.py
+    is_dry = False
     allows_io = True  # outside steps
 
     def __init__(self, attempt: Attempt) -> None:
@@ -38,10 +56,11 @@ class Store:
         self._tasks = attempt._app.client.tasks
         self.clock = getattr(self._tasks, "clock", asyncio.get_running_loop().time)  # InlineRun has a clock of its own
 
-    def new_attempt(self, name: str, number: int) -> Attempt:
-        """Return what `current()` is in one try of a step."""
+    def new_attempt(self, name: str, number: int) -> StepAttempt:
         run = self._attempt
-        made = Attempt(run.id, number, run._report_progress, token=run.token, app=run._app, on_outage=run._on_outage)
+        made = StepAttempt(
+            run.id, number, run._report_progress, token=run.token, app=run._app, on_outage=run._on_outage
+        )
         made.name, made.results, made.failure, made._limits = name, run.results, run.failure, run._limits
         made.headers = run.headers
         return made
@@ -94,3 +113,35 @@ class Store:
                     self._attempt.progress(f"held back: {reason.removeprefix(RATE_LIMITED)}")
             self._attempt._on_outage()
             await asyncio.sleep(RETRY_SECONDS)
+
+
+@final
+class DryStore(Store):
+    """Serves a copy of a journal, and changes nothing in the cluster."""
+
+    is_dry = True
+
+    def __init__(self, attempt: Attempt, journal: TaskJournalResponse, *, repeats_io: bool) -> None:
+        """repeats_io: do the function's I/O outside steps, as every replay does, until something has been invented."""
+        super().__init__(attempt)
+        self.allows_io = repeats_io
+        self.is_stopping, self.clock = bool, float  # it never stops, and its clock stands still
+        self._journal = journal
+        self.last_real = self._last = journal.entries[-1].number if journal.entries else 0
+
+    async def read(self, after: int) -> TaskJournalResponse:
+        journal = self._journal
+        return TaskJournalResponse(serial=journal.serial, offset_ms=journal.offset_ms) if after else journal
+
+    async def write(self, checkpoint: Checkpoint, txn: AnyTxn | None, tasks: Sequence[Task]) -> TaskCompleteResponse:
+        if self._last - self.last_real >= INVENTED_MAX:
+            raise RunStopped(UNDECIDED)
+        self._last += checkpoint.HasField("entry")
+        self.allows_io = False
+        return TaskCompleteResponse(completed=True, number=self._last, time_ms=self._journal.now_ms)
+
+    async def cancel_child(self, id_: str) -> None:
+        pass
+
+    async def resume_child(self, id_: str) -> None:
+        pass

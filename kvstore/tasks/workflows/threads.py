@@ -7,17 +7,22 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import cache, partial, wraps
-from typing import Any, ParamSpec, TypeAlias, TypeVar, cast
+from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 
+from kvstore.client.logs import Logger
+from kvstore.tasks.change import current
 from kvstore.tasks.django import fresh_connections
 from kvstore.tasks.threads import Threads
-from kvstore.tasks.workflows.branches import find_site, in_handler, is_handling
+from kvstore.tasks.workflows.branches import in_handler, is_handling
 from kvstore.tasks.workflows.run import current_run, in_workflow
-from kvstore.tasks.workflows.sites import Site
 
 P = ParamSpec("P")
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
+
+log = Logger(__name__)
+
+GRACE_SECONDS: Final = 10.0  # how long a run waits for the thread of an interrupted step
 
 _Operation: TypeAlias = Callable[[], Awaitable[Any]]
 _Result: TypeAlias = tuple[Any, BaseException | None]  # a future cannot carry every exception, so results are pairs
@@ -63,21 +68,30 @@ async def call_in_thread(function: Callable[[], R], must_wait: Callable[[], bool
         result = await results.get()
     except asyncio.CancelledError:
         if must_wait():
-            await results.get()
+            await _await_interrupted(results)
         raise
     return cast(R, _unpack(result))
 
 
-async def _carry_out(operation: _Operation, is_in_handler: bool, site: Site) -> Any:
+async def _await_interrupted(results: "asyncio.Queue[_Result]") -> None:
+    try:
+        async with asyncio.timeout(GRACE_SECONDS):
+            await results.get()
+    except TimeoutError:
+        log.warning(
+            "an interrupted step has not ended; its thread is abandoned", task=current().id, step=current().name
+        )
+
+
+async def _carry_out(operation: _Operation, is_in_handler: bool) -> Any:
     in_handler.set(is_in_handler)
-    current_run().loop.branches.current().site = site
     return await operation()
 
 
 async def run_branch(function: Callable[[], R]) -> R:
     """Run an ordinary function as a part of the workflow. This coroutine carries out the function's operations."""
     loop = current_run().loop
-    site = loop.branches.current().site
+    note_call = loop.branches.current().follow_thread()
     inbox: asyncio.Queue[tuple[Any, Future[_Result] | None]] = asyncio.Queue()  # an operation, or the result at the end
     reply: Future[_Result] | None = None  # what the thread is waiting for
     is_over = False
@@ -89,8 +103,9 @@ async def run_branch(function: Callable[[], R]) -> R:
             wanted.set_result((None, asyncio.CancelledError()))
 
     def call(operation: _Operation) -> Any:
+        note_call()
         wanted: Future[_Result] = Future()
-        loop.host.call_soon_threadsafe(receive, partial(_carry_out, operation, is_handling(), find_site(site)), wanted)
+        loop.host.call_soon_threadsafe(receive, partial(_carry_out, operation, is_handling()), wanted)
         return _unpack(wanted.result())
 
     def main() -> R:

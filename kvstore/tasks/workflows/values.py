@@ -47,11 +47,11 @@ async def patched(name: str, *, retired: bool = False) -> bool:
     if retired:
         run.replay.retire_patch(name)
         return True
-    branch = run.loop.branches.current()
-    return (await _recorded("patch", name, lambda: json.dumps(not run.replay.is_behind(branch)))).data == b"true"
+    check_name("a value", name)
+    return await run.patched(name)
 
 
 async def _recorded(what: str, name: str, make: Callable[[], str]) -> JournalEntry:
     check_name("a value", name)
-    run, kind = current_run(), Kind.PATCH if what == "patch" else Kind.VALUE
-    return await run.record(run.operation(what, name, name), kind, lambda: {"data": make().encode()})
+    run = current_run()
+    return await run.record(run.operation(what, name, name), Kind.VALUE, lambda: {"data": make().encode()})

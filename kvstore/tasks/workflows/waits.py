@@ -29,6 +29,8 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
     if name or isinstance(duration, datetime):  # a time that is computed anew in each replay would never come
         check_name("a sleep until a time" if isinstance(duration, datetime) else "a sleep", name)
     operation = run.operation("sleep", name, name or wait_ms)
+    if not name:
+        run.note_sleep(operation, wait_ms)
     begun = await run.record(operation, Kind.SLEEP, lambda: {"wait_ms": _left(run, duration)})
     await run.wait(operation, begun, f"sleep {name}".rstrip())
 
@@ -59,6 +61,8 @@ async def wait_for(name: str, kind: Any = Any, *, timeout: Duration | datetime |
     entry = begun = await run.record(operation, Kind.WAIT, fields, signal=name)
     if begun.kind == Kind.WAIT:
         entry = await run.wait(operation, begun, f"signal {name}", name)
+    if (unknown := run.unknown_result(entry)) is not None and entry.kind != Kind.TIMEOUT:
+        return unknown
     if entry.kind == Kind.TIMEOUT:
         raise run.causes.add(TimeoutError(f"the signal {name} has not arrived in time"), [begun.number, entry.number])
     warn(codec.key_warning(f"the signal {name}", entry.data, kind))

@@ -10,7 +10,7 @@ from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 from kvstore.contrib.pydantic_ai import KvstoreDurability
 from kvstore.embedded import Member
 from kvstore.pb.tasks_pb2 import Checkpoint
-from kvstore.tasks import App, current
+from kvstore.tasks import App
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows.store import Store
 from tests.kvstore.tasks.workers import working
@@ -22,8 +22,9 @@ class Engine:
 
     name = "kvstore"
 
-    def __init__(self, address):
+    def __init__(self, address, strict):
         self.address = address
+        self.strict = strict
 
     def durability(self):
         return KvstoreDurability(steps={"retries": 0})
@@ -33,15 +34,14 @@ class Engine:
         return await self._attempt(uuid4().hex, self._call_agent)
 
     async def recover(self, run, *, after=None):
-        async def cut_journal(app):
-            steps = [entry for entry in await app.handle(run.id).journal() if entry.kind == "step"]
-            first = [entry.number for entry in steps if not entry.error][after]
-            dropped = [entry.number for entry in steps if entry.number >= first]
-            await Store(current()).write(Checkpoint(drop=dropped), None, ())
+        async def cut_journal(_function, attempt):
+            """Drop all that follows a step, as if the worker had crashed there."""
+            journal = await attempt._app.handle(run.id).journal()
+            first = [entry.number for entry in journal if entry.kind == "step" and not entry.error][after]
+            dropped = [entry.number for entry in journal if entry.number >= first and entry.key]
+            await Store(attempt).write(Checkpoint(drop=dropped), None, ())
 
-        if after is not None:
-            assert (await self._attempt(run.id, cut_journal)).units == run.units[:after]
-        return await self._attempt(run.id, self._call_agent)
+        return await self._attempt(run.id, self._call_agent, [] if after is None else [cut_journal])
 
     async def _call_agent(self, _app):
         try:
@@ -49,10 +49,16 @@ class Engine:
         except Exception as error:
             return error
 
-    async def _attempt(self, id_, body):
+    async def _attempt(self, id_, body, preparations=()):
         """Start or wake the run, and let a new worker run `body` in it until the run is suspended."""
         outputs = []
-        async with App(self.address) as app:
+        async with App(self.address, strict_workflows=self.strict) as app:
+
+            @app.around_task
+            async def prepare(function, attempt):
+                while preparations:
+                    await preparations.pop()(function, attempt)
+                yield
 
             @app.workflow(name="agent", queue=id_)
             async def workflow():
@@ -92,6 +98,6 @@ class TestKvstore(DurableEngineSuite):
     def anyio_backend(self):
         return "asyncio"
 
-    @pytest.fixture
-    def engine(self, member):
-        return Engine(member.address)
+    @pytest.fixture(params=[pytest.param(True, id="strict"), pytest.param(False, id="lenient", marks=pytest.mark.long)])
+    def engine(self, member, request):
+        return Engine(member.address, request.param)

@@ -6,5 +6,8 @@ each commit, with a hand-over after each step, and with a random mix. In each of
 - the run ends, and each step commits once and is called once unless a crash has interrupted it;
 - the outcome is that of plain asyncio, whose steps end at the times at which the run's steps have ended;
 - compensation begins only when the steps that it follows have ended;
-- after a cancellation, only compensation starts, and each block that the run was in compensates.
+- in strict mode, each node ends as in a plain task that is cancelled at the same time;
+- in lenient mode, only compensation starts after a cancellation, and each block that the run was in compensates.
+
+changes.py also changes the program's code while it runs.
 """

@@ -1,4 +1,4 @@
-"""`python -m tests.properties.workflows FIRST COUNT [careless | WAY...]`: checks the programs of many seeds.
+"""`python -m tests.properties.workflows FIRST COUNT [strict] [careless | changes | WAY...]`: checks many programs.
 
 The digest of the journals must be the same on every version of Python.
 """
@@ -7,23 +7,31 @@ import sys
 from collections import Counter
 from hashlib import blake2b
 
+from tests.properties.workflows.changes import check_change
 from tests.properties.workflows.checks import WAYS, check, check_careless, quiet_engine
 from tests.properties.workflows.worlds import Violation
 
-first, count, ways = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:] or WAYS
-found, journals = Counter(), blake2b(digest_size=8)
+first, count = map(int, sys.argv[1:3])
+strict = "strict" in sys.argv
+ways = [word for word in sys.argv[3:] if word != "strict"] or WAYS
+special = {"careless": check_careless, "changes": check_change}.get(ways[0])
+counts = Counter()
+journals = blake2b(digest_size=8)
 with quiet_engine():
     for seed in range(first, first + count):
         try:
-            if ways == ["careless"]:
-                found[": ".join(check_careless(seed))] += 1
+            if special:
+                counts[": ".join(special(seed, strict=strict))] += 1
                 continue
-            journal = check(seed, ways)
+            journal = check(seed, ways, strict=strict)
         except Violation as violation:
-            found[kind := f"VIOLATION {str(violation).partition(':')[0]}"] += 1
-            print(violation if found[kind] == 1 else f"seed {seed}: {kind}", flush=True)
+            counts[kind := f"VIOLATION {str(violation).partition(':')[0]}"] += 1
+            print(violation if counts[kind] == 1 else f"seed {seed}: {kind}", flush=True)
         else:
-            found.update(programs=1, entries=len(journal))
-            journals.update(repr([(one.kind, one.key, one.time_ms) for one in journal]).encode())
-print(*[f"{number} {what}" for what, number in sorted(found.items())], f"journals {journals.hexdigest()}", sep="\n")
-sys.exit(any("VIOLATION" in what for what in found))
+            counts.update(programs=1, entries=len(journal))
+            counts["cancellations"] += any(entry.kind == entry.CANCELLING for entry in journal)
+            journals.update(repr([(entry.kind, entry.key, entry.time_ms) for entry in journal]).encode())
+print(*[f"{number} {what}" for what, number in sorted(counts.items())], sep="\n")
+if not special:
+    print(f"journals {journals.hexdigest()}")
+sys.exit(any("VIOLATION" in what for what in counts))

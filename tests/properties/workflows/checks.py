@@ -13,6 +13,8 @@ from tests.properties.workflows.programs import LONGEST_MS, Broken, Interpreter,
 from tests.properties.workflows.worlds import Durable, Plain, Violation, run_virtually
 
 WAYS = ("replayed", "cached", "crashed", "handed over", "mixed")
+# A crash ends an interrupted step at the very time of another event, so the two may have either order.
+HEAD_STARTS = (0, 2e-3, -2e-3)
 SOURCES = ("clock chooses a step", "clock chooses arguments", "random argument", "order of a set", "item of a set")
 
 
@@ -53,26 +55,33 @@ def signal_times(node, rng):
     return {one.label: rng.randrange(1, 3 * LONGEST_MS) / 1000 for one in node.walk() if one.kind == "signal"}
 
 
-def check(seed, ways=WAYS):
+def check(seed, ways=WAYS, *, strict=False):
     """Returns the journal of the first way."""
     rng = random.Random(seed)
     node = generate(rng)
-    signals, cancel_at = signal_times(node, rng), rng.randrange(1, 2 * LONGEST_MS) / 1000 * (rng.random() < 0.3)
+    signals, cancel_at = (
+        signal_times(node, rng),
+        rng.randrange(1, 2 * LONGEST_MS) / 1000 * (rng.random() < (0.7 if strict else 0.3)),
+    )
     journals = []
     for way in ways:
         with cache_for(way) as cache:
-            world = Durable(node, signals, cancel_at, faults(way, rng), cache)
+            world = Durable(node, signals, cancel_at, faults(way, rng), cache, strict=strict)
             try:
                 check_run(world, node, run_virtually(world.outcome()))
             except Violation as violation:
-                journal = "\n".join(
-                    [f"{one.time_ms} {one.Kind.Name(one.kind)} {one.name} {one.data}" for one in world.entries]
-                )
-                raise Violation(
-                    f"{violation}\nseed {seed}, {way}, cancelled at {cancel_at}:\n{node}\n{journal}"
-                ) from None
+                context = f"seed {seed}, {way}, cancelled at {cancel_at}"
+                raise Violation(f"{violation}\n{context}:\n{described(node, world)}") from None
         journals.append(world.entries)
     return journals[0]
+
+
+def described(node, world):
+    lines = [str(node)]
+    for entry in world.entries:
+        kind = entry.Kind.Name(entry.kind)
+        lines.append(f"{entry.number} {entry.time_ms} {kind} {entry.name} {entry.data[:30]} {entry.numbers}")
+    return "\n".join(lines)
 
 
 def check_run(world, node, outcome):
@@ -82,7 +91,9 @@ def check_run(world, node, outcome):
         raise Violation(f"repeated without a crash: {twice}")
     if world.problems:
         raise Violation(world.problems[0])
-    if cancelling := next((one.number for one in world.entries if one.kind == one.CANCELLING), 0):
+    if world.is_strict:
+        check_strict(world, node, outcome)
+    elif cancelling := next((one.number for one in world.entries if one.kind == one.CANCELLING), 0):
         # The function may have returned before the cancellation, which then ends the branches that it has left behind.
         has_returned = isinstance(outcome, list) and not world.run.is_root_cancelled
         # A timeout around a compensation replaces `Cancelled` with a `TimeoutError`, which the program catches.
@@ -94,8 +105,7 @@ def check_run(world, node, outcome):
             raise Violation(f"not cancelled: the outcome is {outcome}")
         if skipped := [label for label in world.owed if label not in world.ends]:
             raise Violation(f"no compensation: {skipped}")
-    # A crash ends an interrupted step at the very time of another event, so the two may have either order.
-    elif all(outcome != plain_outcome(world, node, head_start) for head_start in (0, 2e-3, -2e-3)):
+    elif all(outcome != plain_outcome(world, node, head_start) for head_start in HEAD_STARTS):
         raise Violation(f"other outcome: {outcome}, but plain asyncio gives {plain_outcome(world, node, 0)}")
 
 
@@ -104,11 +114,30 @@ def is_mixed(error):
     return wf.Cancelled in kinds and len(kinds) > 1 and kinds <= {wf.Cancelled, TimeoutError, Broken}
 
 
+def check_strict(world, node, outcome):
+    """The function and each of its nodes end as they do in a plain task that is cancelled at the same time."""
+
+    async def plain(head_start):
+        program = Interpreter(Plain(step_ends(world, head_start), world.signals, world.compensated))
+        task = asyncio.create_task(program.main(node))
+        if world.cancel_at:
+            asyncio.get_running_loop().call_at(world.cancel_at, task.cancel)
+        await asyncio.wait([task])
+        return "cancelled" if task.cancelled() else task.result(), program.final
+
+    durable = outcome, world.interpreter.final
+    if all(durable != run_virtually(plain(head_start)) for head_start in HEAD_STARTS):
+        raise Violation(f"other outcome: {durable}, but plain asyncio gives {run_virtually(plain(0))}")
+
+
+def step_ends(world, head_start):
+    return {label: (end - head_start * is_cut, is_cut) for label, (end, is_cut) in world.ends.items()}
+
+
 def plain_outcome(world, node, head_start):
-    ends = {label: (end - head_start * is_cut, is_cut) for label, (end, is_cut) in world.ends.items()}
     # A run may finish before its cancellation begins. It receives no signal that has arrived after the request.
     signals = {name: inf if 0 < world.cancel_at < at else at for name, at in world.signals.items()}
-    return run_virtually(Interpreter(Plain(ends, signals)).main(node))
+    return run_virtually(Interpreter(Plain(step_ends(world, head_start), signals, world.compensated)).main(node))
 
 
 class Careless(Interpreter):
@@ -129,7 +158,7 @@ class Careless(Interpreter):
         return value
 
 
-def check_careless(seed):
+def check_careless(seed, *, strict=False):
     """Plant non-determinism in a program. Return its source, and how the run has ended."""
     rng = random.Random(seed)
     source = seed % len(SOURCES)
@@ -143,7 +172,13 @@ def check_careless(seed):
         node = generate(rng)
         node = planted(node, rng.choice([one.label for one in node.walk() if not one.children]))
         world = Durable(
-            node, signal_times(node, rng), 0, faults(rng.choice(["replayed", "handed over"]), rng), None, Careless
+            node,
+            signal_times(node, rng),
+            0,
+            faults(rng.choice(["replayed", "handed over"]), rng),
+            None,
+            Careless,
+            strict=strict,
         )
         outcome = run_virtually(world.outcome())
         label = next(one.label for one in node.walk() if one.kind == "planted")

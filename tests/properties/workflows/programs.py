@@ -50,6 +50,8 @@ class Interpreter:
     def __init__(self, world):
         self.world = world
         self.passed = []  # the labels of the nodes that have returned
+        self.decisions = {}  # by label: how each node has ended
+        self.final = None  # the decisions when the function has ended
 
     async def main(self, node):
         try:
@@ -58,12 +60,30 @@ class Interpreter:
             if self.world.is_cancellation(error):
                 raise
             value = "raised"
+        finally:
+            self.final = dict(self.decisions)
         return [value, sorted(self.passed)]
 
     async def run(self, node):
-        value = await getattr(self, node.kind)(node)
+        try:
+            value = await self.evaluate(node)
+        except BaseException as error:
+            self.decide(node.label, type(error).__name__)
+            raise
+        self.decide(node.label, repr(value))
         self.passed.append(node.label)
         return value
+
+    async def evaluate(self, node):
+        return await getattr(self, node.kind)(node)
+
+    def decide(self, label, end):
+        if not self.is_closed():
+            self.decisions[label] = end
+
+    def is_closed(self):
+        """A worker that drops a run interrupts its function, which is no part of the run's history."""
+        return False
 
     def start(self, node):
         return [asyncio.create_task(self.run(child)) for child in node.children]
@@ -110,9 +130,10 @@ class Interpreter:
     async def saga(self, node):
         try:
             return await self.run(node.children[0])
-        except Exception as error:
+        except self.world.compensated as error:
             self.world.compensates(node, error)
             await self.world.step("undo", f"{node.label}u", node.seconds)
+            self.decide(f"{node.label}u", "undone")
             raise
 
     async def catch(self, node):

@@ -66,8 +66,10 @@ async def sleep_until(seconds):
 class Plain:
     """Plain asyncio. `ends` has the time at which each step ends, and whether that is the end of its interruption."""
 
-    def __init__(self, ends, signals):
-        self.ends, self.signals = ends, signals
+    def __init__(self, ends, signals, compensated):
+        self.ends = ends
+        self.signals = signals
+        self.compensated = compensated
 
     async def step(self, kind, label, _seconds, *_):
         end, is_interrupted = self.ends.get(label, (inf, False))
@@ -108,7 +110,10 @@ class Plain:
 class Durable:
     """The operations of a workflow, its steps, and the cluster. `fault(point)` says whether to inject one there."""
 
-    def __init__(self, node, signals, cancel_at, fault, cache=None, interpreter=Interpreter):
+    def __init__(self, node, signals, cancel_at, fault, cache=None, interpreter=Interpreter, *, strict=False):
+        self.is_strict = strict
+        self.compensated = (Exception, asyncio.CancelledError) if strict else Exception  # what a saga catches
+        self.seen = 0  # of the last suspension
         self.signals, self.cancel_at, self.fault, self.cache = signals, cancel_at, fault, cache
         self.client = self.tasks = self
         self.entries, self.last, self.token, self.is_stopping = [], {}, 0, False
@@ -119,10 +124,19 @@ class Durable:
 
         async def main():
             self.starts += 1
-            self.run = current_run()
-            return await interpreter(self).main(node)
+            run = current_run()
+            program = interpreter(self)
+            program.is_closed = lambda: run.is_closed
+            if not run.journal.store.is_dry:
+                self.run = run
+                self.interpreter = program
+            try:
+                return await program.main(node)
+            finally:
+                if not (run.is_closed or run.journal.store.is_dry):  # a run from the cache is not the latest
+                    self.interpreter = program
 
-        self.app = App()
+        self.app = App(strict_workflows=True) if strict else App()
         self.function = self.app.workflow(main)
 
     # Operations
@@ -160,7 +174,7 @@ class Durable:
             await asyncio.Event().wait()  # its worker has crashed
         if kind == "flaky" and current().number == 1:
             raise OSError
-        if kind != "undo" and any(one.kind == Kind.CANCEL for one in self.entries):
+        if not self.is_strict and kind != "undo" and any(one.kind == Kind.CANCEL for one in self.entries):
             self.problems.append(f"after cancel: the step {label} has started")
         if kind == "undo" and (early := [one for one in +self.in_progress if one.endswith("!")]):
             self.problems.append(f"overtaken: {label} has started before the end of {early}")
@@ -191,7 +205,7 @@ class Durable:
         return stored
 
     async def _journal_page(self, _id, after):
-        return pb.TaskJournalResponse(entries=self.entries[after:], now_ms=int(1000 * self.clock()))
+        return pb.TaskJournalResponse(entries=self.entries[after:], now_ms=int(1000 * self.clock()), seen=self.seen)
 
     async def _append_entry(self, request):
         entry, label = request.checkpoint.entry, _step.get([""])[0]
@@ -200,12 +214,17 @@ class Durable:
             return pb.TaskCompleteResponse(completed=True, repeated=True)
         stored = self.append(entry)
         self.last[entry.key] = stored.number
+        if entry.kind != Kind.CANCELLING:
+            self.note_progress()
         if entry.kind == Kind.STEP or entry.state:
             self.commits[label] += entry.kind == Kind.STEP
             self.ends[label] = self.clock() + 1e-5 * bool(entry.state) * stored.number, bool(entry.state)
             self.is_stopping |= self.fault(("stop", entry.key))
         self.may_crash(request.token, ("after", entry.key, entry.kind))
         return pb.TaskCompleteResponse(completed=True, number=stored.number, time_ms=stored.time_ms)
+
+    def note_progress(self):
+        """Called when the cluster learns how far the function has come."""
 
     def may_crash(self, token, point):
         if token == self.token and self.fault(point):
@@ -254,6 +273,9 @@ class Durable:
             return json.loads(outcome.result)
         if outcome.suspension is None:
             return "cancelled" if outcome.is_cancelled else f"failed: {outcome.error}"
+        self.seen = max(self.seen, outcome.suspension.seen)
+        if not self.is_stopping:
+            self.note_progress()
         if outcome.suspension.seen == len(self.entries):
             self.notified.clear()
             with suppress(TimeoutError):

@@ -16,3 +16,8 @@ def member():
 async def app(member):
     async with App(member.address) as made:
         yield made
+
+
+@pytest.fixture
+def history():
+    """`in_virtual_time` passes the real one, which needs a running loop."""

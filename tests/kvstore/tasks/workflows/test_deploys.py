@@ -89,8 +89,8 @@ async def retired():
     await wf.step(charge_elsewhere, 7)
 
 
-def release(member, code):
-    app = App(member.address)
+def release(member, code, strict=False):
+    app = App(member.address, strict_workflows=strict)
 
     @app.workflow(name="order")
     async def order():
@@ -100,8 +100,8 @@ def release(member, code):
     return app, order
 
 
-async def begin(member, code):
-    app, order = release(member, code)
+async def begin(member, code, strict=False):
+    app, order = release(member, code, strict)
     async with app, working(app):
         await suspended(await app.submit(order.using(id="run")), "go")
 
@@ -164,7 +164,7 @@ async def test_run_that_sleeps_anew_says_so(member, app, sleep, caplog):
         await sleep(1000)
 
     async def after():
-        await sleep(2000)
+        await wf.sleep(2000, name="another")
 
     old, order = release(member, before)
     async with old, working(old):
@@ -178,16 +178,17 @@ async def test_run_that_sleeps_anew_says_so(member, app, sleep, caplog):
     assert "waits anew" not in caplog.text
 
 
-async def test_worker_that_does_not_know_a_patch_puts_the_run_back(member, app):
+@pytest.mark.parametrize("strict", [True, False])
+async def test_worker_that_does_not_know_a_patch_puts_the_run_back(member, app, strict):
     async def is_put_back():
         return "does not know the patch 'provider'" in (await handle.info()).error
 
-    await begin(member, guarded)
+    await begin(member, guarded, strict)
     handle = app.handle("run")
     await handle.signal("go")
-    async with release(member, original)[0] as old, working(old):
+    async with release(member, original, strict)[0] as old, working(old):
         await until(is_put_back)
-    async with release(member, retired)[0] as newest, working(newest):
+    async with release(member, retired, strict)[0] as newest, working(newest):
         await handle.result(SECONDS)
     assert await counts(app) == {"elsewhere": 1}
 

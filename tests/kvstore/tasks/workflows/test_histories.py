@@ -26,7 +26,7 @@ class History(Durable):
         self.loop, self.done = asyncio.get_running_loop(), []
 
     def deploy(self, function):
-        self.app = App()
+        self.app = App(strict_workflows=self.is_strict)
         self.function = self.app.workflow(name="workflow")(function)
 
     async def do(self, what, seconds=0):
@@ -60,11 +60,6 @@ def in_virtual_time(test):
         run_virtually(main())
 
     return run
-
-
-@pytest.fixture
-def history():
-    """`in_virtual_time` passes the real one, which needs a running loop."""
 
 
 @in_virtual_time
@@ -147,7 +142,7 @@ async def test_older_code_goes_on_after_newer_code_has_inserted_a_step(history):
 
 
 @in_virtual_time
-async def test_a_step_that_is_added_to_a_loop_needs_one_dry_run(history, monkeypatch):
+async def test_a_step_that_is_added_to_a_loop_needs_no_dry_run_for_each_round(history, monkeypatch):
     def version(is_new):
         async def main():
             for number in range(20):
@@ -161,7 +156,7 @@ async def test_a_step_that_is_added_to_a_loop_needs_one_dry_run(history, monkeyp
 
     dry_runs, dry_run = [], WorkflowFunction.dry_run
     monkeypatch.setattr(WorkflowFunction, "dry_run", lambda *arguments: dry_runs.append(1) or dry_run(*arguments))
-    assert (await history.upgrade(version), len(history.done), len(dry_runs)) == ("finished", 40, 1)
+    assert (await history.upgrade(version), len(history.done), len(dry_runs)) == ("finished", 40, 2)
 
 
 @in_virtual_time
@@ -226,15 +221,14 @@ async def test_a_loop_that_catches_errors_does_no_work_after_a_cancellation_in_i
 
 
 @in_virtual_time
-async def test_an_endless_loop_of_distinct_steps_ends_after_a_cancellation(history, monkeypatch):
+async def test_an_endless_loop_of_distinct_steps_ends_after_a_cancellation(history):
     async def main():
         for number in itertools.count():
             with suppress(Exception):
                 await wf.step(history.do, number, 1)
 
-    monkeypatch.setattr("kvstore.tasks.workflows.cancellation.REFUSALS_MAX", 200)
     history.cancel_at = 2.5
-    assert "keeps catching Cancelled" in await history.finish(main)
+    assert await history.finish(main) == "cancelled"
 
 
 @in_virtual_time
@@ -391,11 +385,9 @@ async def test_an_added_call_of_a_recorded_function_may_steer(history):
     assert (await history.upgrade(version), history.done) == ("finished", ["user", "flags"])
 
 
-@pytest.mark.parametrize(
-    ("change", "days"), [("pause added", 30), ("pause removed", 40), ("in a task", 30), ("duration computed", 30)]
-)
+@pytest.mark.parametrize("change", ["pause added", "pause removed", "in a task", "duration computed"])
 @in_virtual_time
-async def test_a_sleep_takes_only_its_own_record(history, change, days):
+async def test_a_sleep_takes_only_its_own_record(history, change):
     def version(is_new):
         async def main():
             if change == ("pause added" if is_new else "pause removed"):
@@ -413,7 +405,7 @@ async def test_a_sleep_takes_only_its_own_record(history, change, days):
     history.deploy(version(is_new=False))
     await history.until_waiting()
     await asyncio.sleep(0 if change == "pause removed" else 86400)
-    assert await history.finish(version(is_new=True)) == days
+    assert await history.finish(version(is_new=True)) == 30
 
 
 @pytest.mark.parametrize("shape", ["poller", "batch", "batches", "continuing"])

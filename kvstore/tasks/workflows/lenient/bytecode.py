@@ -1,0 +1,85 @@
+"""What the loaded code tells about its lines. Its source file may be missing, or may have changed."""
+
+import dis
+from collections import defaultdict
+from functools import lru_cache
+from itertools import pairwise
+from types import CodeType
+from typing import Any, Final, NamedTuple, cast
+
+from kvstore.tasks.workflows.identity import digest
+
+# A frame is at such an instruction while other code runs. The compiler gives some others the line of a neighbour.
+_CALLS: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX", "SEND", "FOR_ITER", "BEFORE_WITH", "LOAD_ATTR")
+_cached: Final = lru_cache(maxsize=4096)
+
+
+class Line(NamedTuple):
+    code: CodeType
+    number: int
+
+    @property
+    def handler(self) -> frozenset[int]:
+        """The lines of the innermost `except` or `finally` block around this one, if there is such a block."""
+        return min([lines for lines in _handlers(self.code) if self.number in lines], key=len, default=frozenset())
+
+    @property
+    def precedes_work(self) -> bool:
+        """Whether an operation follows in the line's innermost handler, or else in its function."""
+        lines = _instructions(self.code)
+        later = [number for number in self.handler or lines if number > self.number]
+        return any(_is_work(instruction) for number in later for instruction in lines[number])
+
+
+@_cached
+def line_digest(line: Line) -> bytes:
+    """Return a digest of the names and numbers in a line, which stays the same when the line moves."""
+    words: set[str] = set()
+    for instruction in _instructions(line.code).get(line.number, ()):
+        if instruction.opname.startswith("LOAD_"):
+            values = instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval]
+            words.update(str(value) for value in values if isinstance(value, str | int | float))
+    return digest(sorted(words))[:8].encode()
+
+
+def _is_work(instruction: dis.Instruction) -> bool:
+    return instruction.opname == "GET_AWAITABLE" or instruction.argval in ("step", "child")
+
+
+@_cached
+def _instructions(code: CodeType) -> dict[int, list[dis.Instruction]]:
+    by_line = defaultdict(list)
+    for instruction in dis.get_instructions(code):
+        by_line[_line_number(instruction)].append(instruction)
+    return dict(by_line)
+
+
+def _line_number(instruction: dis.Instruction) -> int:
+    return (instruction.positions.lineno if instruction.positions else None) or 0
+
+
+@_cached
+def _handlers(code: CodeType) -> list[frozenset[int]]:
+    """Return the lines of each `except` and `finally` block.
+
+    A `finally` block is compiled several times, and one of the copies is an exception handler. A handler begins with
+    PUSH_EXC_INFO, and any exception in it comes to the same target, which restores the earlier exception.
+    """
+    instructions = list(dis.get_instructions(code))
+    table = cast(Any, dis.Bytecode(code)).exception_entries
+    targets = {offset: row.target for row in table for offset in range(row.start, row.end)}
+    blocks: dict[int, set[int]] = {}  # by that target
+    starts: set[int] = set()
+    for first, second in pairwise(instructions):
+        if first.opname == "PUSH_EXC_INFO" and second.opname != "WITH_EXCEPT_START":
+            blocks[targets[first.offset]] = set()
+            starts.add(first.offset)
+    for instruction in instructions:
+        target = targets.get(instruction.offset) if instruction.opname in _CALLS else None
+        while target is not None:
+            if target in starts:  # the instruction is in the `try` block of this handler
+                target = targets[target]
+            elif target in blocks:
+                blocks[target].add(_line_number(instruction))
+            target = targets.get(target)
+    return [frozenset(lines) for lines in blocks.values()]

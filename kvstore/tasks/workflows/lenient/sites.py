@@ -1,0 +1,49 @@
+"""The places in the user's code from which operations are called."""
+
+from types import FrameType
+from typing import NamedTuple
+
+from kvstore.tasks.workflows.lenient.bytecode import Line, line_digest
+from kvstore.tasks.workflows.lines import shown_line, user_frames
+
+
+class Site(NamedTuple):
+    """A place in the user's code, with the calls that have led there."""
+
+    path: int = 0  # a hash of the calls, which is valid only in this process
+    calls: tuple[Line, ...] = ()  # from the innermost
+    is_exiting: bool = False  # one of the calls exits a context manager
+
+    @property
+    def line(self) -> str:
+        return shown_line([(call.code.co_filename, call.number) for call in self.calls])
+
+    @property
+    def digest(self) -> bytes:
+        """A digest of the code in `line`."""
+        calls = [call for call in self.calls if "site-packages" not in call.code.co_filename] or self.calls
+        return line_digest(calls[0]) if calls else b"unknown"
+
+    @property
+    def is_cleanup(self) -> bool:
+        """Whether this runs at the end of a `with` block, or in an `except` or `finally` block."""
+        return self.is_exiting or any(call.handler for call in self.calls)
+
+    @property
+    def precedes_work(self) -> bool:
+        """Whether an operation follows before the end of the enclosing `except` or `finally` block."""
+        for call in self.calls:
+            if call.precedes_work or call.handler:
+                return call.precedes_work
+        return False
+
+
+def site_of(frames: list[FrameType], outer: Site) -> Site:
+    """`frames` begin with the innermost. `outer` is where their branch was started."""
+    path = outer.path
+    calls = []
+    for frame in user_frames(frames):
+        path = hash((path, id(frame.f_code), frame.f_lasti))
+        calls.append(Line(frame.f_code, frame.f_lineno))
+    is_exiting = outer.is_exiting or any(frame.f_code.co_name in ("__aexit__", "__exit__") for frame in frames)
+    return Site(path, (*calls, *outer.calls), is_exiting) if calls else outer

@@ -1,0 +1,195 @@
+"""A run of a strict workflow.
+
+When the turn of the CANCEL entry comes, the function's task is cancelled, and asyncio does the rest. Before each
+delivery, the replay is compared with the journal. Actions start only when nothing is left to deliver, so a replay that
+differs has no effect.
+"""
+
+from contextvars import copy_context
+from functools import partial
+from math import inf
+from typing import Any, Final, final
+
+from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
+from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.workflows.deliveries import Want
+from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
+from kvstore.tasks.workflows.journal import NOTE, STRICT_STAMP, Kind
+from kvstore.tasks.workflows.replay import Operation, describe, unknown_patch, went_astray
+from kvstore.tasks.workflows.run import SPIN_SECONDS, Run, Starter, Verdict
+from kvstore.tasks.workflows.strict.replay import Stamp, StrictDeliveries, StrictReplay
+
+STRAGGLER_SECONDS: Final = 10.0  # how long a replay waits for a branch that polls, or that awaits a foreign thread
+
+
+@final
+class StrictRun(Run):
+    replay: StrictReplay
+    deliveries: StrictDeliveries
+
+    def _set_up(self) -> None:
+        self.replay = StrictReplay(self.journal)
+        self.deliveries = StrictDeliveries(self.journal, self.replay)
+        self._stamp = Stamp()  # of the last moment at which nothing was left to deliver
+        self._starting_children: list[Want] = []
+        self._is_cancelling_children = False
+
+    @classmethod
+    async def check(cls, start: Starter) -> Verdict:
+        run = await start()
+        assert isinstance(run, StrictRun)
+        try:
+            await run._deliver_all()
+        except RunStopped as stopped:
+            if stopped.failure is not UNDECIDED:
+                return Verdict.of(stopped.failure)
+            if run.replay.is_in_past:
+                return Verdict("undecided", "the function does I/O outside a step")
+        finally:
+            await run.close()
+        return Verdict("ok")
+
+    # The past is read-only
+
+    def entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
+        entry = super().entry(operation, kind, **fields)
+        independent_from = 0 if operation.is_handling else operation.called_after + 1
+        entry.numbers.extend([STRICT_STAMP, self._stamp.seen, self._stamp.fingerprint, independent_from])
+        return entry
+
+    async def patched(self, name: str) -> bool:
+        """This never blocks, so that adding or removing the call cannot change the order of the branches."""
+        operation = self.operation("patch", name, name)
+        if operation.record:
+            return self.journal.undelivered[operation.key].popleft().data == b"true"
+        if self.replay.is_in_past:
+            return False
+        self.loop.on_host(partial(self._write_patch, super().entry(operation, Kind.PATCH, data=b"true")))
+        return True
+
+    async def _write_patch(self, entry: JournalEntry) -> None:
+        try:
+            if not (self.is_closed or self.journal.store.is_dry):
+                await self.journal.write(entry)
+        except Exception as error:
+            self.stop(error)
+
+    async def _deliver_next(self) -> bool:
+        number = self._next_number()
+        if self._difference(number) is not None:
+            number = await self._await_stragglers()
+        if number == inf:
+            self._stamp = Stamp(self.journal.seen, self.deliveries.fingerprint if self.is_repeatable else 0)
+            return False
+        if number == self._pending_cancel:
+            self._cancel()
+        else:
+            self._deliver()
+        return True
+
+    def _next_number(self) -> float:
+        # A signal must not go to a branch that the function has left behind.
+        return min(self.deliveries.oldest(0 if self.root.done() else inf), self._pending_cancel)
+
+    async def _await_stragglers(self) -> float:
+        """Return the next entry once the replay agrees with the journal. Raises `RunStopped` if it will not."""
+        deadline = self.loop.host.time() + STRAGGLER_SECONDS
+        while (failure := self._difference(number := self._next_number())) is not None:
+            if not (self.loop.is_busy or self.loop.branches.outside) or self.loop.host.time() > deadline:
+                raise RunStopped(failure)
+            await self._is_changed_within(SPIN_SECONDS)
+            await self._run_branches()
+        return number
+
+    def _difference(self, number: float) -> Failure | None:
+        """Return how the replay differs from the earlier attempts, before the delivery of this entry."""
+        if (record := self.replay.missed_record(number)) is not None:
+            if record.kind == Kind.PATCH:
+                return unknown_patch(record)
+            return self._astray(f"entry {record.number} of the journal is {describe(record)}", record)
+        if (stamp := self.replay.pass_stamps(number, self.deliveries.fingerprint)) is not None:
+            return self._astray(f"the run had made other calls before entry {stamp.seen + 1} of the journal")
+        if (entry := self.deliveries.missed_interruption(number)) is not None:
+            return self._astray(f"the run had interrupted {describe(entry)} at entry {number} of the journal")
+        return None
+
+    def _astray(self, past: str, record: JournalEntry | None = None) -> Failure:
+        waiting = [want.operation for want in reversed(self.deliveries.wants)]
+        unrecorded = [operation for operation in waiting if operation.key not in self.journal.first]
+        if not unrecorded:
+            return went_astray("", f"{self._activity()}, but {past}")
+        operation = unrecorded[0]
+        if record is not None:
+            operation = min(unrecorded, key=lambda call: (call.name != record.name, call.branch.id != record.branch))
+            if operation.name == record.name:
+                is_moved = record.key.startswith(operation.identity) and operation.branch.id != record.branch
+                past += " in another task" if is_moved else " with other arguments"
+        call = f"the {operation.kind} {operation.name}".rstrip()
+        return went_astray(operation.branch.blocked_line(), f"it calls {call}, but {past}")
+
+    def _activity(self) -> str:
+        if not self.root.done():
+            return f"it waits at {self.root.blocked_line()}"
+        error = None if self.root.cancelled() else self.root.exception()
+        return f"it raises {error!r:.200}" if isinstance(error, Exception) else "the function ends"
+
+    async def advance(self) -> Suspension | None:
+        """Before a suspension, stamp the progress that has led to no entry, such as the end of one of two branches."""
+        while (suspension := await super().advance()) is not None and self._has_unstamped_progress():
+            numbers = [STRICT_STAMP, *self._stamp]
+            await self.journal.write(JournalEntry(kind=Kind.VALUE, key=NOTE, name="checkpoint", numbers=numbers))
+        return suspension
+
+    def _has_unstamped_progress(self) -> bool:
+        event = self.deliveries.last_event
+        if not (event and self._stamp.fingerprint) or self._is_handing_over:
+            return False
+        for entry in reversed(self.journal.entries):
+            if entry.number <= event:
+                break
+            if Stamp.of(entry).seen >= event:
+                return False
+        return True
+
+    # A cancellation is asyncio's
+
+    @property
+    def _pending_cancel(self) -> float:
+        """The number of the CANCEL entry that has yet to be delivered, or infinity."""
+        requests = self.journal.cancel_requests
+        return requests[0] if requests and not (self.is_cancelled or self.is_finished) else inf
+
+    def _cancel(self) -> None:
+        self.is_cancelled = True
+        self.replay.delivered = max(self.replay.delivered, self.journal.cancel_requests[0])
+        self.is_root_cancelled = self.root.cancel()
+        if not self.is_root_cancelled:  # only the branches that the function has left behind keep the run going
+            for branch in self.loop.branches.live:
+                branch.cancel()
+
+    @property
+    def open_cancel_requests(self) -> list[int]:
+        return [] if self.is_root_cancelled else self.journal.cancel_requests
+
+    @property
+    def _must_cancel_children(self) -> bool:
+        return self.is_cancelled and not self.journal.cancelling
+
+    @property
+    def is_finished(self) -> bool:
+        return super().is_finished and not self._must_cancel_children
+
+    def _start_actions(self) -> None:
+        self._starting_children = [want for want in self._starting_children if want.task in self._actions.steps]
+        if self._must_cancel_children and not (self._starting_children or self._is_cancelling_children):
+            self._is_cancelling_children = True
+            self._actions.start(self.cancel_children, self._actions.writes, copy_context())
+        self._actions.start_ready(self._may_start)
+
+    def _may_start(self, want: Want) -> bool:
+        # A child that the compensation starts must not be among those that are cancelled.
+        if not super()._may_start(want) or (want.is_effect and self._must_cancel_children):
+            return False
+        if want.operation.kind == "child":
+            self._starting_children.append(want)
+        return True

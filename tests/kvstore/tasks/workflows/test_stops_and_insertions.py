@@ -1,0 +1,230 @@
+"""What running steps learn of an interruption, and what lenient workflows do about insertions and cancellations."""
+
+import asyncio
+import gc
+import threading
+from contextlib import suppress
+
+import pytest
+from structlog.testing import capture_logs
+
+from kvstore.tasks import TaskCancelled, current
+from kvstore.tasks import workflows as wf
+from tests.kvstore.tasks.workers import working
+from tests.kvstore.tasks.workflows.test_histories import in_virtual_time
+from tests.kvstore.tasks.workflows.test_runs import SECONDS, count, counted
+from tests.support.waiting import until
+
+both_modes = pytest.mark.parametrize("strict", [True, False])
+
+
+@both_modes
+async def test_step_that_sees_the_cancellation_commits_nothing_and_the_run_cleans_up(app, strict, monkeypatch):
+    monkeypatch.setattr("kvstore.tasks.workflows.run.POLL_SECONDS", 0.01)
+    begun = threading.Event()
+
+    def train():
+        count("trained")
+        begun.set()
+        while not current().is_cancelled:
+            threading.Event().wait(0.005)
+
+    def release():
+        assert not current().is_cancelled
+        count("released")
+
+    @app.workflow(strict=strict)
+    async def job():
+        try:
+            await wf.step(train)
+        finally:
+            await wf.step(release)
+
+    async with working(app):
+        handle = await app.submit(job)
+        await until(begun.is_set)
+        await handle.cancel()
+        with pytest.raises(TaskCancelled):
+            await handle.result(SECONDS)
+    assert [await counted(app, "trained"), await counted(app, "released")] == [0, 1]
+
+
+@both_modes
+async def test_timeout_abandons_a_hung_thread_after_the_grace_period(app, strict, monkeypatch):
+    monkeypatch.setattr("kvstore.tasks.workflows.threads.GRACE_SECONDS", 0.01)
+    answered = threading.Event()
+
+    @app.workflow(strict=strict)
+    async def price():
+        with suppress(TimeoutError):
+            return await asyncio.wait_for(wf.step(answered.wait), 0.01)
+        return "list price"
+
+    try:
+        async with working(app):
+            assert await (await app.submit(price)).result(SECONDS) == "list price"
+    finally:
+        answered.set()
+
+
+@both_modes
+@pytest.mark.parametrize("shape", ["continues", "continues in tasks", "polls", "polls with tasks", "catches"])
+async def test_no_internal_exception_is_logged(app, strict, shape, caplog, monkeypatch):
+    monkeypatch.setattr("kvstore.tasks.workflows.run.BUSY_ROUNDS", 2)
+    begun = threading.Event()
+
+    async def again():
+        wf.continue_as_new(False)
+
+    @app.workflow(strict=strict)
+    async def job(is_first: bool):
+        if is_first and shape == "continues":
+            await again()
+        if is_first and shape == "continues in tasks":
+            await asyncio.wait([asyncio.create_task(again())])
+            await again()
+        begun.set()
+        while True:
+            if shape == "polls":
+                await asyncio.sleep(0)
+            elif shape == "polls with tasks":
+                await asyncio.gather(asyncio.sleep(0))
+            else:
+                with suppress(Exception):
+                    await wf.sleep(1000)
+
+    async with working(app):
+        handle = await app.submit(job, True)
+        await until(begun.is_set)
+        await handle.cancel()
+        with pytest.raises(TaskCancelled):
+            await handle.result(SECONDS)
+    gc.collect(1)
+    assert [record.getMessage() for record in caplog.records if record.levelname == "ERROR"] == []
+
+
+@pytest.mark.parametrize("is_last", [True, False])
+@pytest.mark.parametrize("added", ["step", "patch", "sleep", "wait"])
+@pytest.mark.parametrize("is_stamped", [True, False])
+@in_virtual_time
+async def test_insertion_does_not_fire_a_timeout_that_the_run_has_left(history, added, is_last, is_stamped):
+    additions = {
+        "step": lambda: wf.step(history.do, "notify", 1),
+        "patch": lambda: wf.patched("notify"),
+        "sleep": lambda: wf.sleep(1),
+        "wait": lambda: wf.wait_for("added"),
+    }
+
+    def version(is_new):
+        async def main():
+            async with asyncio.timeout(60):
+                if is_new and not is_last:
+                    await additions[added]()
+                await wf.wait_for("confirmed")
+                if is_new and is_last:
+                    await additions[added]()
+            await wf.wait_for("go")
+            await wf.sleep(5)
+            return "shipped"
+
+        return main
+
+    history.signals = {"confirmed": 5, "added": 2000}
+    history.deploy(version(is_new=False))
+    await history.until_waiting()
+    for entry in [] if is_stamped else history.entries:  # as version 0.3 has written them
+        entry.ClearField("numbers")
+    assert await history.finish(version(is_new=True)) == "shipped"
+
+
+@in_virtual_time
+async def test_removed_wait_does_not_hold_the_other_branches(history):
+    def version(is_new):
+        async def main():
+            async with asyncio.timeout(5000):
+                await wf.wait_for("renamed" if is_new else "never")
+
+        return main
+
+    assert "TimeoutError" in await history.upgrade(version)
+
+
+@pytest.mark.parametrize("sleep", [wf.sleep, asyncio.sleep])
+@in_virtual_time
+async def test_changed_period_applies_from_the_next_sleep_on(history, sleep):
+    async def bill(_period) -> bool:
+        history.done.append(int(history.clock()))
+        return True
+
+    def version(is_new):
+        async def main():
+            for period in range(6):
+                assert await wf.step(bill, period)
+                if is_new:
+                    await sleep(1000)
+                else:
+                    await sleep(400)
+            return "billed"
+
+        return main
+
+    assert (await history.upgrade(version), history.done) == ("billed", [1, 401, 801, 1201, 2201, 3201])
+
+
+@in_virtual_time
+async def test_finally_block_is_found_without_a_source_file(history):
+    source = "async def main():\n try:\n  await step(do, 'use', 5)\n finally:\n  await step(do, 'release')\n return 1"
+    names = {"step": wf.step, "do": history.do}
+    exec(source, names)
+    history.cancel_at = 2
+    await history.finish(names["main"])
+    assert history.done == ["use", "release"]
+
+
+@pytest.mark.parametrize("shape", ["plain", "task for each round", "loop in a task"])
+@in_virtual_time
+async def test_handler_of_a_loop_sees_one_cancellation(history, shape):
+    async def bill_all():
+        for customer in range(20):
+            try:
+                billing = wf.step(history.do, customer, 1)
+                await (asyncio.gather(billing) if shape == "task for each round" else billing)
+            except Exception:
+                await wf.step(history.do, f"suspend {customer}")
+
+    async def main():
+        try:
+            await (asyncio.gather(bill_all()) if shape == "loop in a task" else bill_all())
+        finally:
+            await wf.step(history.do, "close")
+
+    history.cancel_at = 2.5
+    assert (await history.finish(main), history.done) == ("cancelled", [0, 1, "suspend 2", "close"])
+
+
+@in_virtual_time
+async def test_loop_that_catches_everything_does_not_block_its_worker(history, monkeypatch):
+    async def main():
+        while True:
+            with suppress(BaseException):
+                await wf.sleep(10)
+            if wf.run.current_run().is_closed:
+                return
+
+    monkeypatch.setattr("kvstore.tasks.workflows.lenient.cancellation.STOPS_MAX", 20)
+    history.cancel_at = 2
+    assert "keeps catching" in await history.finish(main)
+
+
+@pytest.mark.parametrize("is_late", [True, False])
+@in_virtual_time
+async def test_step_that_a_cancellation_keeps_from_starting_is_named(history, is_late):
+    async def main():
+        await asyncio.gather(wf.wait_for("never") if is_late else wf.step(history.do, "", 5), return_exceptions=True)
+        await wf.step.using(name="refund")(history.do, "refund")
+
+    history.cancel_at = 2
+    with capture_logs() as lines:
+        assert await history.finish(main) == "cancelled"
+    assert [line["steps"] for line in lines if "steps" in line] == [["refund"]]
+    assert [entry.data for entry in history.entries].count(b"skipped: refund") == 1

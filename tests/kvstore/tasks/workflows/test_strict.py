@@ -1,0 +1,212 @@
+"""The two rules of strict workflows. tests/properties/workflows checks them with generated programs."""
+
+import asyncio
+import sys
+from contextlib import suppress
+
+import pytest
+
+from kvstore.tasks import App, InvalidOption, NonRetryable, TaskCancelled, current
+from kvstore.tasks import workflows as wf
+from kvstore.tasks.workflows import sync
+from kvstore.tasks.workflows.testing import InlineRun
+from tests.kvstore.tasks.workers import working
+from tests.kvstore.tasks.workflows import test_deploys as deploys
+from tests.kvstore.tasks.workflows.test_histories import History
+from tests.kvstore.tasks.workflows.test_runs import SECONDS, count, counted, suspended
+from tests.properties.workflows.worlds import Kind, run_virtually
+
+
+def strictly(test):
+    """Run a test in virtual time, with a strict `History`."""
+
+    async def main():
+        history = History()
+        history.is_strict = True
+        await test(history)
+
+    return lambda: run_virtually(main())
+
+
+@pytest.mark.parametrize(
+    ("default", "own", "is_strict"), [(True, None, True), (True, False, False), (False, True, True)]
+)
+def test_option_of_a_workflow_overrides_that_of_its_app(default, own, is_strict):
+    @App(strict_workflows=default).workflow(strict=own)
+    def waiting():
+        try:
+            sync.gather(lambda: sync.wait_for("never"))
+        except BaseException as error:
+            return type(error).__name__
+
+    test = InlineRun(crash=True)
+    test.cancel(after=1)
+    assert test.run(waiting.using(priority=1)) == ("CancelledError" if is_strict else "Cancelled")
+
+
+def test_option_must_be_a_truth_value():
+    with pytest.raises(InvalidOption, match="True or False"):
+        App().workflow(strict="no")
+
+
+async def test_step_that_commits_as_the_cancellation_arrives_is_compensated(app):
+    async def charge():
+        count("charged")
+        await app.handle(current().id).cancel()
+
+    @app.workflow(strict=True)
+    async def order():
+        try:
+            await wf.step(charge)
+            await wf.step(count, "shipped")
+        except asyncio.CancelledError:
+            await wf.step(count, "refunded")
+            raise
+
+    async with working(app):
+        with pytest.raises(TaskCancelled):
+            await (await app.submit(order)).result(SECONDS)
+    assert [await counted(app, "shipped"), await counted(app, "refunded")] == [0, 1]
+
+
+async def test_cancellation_reaches_the_children_but_not_those_of_the_compensation(app):
+    @app.workflow(strict=True)
+    async def waiting():
+        return await wf.wait_for("go")
+
+    @app.workflow(strict=True)
+    async def parent():
+        with suppress(asyncio.CancelledError):
+            await (await wf.child(waiting.using(id="work"))).result()
+        undo = await wf.child(waiting.using(id="undo"))
+        await undo.signal("go", "undone")
+        return await undo.result()
+
+    async with working(app):
+        await suspended(handle := await app.submit(parent), "child")
+        await handle.cancel()
+        assert await handle.result(SECONDS) == "undone"
+        with pytest.raises(TaskCancelled):
+            await app.handle("work").result(SECONDS)
+
+
+@strictly
+async def test_cancelled_run_can_be_resumed(history):
+    async def main():
+        try:
+            await wf.step(history.do, "work", 5)
+        except asyncio.CancelledError:
+            await wf.step(history.do, "undo")
+            raise
+        await wf.sleep(5)
+        return "finished"
+
+    history.cancel_at = 2
+    assert await history.finish(main) == "cancelled"
+    history.cancel_at = 0
+    history.append(Kind(kind=Kind.RESUME))
+    assert (await history.outcome(), history.done) == ("finished", ["work", "undo", "work"])
+
+
+def test_cancellation_that_was_caught_does_not_come_again_after_continue_as_new():
+    @App().workflow(strict=True)
+    async def main(is_again: bool):
+        try:
+            await wf.sleep(5)
+        except asyncio.CancelledError:
+            assert not is_again
+            wf.continue_as_new(True)
+        return is_again
+
+    test = InlineRun(crash=True)
+    test.cancel(after=1)
+    assert test.run(main, False)
+
+
+@strictly
+async def test_resumed_run_may_change_its_failed_step_but_not_one_that_ran_beside_it(history):
+    async def charge(customer, currency):
+        if (customer, currency) == ("ann", "XXX"):
+            raise NonRetryable
+        await history.do(customer, 5)
+
+    def version(*currencies):
+        async def main():
+            await asyncio.gather(wf.step(charge, "ann", currencies[0]), wf.step(charge, "bob", currencies[1]))
+            await wf.sleep(1)
+            return "charged"
+
+        return main
+
+    assert "NonRetryable" in await history.finish(version("XXX", "XXX"))
+    history.append(Kind(kind=Kind.RESUME))
+    assert "went astray" in await history.finish(version("EUR", "EUR"))
+    history.append(Kind(kind=Kind.RESUME))
+    assert (await history.finish(version("EUR", "XXX")), history.done) == ("charged", ["bob", "ann"])
+
+
+@strictly
+async def test_rerun_repeats_a_step_and_what_follows(history):
+    async def main():
+        for name in "abc":
+            await wf.step.using(name=name)(history.do, name, 1)
+            await asyncio.sleep(1)
+        return "finished"
+
+    await history.finish(main)
+    history.append(Kind(kind=Kind.RESUME, numbers=[entry.number for entry in history.entries if entry.name == "b"]))
+    assert (await history.outcome(), history.done) == ("finished", list("abcbc"))
+
+
+@strictly
+async def test_progress_that_has_led_to_no_entry_is_a_part_of_the_past(history):
+    def version(is_new):
+        async def confirm():
+            async with asyncio.timeout(60):
+                await wf.wait_for("confirmed")
+                if is_new:
+                    await wf.step(history.do, "notify", 1)
+
+        async def main():
+            await asyncio.gather(confirm(), wf.wait_for("go"))
+
+        return main
+
+    history.signals = {"confirmed": 5}
+    assert "went astray" in await history.upgrade(version)
+    assert history.done == []
+
+
+@strictly
+async def test_replay_looks_at_no_stack_and_makes_no_dry_run(history):
+    def version(is_new):
+        async def main():
+            if is_new and await wf.patched("added"):
+                await wf.step(history.do, "added")
+            await asyncio.gather(wf.step(history.do, "work"), asyncio.sleep(1))
+            await wf.wait_for("go")
+            return "finished"
+
+        return main
+
+    called = set()
+    sys.setprofile(lambda frame, *_: called.update([frame.f_globals.get("__name__", ""), frame.f_code.co_name]))
+    try:
+        assert (await history.upgrade(version), history.done) == ("finished", ["work"])
+    finally:
+        sys.setprofile(None)
+    assert "kvstore.tasks.workflows.strict.run" in called
+    assert not [name for name in called if "lenient" in name or name in ("calling_frames", "user_frames", "dry_run")]
+
+
+@pytest.mark.parametrize("was_strict", [True, False])
+async def test_replay_command_decides_each_change_and_the_switch_of_the_mode(member, was_strict):
+    await deploys.begin(member, deploys.original, was_strict)
+    harmless = [deploys.original, deploys.guarded]
+    for code in (*harmless, deploys.added_and_used, deploys.removed, deploys.renamed, deploys.broken, deploys.retired):
+        async with deploys.release(member, code, strict=True)[0] as app:
+            assert await deploys.verdicts(app) == ["ok" if code in harmless else "astray"]
+    async with deploys.release(member, deploys.guarded, strict=not was_strict)[0] as app, working(app):
+        await app.handle("run").signal("go")
+        await app.handle("run").result(SECONDS)
+        assert await deploys.counts(app) == {"charge": 1, "note": 1}
