@@ -3,7 +3,7 @@
 import pytest
 
 from tests.properties.workflows.changes import check_change
-from tests.properties.workflows.checks import check, check_careless, quiet_engine
+from tests.properties.workflows.checks import check, check_careless, check_resume, quiet_engine
 from tests.support.seed import simulated, tries_all
 
 PROGRAMS = 200 if tries_all() else 20  # for each seed
@@ -35,3 +35,8 @@ def test_strict_program_behaves_as_with_plain_asyncio_also_when_it_is_cancelled(
 def test_run_keeps_its_past_or_stops_when_its_code_changes(strict):
     with quiet_engine():
         assert {"went on", "stopped"} <= {check_change(seed, strict=strict)[1] for seed in range(2 * PROGRAMS)}
+
+
+def test_strict_run_with_unchanged_code_can_be_resumed_and_rerun():
+    with quiet_engine():
+        assert {check_resume(seed, strict=True)[0] for seed in range(PROGRAMS)} == {"resumed", "rerun"}

@@ -1,4 +1,4 @@
-"""`python -m tests.properties.workflows FIRST COUNT [strict] [careless | changes | WAY...]`: checks many programs.
+"""`python -m tests.properties.workflows FIRST COUNT [strict] [careless | changes | resumes | WAY...]`
 
 The digest of the journals must be the same on every version of Python.
 """
@@ -8,13 +8,13 @@ from collections import Counter
 from hashlib import blake2b
 
 from tests.properties.workflows.changes import check_change
-from tests.properties.workflows.checks import WAYS, check, check_careless, quiet_engine
+from tests.properties.workflows.checks import WAYS, check, check_careless, check_resume, quiet_engine
 from tests.properties.workflows.worlds import Violation
 
 first, count = map(int, sys.argv[1:3])
 strict = "strict" in sys.argv
 ways = [word for word in sys.argv[3:] if word != "strict"] or WAYS
-special = {"careless": check_careless, "changes": check_change}.get(ways[0])
+special = {"careless": check_careless, "changes": check_change, "resumes": check_resume}.get(ways[0])
 counts = Counter()
 journals = blake2b(digest_size=8)
 with quiet_engine():

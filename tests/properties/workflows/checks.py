@@ -10,7 +10,7 @@ from unittest.mock import patch
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.attempt.outcome import leaves
 from tests.properties.workflows.programs import LONGEST_MS, Broken, Interpreter, Node, generate
-from tests.properties.workflows.worlds import Durable, Plain, Violation, run_virtually
+from tests.properties.workflows.worlds import Durable, Kind, Plain, Violation, run_virtually
 
 WAYS = ("replayed", "cached", "crashed", "handed over", "mixed")
 # A crash ends an interrupted step at the very time of another event, so the two may have either order.
@@ -138,6 +138,28 @@ def plain_outcome(world, node, head_start):
     # A run may finish before its cancellation begins. It receives no signal that has arrived after the request.
     signals = {name: inf if 0 < world.cancel_at < at else at for name, at in world.signals.items()}
     return run_virtually(Interpreter(Plain(step_ends(world, head_start), signals, world.compensated)).main(node))
+
+
+def check_resume(seed, *, strict):
+    """Unchanged code must not go astray when a cancelled run is resumed, or a completed one is rerun from a step."""
+    rng = random.Random(seed)
+    node = generate(rng)
+    cancel_at = rng.randrange(1, 2 * LONGEST_MS) / 1000
+    world = Durable(node, signal_times(node, rng), cancel_at, faults("replayed", rng), strict=strict)
+
+    async def twice():
+        is_cancelled = await world.outcome() == "cancelled"
+        firsts = {entry.key: entry for entry in reversed(world.entries)}.values()
+        steps = [entry.number for entry in firsts if entry.kind == Kind.STEP]
+        is_rerun = steps and not is_cancelled
+        world.append(Kind(kind=Kind.RESUME, numbers=[rng.choice(steps)] if is_rerun else []))
+        world.cancel_at = 0
+        return "rerun" if is_rerun else "resumed", await world.outcome()
+
+    how, outcome = run_virtually(twice())
+    if "went astray" in str(outcome):
+        raise Violation(f"{how} in vain: {outcome}\nseed {seed}:\n{described(node, world)}")
+    return how, "went on"
 
 
 class Careless(Interpreter):

@@ -34,6 +34,10 @@ class LenientDeliveries(Deliveries):
         discard(self._unmatched, want.operation.identity, want)
         super().remove(want)
 
+    @property
+    def has_unmatched(self) -> bool:
+        return bool(self._unmatched)
+
     def unmatched(self) -> list[Want]:
         """Return the wants that might still adopt a record."""
         return [want for wants in self._unmatched.values() for want in wants if want.task is None and not want.done()]

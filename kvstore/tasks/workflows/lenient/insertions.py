@@ -86,7 +86,7 @@ class Insertions:
 
     def is_passing_record(self, before: float) -> bool:
         """Whether the delivery of this entry would pass a record that a new or inserted operation may lead to."""
-        if not (self._deliveries.unmatched() or self._replay.last_place > self._replay.passed):
+        if not (self._deliveries.has_unmatched or self._replay.last_place > self._replay.passed):
             return False
         ahead = (record.number for record in self._replay.unclaimed.values() if record.number > self._replay.passed)
         return next(ahead, inf) < before

@@ -196,8 +196,8 @@ class LenientRun(Run):
         if rank <= self.replay.passed + 0.5:
             return False
         insertions = self._insertions
-        missed = insertions.missed_record(min(rank, self.deliveries.limit)) if self.replay.unclaimed else None
-        return insertions.holds(missed)
+        before = min(rank, self.deliveries.limit)
+        return insertions.holds(insertions.missed_record(before) if insertions.is_passing_record(before) else None)
 
     def _start_actions(self) -> None:
         actions = self._actions

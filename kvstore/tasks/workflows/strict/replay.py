@@ -49,7 +49,11 @@ class StrictReplay(Replay):
         super().expect_more()
 
     def _expect(self, entry: JournalEntry) -> None:
-        if not (entry.kind == Kind.PATCH and entry.data == b"false"):  # code without the patch does the same
+        if entry.kind == Kind.PATCH and entry.data == b"false":  # code without the patch does the same
+            return
+        # The journal knows where a compensation began only from its first step on.
+        is_compensation = stamp_of(entry, STRICT_STAMP) and not Stamp.of(entry).independent_from
+        if not (is_compensation and entry.number < self._journal.rewound and entry.kind != Kind.STEP):
             super()._expect(entry)
 
     @property

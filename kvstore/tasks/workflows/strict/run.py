@@ -12,6 +12,7 @@ from typing import Any, Final, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.workflows.branches import is_handling
 from kvstore.tasks.workflows.deliveries import Want
 from kvstore.tasks.workflows.errors import UNDECIDED, RunStopped
 from kvstore.tasks.workflows.journal import NOTE, STRICT_STAMP, Kind
@@ -33,6 +34,10 @@ class StrictRun(Run):
         self._stamp = Stamp()  # of the last moment at which nothing was left to deliver
         self._starting_children: list[Want] = []
         self._is_cancelling_children = False
+
+    def _expect_more(self) -> None:
+        self._stamp = Stamp()  # another worker's copy of the run may be beyond it
+        super()._expect_more()
 
     @classmethod
     async def check(cls, start: Starter) -> Verdict:
@@ -64,7 +69,8 @@ class StrictRun(Run):
             return self.journal.undelivered[operation.key].popleft().data == b"true"
         if self.replay.is_in_past:
             return False
-        self.loop.on_host(partial(self._write_patch, super().entry(operation, Kind.PATCH, data=b"true")))
+        operation.is_handling = is_handling()
+        self.loop.on_host(partial(self._write_patch, self.entry(operation, Kind.PATCH, data=b"true")))
         return True
 
     async def _write_patch(self, entry: JournalEntry) -> None:

@@ -146,6 +146,26 @@ async def test_resumed_run_may_change_its_failed_step_but_not_one_that_ran_besid
 
 
 @strictly
+async def test_run_is_resumed_after_a_bug_of_its_function_without_its_compensation(history):
+    def version(divisor):
+        async def main():
+            try:
+                await wf.step(history.do, "work")
+                return 1 / divisor
+            except Exception:
+                await wf.patched("report")
+                await wf.set_status("failed")
+                await wf.step(history.do, "undo")
+                raise
+
+        return main
+
+    assert "ZeroDivisionError" in await history.finish(version(0))
+    history.append(Kind(kind=Kind.RESUME))
+    assert (await history.finish(version(1)), history.done) == (1, ["work", "undo"])
+
+
+@strictly
 async def test_rerun_repeats_a_step_and_what_follows(history):
     async def main():
         for name in "abc":
