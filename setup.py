@@ -38,7 +38,7 @@ MODULES: Final = {
     "kvstore/state": "applier checks command compares counters expiry operations origins plain_puts queue_commands "
     "receipts shortcuts txn",
     "kvstore/state/tasks/ledger": "assignment queue_state usage",
-    "kvstore/state/tasks": "appends attempts consumer_groups index journals lifecycle quotas rows "
+    "kvstore/state/tasks": "appends attempts consumer_groups finished index journals lifecycle quotas rows "
     "signals submission timer_rows timers",
     "kvstore/state/topics": "dispatch selection",
     "kvstore/server": "leases lessor",

@@ -1,4 +1,4 @@
-# Written by `make manifests` from chart/ 9db7151d91092943
+# Written by `make manifests` from chart/ b28ee9f72db72293
 ---
 # Source: kvstore/templates/network.yaml
 # Anyone who reaches a peer port can act as a member, so only members may connect to it.

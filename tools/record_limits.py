@@ -19,9 +19,11 @@ from kvstore.rpc.server import rate_limits
 from kvstore.rpc.server.http1 import Http1Limits
 from kvstore.server import lease_shares, passwords, user_quotas
 from kvstore.server.data import backups
-from kvstore.server.maintenance import alarms, history_retention, space_quota
+from kvstore.server.maintenance import alarms
 from kvstore.server.members import membership
 from kvstore.server.requests import batcher
+from kvstore.server.space import history_pruning
+from kvstore.server.space import quota as space_quota
 from kvstore.server.tasks import cron
 from kvstore.services import auth, downloads, kv, lease, lock_queue, writes
 from kvstore.services.history import service as history
@@ -145,7 +147,7 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "a message id | {} minutes": [client_topics.ID_SECONDS / 60],
     "dead letters | {} days": [options.KEEP_DEAD_LETTER_MS / DAY_MS],
     # History
-    "their own retention age | {}": [history_retention.PREFIXES_MAX],
+    "their own retention age | {}": [history_pruning.PREFIXES_MAX],
     "of an erasure | {} bytes": [history.ERASE_KEY_BYTES_MAX],
     # Quotas
     "users with a quota | {} each": [quota_commands.QUOTAS_MAX],
@@ -175,12 +177,12 @@ NUMBERS: Final[dict[str, list[float | str]]] = {
     "{} bytes | `Task.then`": [task_checks.ANY_ID_BYTES_MAX],
     "{} bytes | `Task.name`": [task_rules.FUNCTION_BYTES_MAX],
     "{} bytes | `TaskSchedule.cron`": [cron.CRON_BYTES_MAX],
-    "{} bytes | `PrefixAge.prefix`": [history_retention.PREFIX_BYTES_MAX],
+    "{} bytes | `PrefixAge.prefix`": [history_pruning.PREFIX_BYTES_MAX],
     "{} bytes | `Subscription.key`": [subscriptions.KEY_BYTES_MAX],
     "{} in each, and {} new tasks": [transactions.TASKS_MAX, task_checks.FOLLOWING_MAX],
     "{} bytes | `Erasure.key`": [history.ERASE_KEY_BYTES_MAX],
     "{} | `TaskWorkRequest.queues`": [task_checks.QUEUES_MAX],
-    "{} | `HistoryBudget.prefixes`": [history_retention.PREFIXES_MAX],
+    "{} | `HistoryBudget.prefixes`": [history_pruning.PREFIXES_MAX],
     "{} URLs of {} characters": [checks.PEER_URLS_MAX, checks.URL_LENGTH_MAX],
     "{} | `AuthUserAddRequest.name`": [size(manage.NAME_BYTES_MAX)],
     "{} for all users and roles, and {} permissions": [size(auth.TABLE_BYTES_MAX), auth.PERMISSIONS_MAX],

@@ -185,7 +185,7 @@ class Overloaded(ClientError):
 
 
 class NoSpace(Overloaded):
-    """The storage quota is exhausted. Compact old revisions or raise the quota."""
+    """The store is full, or too full for tasks and messages. Delete keys or tasks, compact, or raise its quota."""
 
 
 class RateLimited(Overloaded):

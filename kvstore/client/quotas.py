@@ -38,12 +38,15 @@ class PrefixQuota:
     used_bytes: int
     used_keys: int
     counting: bool  # True while existing keys are still being counted, in which case the usage is understated
-    backlog_bytes: int = 0  # size of tasks, or of unread messages and their IDs; `max_bytes` caps this too
+    backlog_bytes: int = 0  # unfinished tasks and dead letters, or unread messages; `max_bytes` caps this too
+    max_finished_bytes: int = 0
+    finished_bytes: int = 0  # the size of the completed and cancelled tasks
 
     @classmethod
     def of(cls, message: pb.PrefixQuota) -> "PrefixQuota":
         usage = (message.used_bytes, message.used_keys, message.HasField("uncounted"), message.backlog_bytes)
-        return cls(message.prefix, message.max_bytes, message.max_keys, *usage)
+        finished = (message.max_finished_bytes, message.finished_bytes)
+        return cls(message.prefix, message.max_bytes, message.max_keys, *usage, *finished)
 
 
 @final
@@ -106,17 +109,29 @@ class QuotaCalls:
         )
 
     async def set_prefix_quota(
-        self, prefix: Bytes, *, max_bytes: int | None = None, max_keys: int | None = None, timeout: float | None = None
+        self,
+        prefix: Bytes,
+        *,
+        max_bytes: int | None = None,
+        max_keys: int | None = None,
+        max_finished_bytes: int | None = None,
+        timeout: float | None = None,
     ) -> PrefixQuota:
         """Limit what the keys under a prefix may hold, and return the quota. Requires kvstore, and the root role.
 
         max_bytes: the limit for the live keys and their values. None keeps the current limit, and 0 means no limit.
         max_keys: the same for the number of keys.
+        max_finished_bytes: the same for the completed and cancelled tasks under a prefix of queues. Beyond this limit,
+            the oldest results are pruned. New tasks are refused only if that cannot make room.
 
         A write that would exceed a limit raises `QuotaExceeded`. A quota without limits only measures the usage.
         """
-        _check_limits(64, max_bytes=max_bytes, max_keys=max_keys)
-        quota = pb.PrefixQuota(prefix=to_bytes(prefix), max_bytes=max_bytes, max_keys=max_keys)
+        _check_limits(64, max_bytes=max_bytes, max_keys=max_keys, max_finished_bytes=max_finished_bytes)
+        quota = pb.PrefixQuota(
+            prefix=to_bytes(prefix), max_bytes=max_bytes, max_keys=max_keys, max_finished_bytes=max_finished_bytes
+        )
+        if max_finished_bytes:
+            await self._calls.require_level(levels.FINISHED_LIMIT, "a limit for finished tasks", timeout)
         found = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(prefix=quota), timeout)
         if max_bytes and (meant := quota.prefix + b"/") in (QUEUE_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS):
             warn(f"this quota limits only keys, not tasks, backlogs or dead letters; use the prefix {meant.decode()}")

@@ -21,5 +21,8 @@ RUN_STATUS: Final = 6
 # Level 7: tasks are indexed by the time of submission, have headers, and can be deleted once they have finished. All
 # that a queue stores counts in its quota, and a task that is pruned for lack of space keeps its id.
 TASK_INDEX: Final = 7
+# Level 8: the quota of a queue limits only its backlog, and holds back no work that is under way. Finished tasks are
+# counted separately, and have a limit of their own.
+FINISHED_LIMIT: Final = 8
 
-NEWEST: Final = TASK_INDEX
+NEWEST: Final = FINISHED_LIMIT

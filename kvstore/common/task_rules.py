@@ -19,6 +19,7 @@ BACKOFF_MAX_MS: Final = 600_000
 
 NAME_BYTES_MAX: Final = 128  # for a queue's name, a new task's id and a unique key
 FUNCTION_BYTES_MAX: Final = 1024  # for Task.name
+CAPACITY_MAX: Final = 1000  # tasks that one worker holds at a time
 ERROR_LENGTH_MAX: Final = 4_000  # characters; the cluster stores no more
 PROGRESS_LENGTH_MAX: Final = 128  # the longest progress text that the cluster stores
 

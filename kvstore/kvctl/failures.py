@@ -55,7 +55,9 @@ _NEXT_STEPS: Final[dict[type[errors.ClientError], str]] = {
     errors.Unavailable: "try again, or see `kvctl endpoint health --cluster`",
     errors.RequestTooLarge: "the limit is the server's --max-request-bytes (1.5 MiB by default)",
     errors.FutureRevision: "that revision does not exist yet; `kvctl get KEY -w json` prints the current revision",
-    errors.NoSpace: "free space with `kvctl compact` and `kvctl defrag`, then `kvctl alarm disarm`",
+    errors.NoSpace: (
+        "delete keys or tasks, free space with `kvctl compact` and `kvctl defrag`, then `kvctl alarm disarm`"
+    ),
     errors.RateLimited: "raise --command-timeout to wait longer, or see `kvctl quota list`",
     errors.QuotaExceeded: "`kvctl quota list` prints the quotas and their usage",
     errors.Unimplemented: "the server does not support it; `kvctl endpoint status` prints its version",

@@ -54,9 +54,6 @@ class QuotaTable:
         self.users: dict[str, UserQuota] = {}
         self.lengths: list[int] = []  # the distinct lengths of the prefixes, ascending
         self.refusals: dict[bytes, int] = {}  # writes rejected per prefix since startup, for /metrics
-        self.refused_topics: dict[
-            bytes, set[bytes]
-        ] = {}  # by a quota's prefix, the topics it has just refused new keys
         self.on_change: list[Callable[[], None]] = []  # called when quotas were set or removed; must not raise
         # Returns the subscriptions by queue, as apply sees them. `Tasks` sets this callback.
         self.subscriptions: Callable[[], dict[str, Subscription]] = dict
@@ -75,7 +72,6 @@ class QuotaTable:
     def replace(self, prefixes: dict[bytes, PrefixQuota], users: dict[str, UserQuota]) -> None:
         self.prefixes, self.users, self.lengths = prefixes, users, _lengths(prefixes)
         self.refusals = {prefix: self.refusals.get(prefix, 0) for prefix in prefixes}
-        self.refused_topics = {}
         for changed in self.on_change:
             changed()
 

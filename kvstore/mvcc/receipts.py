@@ -77,6 +77,11 @@ class ReceiptRows:
         row = RECEIPTS + name
         return self._receipts.get(row) or self._store.get(row)
 
+    def is_stored(self, name: bytes) -> bool:
+        """Whether a receipt is committed. Unlike `receipt`, this may be called outside of apply."""
+        shared = self._store.get(SHARED + name[:_END_AT]) or b""
+        return _find(shared, name[_END_AT:]) is not None or self._store.get(RECEIPTS + name) is not None
+
     def has_any(self, names: list[bytes]) -> bool:
         """Whether any of these names has a receipt. This is much faster than calling `receipt` for each."""
         starts, shared = {name[:_END_AT] for name in names}, self._shared

@@ -24,7 +24,8 @@ FORMAT_TRANSACTIONS: Final = 10  # the feature level LEVEL_TRANSACTIONS
 FORMAT_WORKFLOWS: Final = 11  # the feature level LEVEL_WORKFLOWS
 FORMAT_RUN_STATUS: Final = 12  # the feature level LEVEL_RUN_STATUS
 FORMAT_TASK_INDEX: Final = 13  # the feature level LEVEL_TASK_INDEX
-FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_TASK_INDEX + 1))  # the formats that this version can open
+FORMAT_FINISHED_LIMIT: Final = 14  # the feature level LEVEL_FINISHED_LIMIT
+FORMATS: Final = tuple(range(FORMAT_INITIAL, FORMAT_FINISHED_LIMIT + 1))  # the formats that this version can open
 
 # The format that each feature level needs.
 LEVEL_FORMATS: Final = (FORMAT_INITIAL, *FORMATS[FORMATS.index(FORMAT_FEATURE_LEVEL) :])
@@ -35,6 +36,7 @@ LEVEL_TRANSACTIONS: Final = levels.TRANSACTIONS
 LEVEL_WORKFLOWS: Final = levels.WORKFLOWS
 LEVEL_RUN_STATUS: Final = levels.RUN_STATUS
 LEVEL_TASK_INDEX: Final = levels.TASK_INDEX
+LEVEL_FINISHED_LIMIT: Final = levels.FINISHED_LIMIT
 LEVEL_NEWEST: Final = levels.NEWEST
 
 REVISION_MAX: Final = 2**63 - 1

@@ -34,16 +34,22 @@ class PrefixQuota(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
     MAX_KEYS_FIELD_NUMBER: _builtins.int
+    MAX_FINISHED_BYTES_FIELD_NUMBER: _builtins.int
     USED_BYTES_FIELD_NUMBER: _builtins.int
     USED_KEYS_FIELD_NUMBER: _builtins.int
     UNCOUNTED_FIELD_NUMBER: _builtins.int
     BACKLOG_BYTES_FIELD_NUMBER: _builtins.int
+    FINISHED_BYTES_FIELD_NUMBER: _builtins.int
     prefix: _builtins.bytes
     """At most 256 bytes."""
     max_bytes: _builtins.int
     """Limit on the total size of the live keys and their values."""
     max_keys: _builtins.int
     """Limit on the number of live keys. Not allowed under "kvstore/tasks/"."""
+    max_finished_bytes: _builtins.int
+    """Only under "kvstore/tasks/", from feature level 8 on: the retention limit of completed and cancelled tasks. Beyond it,
+    the oldest are pruned. While those that may not be pruned exceed it, new tasks are rejected.
+    """
     used_bytes: _builtins.int
     """The cluster sets the following fields, and ignores them in a request.
     Total size of the live keys and their values.
@@ -56,29 +62,37 @@ class PrefixQuota(_message.Message):
     """Under "kvstore/topics/", the size of the unread messages and their ids. Under "kvstore/tasks/", the size of the
     unfinished and dead-lettered tasks. While it exceeds `max_bytes`, new messages and tasks are rejected.
     """
+    finished_bytes: _builtins.int
+    """Under "kvstore/tasks/", the size of the completed and cancelled tasks."""
     def __init__(
         self,
         *,
         prefix: _builtins.bytes = ...,
         max_bytes: _builtins.int | None = ...,
         max_keys: _builtins.int | None = ...,
+        max_finished_bytes: _builtins.int | None = ...,
         used_bytes: _builtins.int = ...,
         used_keys: _builtins.int = ...,
         uncounted: _builtins.bytes | None = ...,
         backlog_bytes: _builtins.int = ...,
+        finished_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_max_bytes", b"_max_bytes", "_max_keys", b"_max_keys", "_uncounted", b"_uncounted", "max_bytes", b"max_bytes", "max_keys", b"max_keys", "uncounted", b"uncounted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_max_bytes", b"_max_bytes", "_max_finished_bytes", b"_max_finished_bytes", "_max_keys", b"_max_keys", "_uncounted", b"_uncounted", "max_bytes", b"max_bytes", "max_finished_bytes", b"max_finished_bytes", "max_keys", b"max_keys", "uncounted", b"uncounted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_bytes", b"_max_bytes", "_max_keys", b"_max_keys", "_uncounted", b"_uncounted", "backlog_bytes", b"backlog_bytes", "max_bytes", b"max_bytes", "max_keys", b"max_keys", "prefix", b"prefix", "uncounted", b"uncounted", "used_bytes", b"used_bytes", "used_keys", b"used_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_bytes", b"_max_bytes", "_max_finished_bytes", b"_max_finished_bytes", "_max_keys", b"_max_keys", "_uncounted", b"_uncounted", "backlog_bytes", b"backlog_bytes", "finished_bytes", b"finished_bytes", "max_bytes", b"max_bytes", "max_finished_bytes", b"max_finished_bytes", "max_keys", b"max_keys", "prefix", b"prefix", "uncounted", b"uncounted", "used_bytes", b"used_bytes", "used_keys", b"used_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_bytes: _TypeAlias = _typing.Literal["max_bytes"]  # noqa: Y015
     _WhichOneofArgType__max_bytes: _TypeAlias = _typing.Literal["_max_bytes", b"_max_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__max_finished_bytes: _TypeAlias = _typing.Literal["max_finished_bytes"]  # noqa: Y015
+    _WhichOneofArgType__max_finished_bytes: _TypeAlias = _typing.Literal["_max_finished_bytes", b"_max_finished_bytes"]  # noqa: Y015
     _WhichOneofReturnType__max_keys: _TypeAlias = _typing.Literal["max_keys"]  # noqa: Y015
     _WhichOneofArgType__max_keys: _TypeAlias = _typing.Literal["_max_keys", b"_max_keys"]  # noqa: Y015
     _WhichOneofReturnType__uncounted: _TypeAlias = _typing.Literal["uncounted"]  # noqa: Y015
     _WhichOneofArgType__uncounted: _TypeAlias = _typing.Literal["_uncounted", b"_uncounted"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_bytes) -> _WhichOneofReturnType__max_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_finished_bytes) -> _WhichOneofReturnType__max_finished_bytes | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_keys) -> _WhichOneofReturnType__max_keys | None: ...
     @_typing.overload
@@ -381,7 +395,7 @@ class QuotaCommand(_message.Message):
     def remove(self) -> Global___RemoveQuotaRequest: ...
     @_builtins.property
     def backlogs(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrefixQuota]:
-        """Without an `op`, from feature level 4 on: the `backlog_bytes` that the leader has measured."""
+        """Without an `op`, from feature level 4 on: the `backlog_bytes` and `finished_bytes` that the leader has measured."""
 
     def __init__(
         self,

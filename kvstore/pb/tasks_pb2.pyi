@@ -2949,7 +2949,7 @@ class TasksDue(_message.Message):
     EARLY_FIELD_NUMBER: _builtins.int
     IS_FULL_FIELD_NUMBER: _builtins.int
     is_full: _builtins.bool
-    """The NOSPACE alarm is active, so schedules skip their runs."""
+    """The store has no room for the tasks of these schedules, so they skip their runs."""
     @_builtins.property
     def timers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Row keys of timers."""
@@ -3566,6 +3566,7 @@ class LedgerTotals(_message.Message):
     IS_INDEXED_FIELD_NUMBER: _builtins.int
     INDEXED_UNTIL_FIELD_NUMBER: _builtins.int
     SUBMITTED_FIELD_NUMBER: _builtins.int
+    COUNTED_UNTIL_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The last value of the counter for queue positions, fencing tokens and timers."""
     bytes: _builtins.int
@@ -3577,6 +3578,8 @@ class LedgerTotals(_message.Message):
     """Otherwise: the row from which indexing continues."""
     submitted: _builtins.int
     """The newest Task.submitted."""
+    counted_until: _builtins.bytes
+    """The rows before this one are counted in the size of finished tasks."""
     def __init__(
         self,
         *,
@@ -3586,10 +3589,11 @@ class LedgerTotals(_message.Message):
         is_indexed: _builtins.bool = ...,
         indexed_until: _builtins.bytes = ...,
         submitted: _builtins.int = ...,
+        counted_until: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "indexed_until", b"indexed_until", "is_indexed", b"is_indexed", "number", b"number", "schedules", b"schedules", "submitted", b"submitted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "counted_until", b"counted_until", "indexed_until", b"indexed_until", "is_indexed", b"is_indexed", "number", b"number", "schedules", b"schedules", "submitted", b"submitted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

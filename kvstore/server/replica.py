@@ -17,6 +17,7 @@ from kvstore.state.applier import AppliedResult
 from kvstore.state.cluster.members import ClusterTable
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import Tasks
+from kvstore.state.receipts import Receipts
 from raft.node import Node
 
 CONFIRM_SECONDS: Final = 3.0  # how long `try_linearizable` waits for a quorum by default
@@ -30,6 +31,7 @@ class Replica(Protocol):
     cluster: ClusterTable  # the members as the store has them
     node: Node  # created after the components, so their constructors cannot use it
     tasks: Tasks  # also created after the components
+    receipts: Receipts  # likewise
     wall_clock: Callable[[], int]  # nanoseconds since 1970; it may be wrong, so decisions use `agreed_time`
 
     @property

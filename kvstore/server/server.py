@@ -45,19 +45,11 @@ from kvstore.server.data.rollback import RollbackGuard
 from kvstore.server.data.sharing import StateSource
 from kvstore.server.data.snapshots import Snapshots
 from kvstore.server.leases import Leases
-from kvstore.server.maintenance import compaction as auto_compaction
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.corruption import Corruption
 from kvstore.server.maintenance.defragment import Defragmenter
 from kvstore.server.maintenance.erasure import Eraser
 from kvstore.server.maintenance.expiry import KeyExpiry
-from kvstore.server.maintenance.history_retention import HistoryPruner
-from kvstore.server.maintenance.quota_backlog import BacklogMeter
-from kvstore.server.maintenance.quota_usage import count_usage
-from kvstore.server.maintenance.reclaim import Reclaimer
-from kvstore.server.maintenance.space_quota import Quota
-from kvstore.server.maintenance.task_pruning import prune_quotas
-from kvstore.server.maintenance.topic_limits import TopicLimiter
 from kvstore.server.members.admission import Admission
 from kvstore.server.members.autopilot_loop import AutopilotLoop
 from kvstore.server.members.clocks import Clocks
@@ -74,12 +66,15 @@ from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.linger import BatchLinger
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.requests.reads import ReadBarrier
+from kvstore.server.space import runner
+from kvstore.server.space.history_pruning import HistoryPruner
+from kvstore.server.space.jobs import SpaceJobs
+from kvstore.server.space.quota import Quota
+from kvstore.server.space.reserve import Reserve
 from kvstore.server.state_machine import Housekeeper, Machine, read_configuration
 from kvstore.server.tasks import schedule_check
-from kvstore.server.tasks.indexing import index_old_tasks
 from kvstore.server.tasks.timers import TaskClock
 from kvstore.server.timeout_advice import TimeoutAdvice
-from kvstore.server.topics import full_quotas
 from kvstore.server.user_quotas import UserQuotas
 from kvstore.settings.config import ServerConfig
 from kvstore.state.applier import AppliedResult, Applier, Result
@@ -178,7 +173,7 @@ class KvServer:
         self.features = FeatureGate(self, calls, self.peers, self.published)
         self.clocks = Clocks(self, calls, self.peers, self.features, self._clock)
         self.alarms = Alarms(self, self.versions)
-        self.quota = Quota(self, self.alarms)
+        self._make_space()
         self.corruption = Corruption(self, calls, self.peers, self.alarms)
         self.compactor = Compactor(member.store)
         self.defragmenter = Defragmenter(self, self.compactor)
@@ -186,7 +181,6 @@ class KvServer:
         self.eraser = Eraser(
             self, calls, self.peers, self.features, member.storage, member.folders, self.snapshot_files
         )
-        self.history, self._backlogs = HistoryPruner(self, self.features), BacklogMeter(self)
         self.leases = Leases(self, calls)
         self.auth = Auth(self, config.auth)
         self.user_quotas = UserQuotas(self.store, self.auth, lambda: len(self.leases.lessor), self.now)
@@ -214,6 +208,12 @@ class KvServer:
         self.raft_term = member.loaded.hard_state.term
         self._background = Background()
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+
+    def _make_space(self) -> None:
+        self.quota = Quota(self, self.alarms)
+        self.reserve = Reserve(self, self.quota)
+        self.history = HistoryPruner(self, self.features)
+        self.space = SpaceJobs(self, self.quota, self.history)
 
     def _make_batcher(self, bootstraps_with_features: bool) -> Batcher:
         later = asyncio.get_running_loop().call_later
@@ -309,6 +309,8 @@ class KvServer:
         """
         if not self.features.has_level:
             proposals = self.features.hold_back(proposals)
+        if self.reserve.is_near:
+            proposals = self.reserve.admit(proposals)
         if self._batcher.add(proposals, self.now()):
             self.node.wake()
 
@@ -384,7 +386,7 @@ class KvServer:
         self._spawn(self.features.run())
         self._spawn(self.autopilot.run())
         self._spawn(self.clocks.run())
-        self._spawn(TaskClock(self, self.tasks, self.clocks.is_ready).run())
+        self._spawn(TaskClock(self, self.tasks, self.clocks.is_ready, self.reserve.has_room).run())
         self._spawn(schedule_check.run(self))
         expiry = KeyExpiry(self, self.clocks.is_ready)
         self._spawn(expiry.run())
@@ -393,21 +395,10 @@ class KvServer:
         # The log is compacted through the shipper, which keeps unshipped entries
         self._spawn(self.housekeeper.run(self.shipper.compact))
         self._spawn(self.housekeeper.run_compaction())
-        self._spawn(self.history.run())
-        self._spawn(count_usage(self))
-        self._spawn(index_old_tasks(self))
-        self._spawn(prune_quotas(self))
-        self._spawn(self._backlogs.run_reports())
-        self._spawn(self._backlogs.run_scans())
-        self._spawn(self._backlogs.run_tasks())
-        self._spawn(TopicLimiter(self, self.history).run())
-        self._spawn(full_quotas.keep_freeing(self, self.history.subscriptions))
+        for job in self.space.all():
+            self._spawn(runner.run(self, job))
         self._spawn(self.eraser.run_rows(self.hub))
         self._spawn(self.eraser.run_files(self.compactor, self.shipper))
-        self._spawn(Reclaimer(self, self.quota).run())
-        compacts = auto_compaction.policy(self.config, self.now())
-        if compacts is not None:
-            self._spawn(auto_compaction.run(self, compacts))
         self._timeout_advice = TimeoutAdvice(self.config.election_timeout)
         self._on_timer()
         await self.node.wait_applied(self._hard_commit)
@@ -523,8 +514,7 @@ class KvServer:
         self.leases.applied_term = term
         self.housekeeper.visible()
         self.quota.applied()
-        self.history.applied()
-        self._backlogs.applied()
+        self.space.applied()
 
     def _swapped(self) -> None:
         """Refresh after a snapshot has replaced the state, and fail our requests whose entries it skipped."""

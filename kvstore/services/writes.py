@@ -29,6 +29,7 @@ from kvstore.server.background import Background
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
+from kvstore.server.space.demand import key_cost
 from kvstore.services.calls import fail_on_error
 from kvstore.state.applier import Result
 from kvstore.state.checks import check_txn
@@ -99,7 +100,7 @@ class Writes:
         """
         store, quota = self._server.store, self._server.quota
         if not (txn_cost(txn) and only_progress(store.quotas, store.feature_level, txn)):
-            return bool(quota.admit([(call, txn)], txn_cost))
+            return bool(quota.admit([(call, txn)], key_cost))
         if quota.can_drain:
             return True
         call.fail(errors.NO_SPACE)

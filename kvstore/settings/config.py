@@ -141,7 +141,7 @@ class ServerConfig:
     repair_from_peers: bool = False
     compact_hash_check: bool = False
     compact_hash_check_time: float = 60.0  # seconds
-    quota_backend_bytes: int = 0  # 0: the default of server/maintenance/space_quota.py; negative: no limit
+    quota_backend_bytes: int = 0  # 0: the default of server/space/quota.py; negative: no limit
     auth: AuthSettings = field(default_factory=AuthSettings)
     measure_calls: bool = False  # --metrics=extensive
     tracing: TracingSettings | None = None

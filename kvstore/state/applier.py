@@ -38,7 +38,7 @@ from kvstore.state.cluster import alarms, members
 from kvstore.state.command import UnknownRequest, parse_batch
 from kvstore.state.draining import is_draining
 from kvstore.state.leases import leases_to_revoke
-from kvstore.state.newer_fields import without_newer_fields
+from kvstore.state.newer_fields import ALL_FIELDS_LEVEL, without_newer_fields
 from kvstore.state.operations import Result, apply_operation, txn_in
 from kvstore.state.origins import encode_origin, encode_record
 from kvstore.state.plain_puts import time_of
@@ -211,7 +211,7 @@ class Applier:
         self.tasks.begin_entry(group)
 
     async def _apply_batch(self, group: WriteGroup, entry: LogEntry, origins: list[bytes]) -> list[tuple[int, Result]]:
-        is_current = group.feature_level >= schema.LEVEL_NEWEST
+        is_current = group.feature_level >= ALL_FIELDS_LEVEL
         batch = parse_batch(entry.data if is_current else without_newer_fields(entry.data, group.feature_level))
         self._begin_entry(group, batch.time)
         results: list[tuple[int, Result]] = []

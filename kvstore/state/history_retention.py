@@ -1,7 +1,7 @@
 """Applies changes to the history's retention policy and to how much is pruned (the row `c history`), and erasures.
 
 An operator sets the policy (`budget` in the command). When the history exceeds it, the leader proposes to prune up to a
-revision (`forget`; server/maintenance/history_retention.py). Applying that only hides the changes. Each member then
+revision (`forget`; server/space/history_pruning.py). Applying that only hides the changes. Each member then
 deletes them in the background (mvcc/history/pruning.py). Likewise, applying an erasure only records it, and each
 member then removes the values (mvcc/history/erasing.py).
 """

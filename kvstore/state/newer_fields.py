@@ -39,6 +39,7 @@ _PATHS: Final[dict[int, dict[int, Any]]] = {
         Op.KEYS: _KEYS_OP,
     },
 }
+ALL_FIELDS_LEVEL: Final = max(_PATHS)  # from this level on, no field is stripped
 _FIXED_BYTES: Final = {1: 8, 5: 4}  # by wire type
 _DEPTH_MAX: Final = 128  # protobuf does not parse messages that are nested more than 100 deep
 

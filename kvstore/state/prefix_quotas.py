@@ -3,18 +3,17 @@
 Only the net effect counts, and only where it is growth. So a txn may replace one key by another in a full prefix, and
 a prefix that is above its quota can always shrink.
 
-New messages are also refused while the backlog is above the limit (server/maintenance/quota_backlog.py). The quotas of
+New messages are also refused while the backlog is above the limit (server/space/meter.py). The quotas of
 queues are in tasks/quotas.py.
 """
 
 from collections.abc import Iterable
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.offsets import offset_key
 from kvstore.common.reserved import SUBSCRIPTION_KEYS, TOPIC_KEYS
-from kvstore.common.topics import topic_prefix
 from kvstore.common.transactions import AnyOp, AnyPut
 from kvstore.mvcc import schema
 from kvstore.mvcc.overlay import add_interval, covers
@@ -26,8 +25,16 @@ from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.state.draining import OFFSET_BYTES_MAX, drains, is_progress
 
 PROGRESS_BYTES_MIN: Final = 256 << 10  # the progress of subscribers may exceed even a tiny quota by this much
-FULL_SHARE: Final = 0.75  # a quota of topics is not freed below this fraction
+RETRY_MS: Final = 1000  # how soon a worker or a subscriber that waits for room should try again
 _CHUNK: Final = 256
+
+
+class Limit(NamedTuple):
+    """A limit that a request exceeds, in the words of its error."""
+
+    prefix: bytes
+    amount: str  # such as "100 keys"
+    remedy: str  # how to make room
 
 
 @final
@@ -48,11 +55,6 @@ class _Growth:
             return f"{quota.max_bytes} bytes"
         return ""
 
-    def is_small(self) -> bool:
-        """Whether this growth would fit once the usage is down to FULL_SHARE."""
-        quota, free = self._quota, 1 - FULL_SHARE
-        return not (0 < free * quota.max_bytes < self.size or 0 < free * quota.max_keys <= self.keys - 1)
-
 
 def is_backlog_full(quota: PrefixQuota) -> bool:
     return 0 < quota.max_bytes < quota.backlog_bytes
@@ -66,7 +68,7 @@ def check_new_offset(group: WriteGroup, name: str) -> None:
             growth = _Growth(quotas, prefix)
             growth.keys, growth.size = 1, len(key) + OFFSET_BYTES_MAX
             if limit := growth.exceeded():
-                raise _refusal(quotas, prefix, limit)
+                raise refusal(quotas, _key_limit(prefix, limit))
 
 
 def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes | None]:
@@ -88,7 +90,7 @@ async def check_txn(
     messages = [key for key in [*[op.request_put.key for op in ops], *counters] if key.startswith(TOPIC_KEYS)]
     for prefix in sorted({prefix for key in messages for prefix in quotas.covering(key)}):
         if is_backlog_full(quotas.quota(prefix)) and not drains(group, prefix, ops, queue):
-            raise backlog_refusal(quotas, prefix)
+            raise refusal(quotas, backlog_limit(quotas.quota(prefix)))
     puts, deleted = _net_writes(group, ops, counters)
     growths: dict[bytes, _Growth] = {}
     budget = group.budget()
@@ -98,18 +100,8 @@ async def check_txn(
     for prefix, growth in growths.items():
         if growth.exceeded():
             await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)
-            if growth.exceeded() and growth.is_small() and prefix.startswith(TOPIC_KEYS):
-                _note_refusal(group, prefix, puts)
             if limit := growth.exceeded():
-                raise _refusal(quotas, prefix, limit)
-
-
-def _note_refusal(group: WriteGroup, prefix: bytes, puts: dict[bytes, int]) -> None:
-    """Tell server/topics/full_quotas.py which topics were refused new keys."""
-    topics = group.store.quotas.refused_topics.setdefault(prefix, set())
-    for key in [one for one in puts if one.startswith(prefix)][:_CHUNK]:
-        if len(topics) < _CHUNK and group.get_latest(key) is None:
-            topics.add(topic_prefix(key))
+                raise refusal(quotas, _key_limit(prefix, limit))
 
 
 def _net_writes(
@@ -188,13 +180,27 @@ async def _subtract_deleted(
             await budget.pause_if_spent()
 
 
-def backlog_refusal(quotas: QuotaChanges, prefix: bytes) -> errors.KvError:
-    return _refusal(quotas, prefix, f"a backlog of {quotas.quota(prefix).max_bytes} bytes")
+def _key_limit(prefix: bytes, amount: str) -> Limit:
+    if prefix.startswith(TOPIC_KEYS):
+        return Limit(prefix, amount, "delete keys, set a topic limit")
+    return Limit(prefix, amount, "delete keys")
 
 
-def _refusal(quotas: QuotaChanges, prefix: bytes, limit: str) -> errors.KvError:
-    quotas.count_refusal(prefix)
-    return errors.quota_exceeded(f"{shown_prefix(prefix)} may hold {limit}")
+def backlog_limit(quota: PrefixQuota) -> Limit:
+    if quota.prefix.startswith(TOPIC_KEYS):
+        remedy = "let the subscriptions catch up, delete unused ones"
+    elif quota.prefix.startswith(SUBSCRIPTION_KEYS):
+        remedy = "delete dead letters or subscriptions"
+    else:
+        remedy = "run or cancel tasks, delete dead letters"
+    return Limit(quota.prefix, f"a backlog of {quota.max_bytes} bytes", remedy)
+
+
+def refusal(quotas: QuotaChanges, limit: Limit) -> errors.KvError:
+    """Count a refusal, and return its error."""
+    quotas.count_refusal(limit.prefix)
+    reason = f"{shown_prefix(limit.prefix)} may hold {limit.amount}"
+    return errors.quota_exceeded(f"{reason}; {limit.remedy}, or raise the quota")
 
 
 def shown_prefix(prefix: bytes) -> str:

@@ -39,7 +39,7 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state.cluster_time import time_offset
 from kvstore.state.command import UnknownRequest
-from kvstore.state.tasks import appends, attempts, deletion, indexing, quotas, submission, timers
+from kvstore.state.tasks import appends, attempts, deletion, indexing, level7_quotas, quotas, submission, timers
 from kvstore.state.tasks.ids import resolve
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.limits import check_room
@@ -111,6 +111,7 @@ class Tasks:
         self.lifecycle.counts_errors = group.feature_level >= schema.LEVEL_WRITES
         self.lifecycle.has_run_status = group.feature_level >= schema.LEVEL_RUN_STATUS
         self.lifecycle.has_index = group.feature_level >= schema.LEVEL_TASK_INDEX
+        self.lifecycle.has_finished_limit = group.feature_level >= schema.LEVEL_FINISHED_LIMIT
         if self.lifecycle.has_isolation:
             self.ledger.limit(STARTS_MAX, RUNNING_MAX)
 
@@ -237,8 +238,12 @@ class Tasks:
             check_room(command, self._rows, self.ledger, group.quotas, who.user if table.enabled else "")
         elif self.lifecycle.has_isolation:
             check_room(command, self._rows, self.ledger)
-        quotas.check_command(self.lifecycle, group, command)
-        if group.quotas is not None and self.lifecycle.has_index:
+        if group.quotas is None:
+            return
+        if command.HasField("set_schedule"):
+            quotas.check_schedule(self.lifecycle, group, command.set_schedule.schedule)
+        level7_quotas.check_command(self.lifecycle, group, command)
+        if self.lifecycle.has_index:
             subscription_quotas.check_command(self.ledger, group.quotas, command)
 
 

@@ -1,7 +1,7 @@
 """Applies the requests that set and remove quotas, and those that count the existing keys of a prefix.
 
 Setting a quota counts the first keys of its prefix. If there are more, the leader proposes further steps
-(server/maintenance/quota_usage.py), so no entry takes long. Until the last step the usage is too low, never too high.
+(server/space/meter.py), so no entry takes long. Until the last step the usage is too low, never too high.
 The limits are therefore enforced from the start, and refuse no write that the complete usage would allow.
 """
 
@@ -43,6 +43,9 @@ PREFIX_TOO_LONG: Final = KvError(
 TASKS_ARE_NO_KEYS: Final = KvError(
     Code.INVALID_ARGUMENT, "kvstore: max_keys does not count tasks; limit the backlog of a queue with max_bytes"
 )
+NO_QUEUES: Final = KvError(
+    Code.INVALID_ARGUMENT, f"kvstore: a limit for finished tasks needs a prefix that begins with {QUEUE_KEYS.decode()}"
+)
 TOO_MANY_QUOTAS: Final = KvError(
     Code.FAILED_PRECONDITION, f"kvstore: at most {QUOTAS_MAX} prefixes and {QUOTAS_MAX} users may have a quota"
 )
@@ -69,6 +72,7 @@ async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult
         for measured in command.backlogs:
             if measured.prefix in quotas.prefixes:
                 quotas.edit(measured.prefix).backlog_bytes = measured.backlog_bytes
+                quotas.edit(measured.prefix).finished_bytes = measured.finished_bytes  # 0 below LEVEL_FINISHED_LIMIT
     elif command.remove.WhichOneof("subject"):
         body = RemoveQuotaResponse(removed=_remove(quotas, command.remove)).SerializeToString()
     elif not command.HasField("count"):
@@ -83,6 +87,9 @@ async def _set_prefix(group: WriteGroup, quotas: QuotaChanges, wanted: PrefixQuo
         raise PREFIX_TOO_LONG.fresh()
     if wanted.max_keys and wanted.prefix.startswith(QUEUE_KEYS) and group.feature_level >= schema.LEVEL_TRANSACTIONS:
         raise TASKS_ARE_NO_KEYS.fresh()
+    sets_finished = wanted.HasField("max_finished_bytes") and group.feature_level >= schema.LEVEL_FINISHED_LIMIT
+    if sets_finished and wanted.max_finished_bytes and not wanted.prefix.startswith(QUEUE_KEYS):
+        raise NO_QUEUES.fresh()
     if wanted.prefix not in quotas.prefixes:
         if len(quotas.prefixes) >= QUOTAS_MAX:
             raise TOO_MANY_QUOTAS.fresh()
@@ -92,6 +99,8 @@ async def _set_prefix(group: WriteGroup, quotas: QuotaChanges, wanted: PrefixQuo
         quota.max_bytes = wanted.max_bytes
     if wanted.HasField("max_keys"):
         quota.max_keys = wanted.max_keys
+    if sets_finished:
+        quota.max_finished_bytes = wanted.max_finished_bytes
     await _count_more(group, quota)
     return quota
 

@@ -101,6 +101,10 @@ class Receipts:
             return self._result_of(name, receipt)
         return None
 
+    def has_receipt(self, tag: bytes, user: str) -> bool:
+        """Whether apply would take a request with this tag for a repeat."""
+        return bool(self._kept) and any(map(self.rows.is_stored, self._names(tag, user)))
+
     def _result_of(self, name: bytes, receipt: bytes) -> AppliedResult | KvError:
         (_, kind, revision), rest = _RECEIPT.unpack_from(receipt), receipt[_RECEIPT.size :]
         if kind == _INLINE:

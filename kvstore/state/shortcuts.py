@@ -47,7 +47,7 @@ from kvstore.state.receipts import Receipts
 from kvstore.state.tasks import appends, attempts
 from kvstore.state.tasks.ids import id_in_queue
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.tasks.quotas import full_prefix, growing_queues, prefix_without_room
+from kvstore.state.tasks.quotas import exceeded_limit
 from kvstore.state.txn import AppliedResult
 
 # The general path for one request. It gets the request's position in the entry, and whether a caller waits here.
@@ -66,8 +66,8 @@ def runs_to_apply(group: WriteGroup, batch: bytes) -> list[Run]:
     for run in runs:
         if (
             (run.boot, run.sequences[0]) <= (seen.get(run.member) or group.seen(run.member))
-            # Below the newest level, the general path removes the fields that the level does not have.
-            or (run.last is not None and group.feature_level < schema.LEVEL_NEWEST)
+            # At older levels, the general path removes the fields that the level does not have.
+            or (run.last is not None and group.feature_level < schema.LEVEL_TASK_INDEX)
             or (run.tags and group.feature_level < schema.LEVEL_WRITES)
             or (group.quotas is not None and any(_has_quota(group, key) for key in run.keys))
             or (table.enabled and not _is_allowed(table, run))
@@ -248,10 +248,7 @@ def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity |
     listed = wanted.tasks
     if wanted.HasField("txn") or wanted.HasField("keys_txn") or len(listed) != (1 if kind == "submit" else 0):
         return None
-    if group.quotas is not None and (
-        prefix_without_room(lifecycle, group, listed)
-        or full_prefix(lifecycle, group, growing_queues(lifecycle, command))
-    ):
+    if group.quotas is not None and exceeded_limit(lifecycle, group.quotas, listed) is not None:
         return None
     if who is not None or group.quotas is not None:
         tasks.check(group, command, who or NOBODY)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from datetime import timedelta
 from functools import partial
 
@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from kvstore.client import Client, SyncClient
-from kvstore.client.errors import UpgradeRequired
+from kvstore.client.errors import QuotaExceeded, RateLimited, UpgradeRequired
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
@@ -30,7 +30,7 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.timeout(300)
 RELEASED = "e29df08"  # a commit that writes store format 6
 # A commit that writes each store format.
-FORMATS = {7: "84b9fa7", 8: "4e29708", 9: "099fef2", 10: "e7436df7", 12: "7d6d4312"}
+FORMATS = {7: "84b9fa7", 8: "4e29708", 9: "099fef2", 10: "e7436df7", 12: "7d6d4312", 13: "2dfad5a9"}
 OLDER = "141811d"
 MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
 
@@ -185,7 +185,9 @@ async def run_a_workflow(endpoints: list[str]) -> None:
             assert await handle.result(timeout=60) == "Hello, world"
 
 
-@pytest.mark.parametrize("store_format", [7, pytest.param(8, marks=pytest.mark.long), 9, 10, 12])
+@pytest.mark.parametrize(
+    "store_format", [7, pytest.param(8, marks=pytest.mark.long), 9, 10, 12, pytest.param(13, marks=pytest.mark.long)]
+)
 def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscriptions(make_cluster, store_format):
     with (
         old_cluster(make_cluster, FORMATS[store_format]) as cluster,
@@ -216,4 +218,38 @@ def test_a_cluster_of_an_earlier_format_is_upgraded_with_its_tasks_and_subscript
         asyncio.run(run_a_workflow(cluster.endpoints))
         wait_for(lambda: client.tasks.queues("q")[0].stored_bytes or None, "the old task to be indexed")
         assert [one.id for one in client.tasks.find("q", newest_first=True)[0]] == ["old"]
+        assert check_all_alike(cluster) == schema.FORMATS[-1]
+
+
+async def overfill(endpoints) -> None:
+    """Meet the rules that only feature level 7 has."""
+    async with Client(endpoints, timeout=60) as client:
+        await client.set_prefix_quota("kvstore/tasks/q", max_bytes=10_000)
+        await client.tasks.submit([Task(id=id_, queue="q", keep_ms=10**9) for id_ in "abc"])
+        lease = await client.lease_grant(600)
+        stream = client.tasks.work(lease.id, ["q"], 1)
+        async with aclosing(attempt.token async for response in stream for attempt in response.attempts) as tokens:
+            await client.tasks.complete("a", await anext(tokens), bytes(40_000))
+            await client.tasks.fail("b", await anext(tokens), "e" * 3000, is_final=True)
+            with pytest.raises(RateLimited):
+                await client.tasks.complete("c", await anext(tokens), bytes(1000))
+        await client.lease_revoke(lease.id)
+
+
+def test_a_quota_of_format_13_keeps_its_rules_until_the_level_is_raised(make_cluster, monkeypatch):
+    monkeypatch.setattr(RateLimited, "retry_after", 3600)  # the client raises it instead of waiting
+
+    with old_cluster(make_cluster, FORMATS[13]) as cluster, SyncClient(cluster.endpoints, timeout=60) as client:
+        client.put("before", "the upgrade")
+        upgrade(cluster.members[0])
+        asyncio.run(overfill(cluster.endpoints))
+        for member in cluster.members[1:]:
+            upgrade(member)
+        with pytest.raises(QuotaExceeded):
+            client.tasks.submit([Task(queue="q")])
+        client.raise_feature_level()
+        wait_for(lambda: client.quotas().prefixes[0].finished_bytes or None, "the finished task to be counted")
+        assert client.quotas().prefixes[0].backlog_bytes < 2000
+        client.remove_prefix_quota("kvstore/tasks/q")  # its reports would go on while the members stop
+        assert len(client.tasks.get("a").result) == 40_000
         assert check_all_alike(cluster) == schema.FORMATS[-1]

@@ -53,8 +53,9 @@ def way(*marks: pytest.MarkDecorator) -> Callable[[Way], Way]:
 long = pytest.mark.long
 
 
-@pytest.fixture
-async def teams(make_cluster) -> AsyncIterator[Teams]:
+# The second kind of quota is what `kvctl team set` sets. The first is what it set in release 0.3.
+@pytest.fixture(params=[pytest.param(0, id="backlog_limit"), pytest.param(QUOTA, id="both_limits", marks=long)])
+async def teams(make_cluster, request) -> AsyncIterator[Teams]:
     cluster = make_cluster(1, flags=[f"--quota-backend-bytes={STORE}"])
     cluster.start()
     url = cluster.members[0].client_url
@@ -67,6 +68,7 @@ async def teams(make_cluster) -> AsyncIterator[Teams]:
             for prefix in (f"{name}/", *[f"kvstore/{kind}/{name}." for kind in ("tasks", "topics", "subscriptions")]):
                 await admin.auth.role_grant_permission(name, "readwrite", prefix, prefix=True)
                 await admin.set_prefix_quota(prefix, max_bytes=QUOTA, max_keys=0 if "tasks" in prefix else KEYS)
+            await admin.set_prefix_quota(f"kvstore/tasks/{name}.", max_finished_bytes=request.param)
         await admin.auth.enable()
     async with AsyncExitStack() as stack:
         yield Teams(*[await stack.enter_async_context(Client(url, user=one, password="pw")) for one in USERS], url)
@@ -98,7 +100,7 @@ def until_held_back(function: Way) -> Way:
     async def run(teams: Teams) -> None:
         def is_refused() -> bool:
             with urlopen(f"{teams.url}/metrics") as response:
-                return bool(re.search(rb"(?m)^kvstore_prefix_quota_refusals_total\S* [1-9]", response.read()))
+                return bool(re.search(rb"(?m)^kvstore_(prefix_quota|reserve)_refusals_total\S* [1-9]", response.read()))
 
         async with in_background(function(teams)) as running:
             while not (running.done() or await asyncio.to_thread(is_refused)):

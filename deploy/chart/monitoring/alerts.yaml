@@ -211,6 +211,14 @@ groups:
           action: "Find it with `kvctl subscription list`, then start its consumers, delete it, or raise `kvctl history retention --unread-size`."
           runbook: docs/operations/monitoring.md#subscriptions-that-fall-behind
 
+      - alert: KvstoreProducersRefused
+        expr: sum by (namespace, job) (increase(kvstore_reserve_refusals_total{job=~"kvstore.*"}[5m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} refuses tasks or messages, because its store is nearly full"
+          action: "Delete finished tasks or dead letters of the queues that the log names, or raise `quota-backend-bytes` on every member."
+          runbook: docs/operations/space.md#the-last-of-the-store
+
       - alert: KvstorePrefixQuotaNear
         expr: max by (namespace, job, prefix, resource) (kvstore_prefix_quota_used{job=~"kvstore.*"} / kvstore_prefix_quota_limit) > 0.8
         for: 10m

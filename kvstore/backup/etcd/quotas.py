@@ -13,7 +13,9 @@ def encode_quotas(table: QuotaTable) -> bytes:
     """Encode the limits of all quotas. Return b"" if there are no quotas."""
     saved = ListQuotasResponse(users=[table.users[user] for user in sorted(table.users)])
     for prefix, quota in sorted(table.prefixes.items()):
-        saved.prefixes.add(prefix=prefix, max_bytes=quota.max_bytes, max_keys=quota.max_keys)
+        limits = saved.prefixes.add(prefix=prefix, max_bytes=quota.max_bytes, max_keys=quota.max_keys)
+        if quota.max_finished_bytes:
+            limits.max_finished_bytes = quota.max_finished_bytes
     return saved.SerializeToString(deterministic=True)
 
 

@@ -38,8 +38,10 @@ class WorkStream:
         self._has_ended = False
         self.reconnects = True  # if False, iteration stops when the first connection closes
 
-    def set_capacity(self, capacity: int) -> None:
-        """Set how many attempts the worker may hold. With 0, it is assigned no more."""
+    def set_capacity(self, capacity: int, queues: Sequence[str] = ()) -> None:
+        """Set how many attempts the worker may hold, and optionally its queues. With 0, it is assigned no more."""
+        if queues:
+            self._hello.queues[:] = queues
         self._hello.capacity = capacity
         self._outbox.put_nowait(self._hello)
 

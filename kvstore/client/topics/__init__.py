@@ -132,9 +132,9 @@ class TopicCalls:
             except NotFound:  # the lease expired while this process was suspended
                 self._ids = (0, 0.0)
             except QuotaExceeded as error:
-                if not error.message.endswith(" keys"):
+                limit = error.message.partition(";")[0]
+                if not limit.endswith(" keys"):
                     raise
-                # A member's own text can become part of the state, so it must be the same in all releases.
                 raise QuotaExceeded(f"{error.message}; each message id counts as a key for 10 to 20 minutes") from None
 
     async def _id_lease(self) -> int:

@@ -32,7 +32,7 @@ from kvstore.gateway.metrics.families import (
     short_counters,
     with_short_counters,
 )
-from kvstore.gateway.metrics.quotas import prefix_quota_metrics, user_quota_metrics
+from kvstore.gateway.metrics.quotas import space_metrics, user_quota_metrics
 from kvstore.gateway.metrics.rpcs import rpc_metrics
 from kvstore.gateway.metrics.tasks import subscription_metrics, task_metrics
 from kvstore.mvcc.history.records import first_known
@@ -90,7 +90,7 @@ class Metrics(Collector):
         yield from self._leases()
         yield from task_metrics(self._server.tasks.ledger, self._server.log_time())
         yield from subscription_metrics(self._subscriptions)
-        yield from prefix_quota_metrics(self._server.store.quotas)
+        yield from space_metrics(self._server)
         yield from user_quota_metrics(self._server.user_quotas)
         yield from audit_metrics(self._audit)
         yield from self._idempotency()

@@ -1,16 +1,33 @@
-"""Metrics of the quotas of prefixes and users."""
+"""Metrics of the quotas of the store, of prefixes and of users."""
 
 from collections.abc import Iterable
 
 from prometheus_client.metrics_core import Metric
 
-from kvstore.gateway.metrics.families import counters, gauges
+from kvstore.gateway.metrics.families import counter, counters, gauge, gauges
 from kvstore.mvcc.quotas import QuotaTable
+from kvstore.server.server import KvServer
 from kvstore.server.user_quotas import UserQuotas
 from kvstore.state.quota_commands import EVERYONE
+from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.quotas import kept_bytes
 
 
-def prefix_quota_metrics(table: QuotaTable) -> Iterable[Metric]:
+def space_metrics(server: KvServer) -> Iterable[Metric]:
+    yield gauge(
+        "kvstore_auto_compaction_at_quota",
+        "1 if this member compacts, prunes finished tasks and deletes topic keys when its store is nearly full.",
+        server.quota.reclaims,
+    )
+    yield counter(
+        "kvstore_reserve_refusals_total",
+        "Requests for queues and topics that this member has refused because its store is nearly full.",
+        server.reserve.refusals,
+    )
+    yield from _prefix_quota_metrics(server.store.quotas, server.tasks.ledger)
+
+
+def _prefix_quota_metrics(table: QuotaTable, ledger: Ledger) -> Iterable[Metric]:
     used: dict[tuple[str, str], float] = {}
     limits: dict[tuple[str, str], float] = {}
     for prefix, quota in table.prefixes.items():
@@ -19,8 +36,16 @@ def prefix_quota_metrics(table: QuotaTable) -> Iterable[Metric]:
         limits[name, "bytes"], limits[name, "keys"] = quota.max_bytes, quota.max_keys
         if quota.backlog_bytes:
             used[name, "backlog"], limits[name, "backlog"] = quota.backlog_bytes, quota.max_bytes
+        if quota.max_finished_bytes:
+            used[name, "kept_tasks"] = max(kept_bytes(ledger, quota), 0)
+            limits[name, "kept_tasks"] = quota.max_finished_bytes
     labels = ("prefix", "resource")
-    yield gauges("kvstore_prefix_quota_used", "Bytes, keys or backlog bytes of a prefix with a quota.", labels, used)
+    yield gauges(
+        "kvstore_prefix_quota_used",
+        "Bytes, keys, backlog bytes, or bytes of the finished tasks that cannot be pruned, of a prefix with a quota.",
+        labels,
+        used,
+    )
     yield gauges("kvstore_prefix_quota_limit", "The limit of kvstore_prefix_quota_used.", labels, _nonzero(limits))
     yield counters(
         "kvstore_prefix_quota_refusals_total",

@@ -39,6 +39,10 @@ async def quota_set(
     for_user: User = None,
     max_bytes: Annotated[str | None, typer.Option(help="Size of the prefix's keys and values, such as 500MB.")] = None,
     max_keys: Annotated[int | None, typer.Option(min=0, max=BYTES_MAX, help="Number of the prefix's keys.")] = None,
+    max_finished_bytes: Annotated[
+        str | None,
+        typer.Option(help="Size of the finished tasks under a prefix of queues. Beyond it, results are pruned."),
+    ] = None,
     max_rate: Annotated[
         int | None, typer.Option(min=0, max=COUNT_MAX, help="The user's requests a second, on each member.")
     ] = None,
@@ -64,12 +68,17 @@ async def quota_set(
         if has_user_limits:
             raise usage("quota set: --max-rate and --max-watches apply to a user; give --for-user")
         limit = None if max_bytes is None else byte_limit("quota set", max_bytes)
+        finished = finished_limit("quota set", max_finished_bytes)
         async with _client(session) as client:
-            quota = await client.set_prefix_quota(os.fsencode(prefix or ""), max_bytes=limit, max_keys=max_keys)
+            quota = await client.set_prefix_quota(
+                os.fsencode(prefix or ""), max_bytes=limit, max_keys=max_keys, max_finished_bytes=finished
+            )
         _write(session, [quota], [])
         return
     if max_bytes is not None or max_keys is not None:
         raise usage("quota set: --max-bytes and --max-keys apply to a prefix; give --prefix")
+    if max_finished_bytes is not None:
+        raise usage("quota set: --max-finished-bytes applies to a prefix; give --prefix")
     if not has_user_limits:
         raise usage("quota set: give --max-rate or --max-watches")
     async with _client(session) as client:
@@ -125,14 +134,18 @@ def _check_subject(subcommand: str, prefix: str | None, user: str | None) -> Non
         raise usage(f"{subcommand}: give either --prefix or --for-user")
 
 
-def byte_limit(subcommand: str, text: str) -> int:
+def finished_limit(subcommand: str, text: str | None) -> int | None:
+    return None if text is None else byte_limit(subcommand, text, "--max-finished-bytes")
+
+
+def byte_limit(subcommand: str, text: str, flag: str = "--max-bytes") -> int:
     try:
         count = parse_bytes(text)
     except (ValueError, OverflowError):
         count = -1
     # Also reject a size below one byte, because it would be rounded to 0, which means no limit.
     if not 0 <= count <= BYTES_MAX or (count == 0 and any(digit in text for digit in "123456789")):
-        raise usage(f"{subcommand}: --max-bytes must be a size such as 10GB or 500MiB, not {text!r}")
+        raise usage(f"{subcommand}: {flag} must be a size such as 10GB or 500MiB, not {text!r}")
     return count
 
 
@@ -163,7 +176,10 @@ def _write(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence
 def _prefix_row(quota: "PrefixQuota") -> tuple[str, str, str]:
     keys = _share(quota.used_keys, quota.max_keys, str) + (" (still counting)" if quota.counting else "")
     backlog = f", backlog {_share(quota.backlog_bytes, quota.max_bytes, size)}" if quota.backlog_bytes else ""
-    return quote(quota.prefix), _share(quota.used_bytes, quota.max_bytes, size) + backlog, keys
+    sizes = _share(quota.used_bytes, quota.max_bytes, size) + backlog
+    if quota.max_finished_bytes:
+        sizes += f", finished tasks {_share(quota.finished_bytes, quota.max_finished_bytes, size)}"
+    return quote(quota.prefix), sizes, keys
 
 
 def _user_row(quota: "UserQuota") -> tuple[str, str, str, str]:

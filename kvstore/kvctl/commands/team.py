@@ -1,20 +1,35 @@
 """`kvctl team`: a role that owns all that begins with a team's name, and its quotas."""
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 import typer
 
 from kvstore.client.errors import ClientError
+from kvstore.client.quotas import PrefixQuota
 from kvstore.client.types import prefix_end
+from kvstore.common import levels
 from kvstore.common.reserved import QUEUE_KEYS, STREAM_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
-from kvstore.kvctl.commands.quota import BYTES_MAX, COUNT_MAX, byte_limit, warn_without_authentication
+from kvstore.kvctl.commands.quota import BYTES_MAX, COUNT_MAX, byte_limit, finished_limit, warn_without_authentication
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, quote, say
 from kvstore.kvctl.session import Session, SimpleOrJson
 
 _NAME: Final = re.compile(r"[\w-]{1,64}", re.ASCII)  # with a dot or a slash, one team's prefix could cover another's
+
+
+class _Limits(NamedTuple):
+    """The limits of a prefix. None keeps the current one."""
+
+    max_bytes: int | None = None
+    max_keys: int | None = None
+    max_finished_bytes: int | None = None
+
+    @staticmethod
+    def of(quota: PrefixQuota) -> "_Limits":
+        return _Limits(quota.max_bytes, quota.max_keys, quota.max_finished_bytes)
 
 
 async def team_set(
@@ -29,6 +44,10 @@ async def team_set(
     max_keys: Annotated[
         int | None,
         typer.Option(min=0, max=BYTES_MAX, help="Keys under each prefix. A message id is one for 10 to 20 minutes."),
+    ] = None,
+    max_finished_bytes: Annotated[
+        str | None,
+        typer.Option(help="Size of its finished tasks, beyond which results are pruned. The default is --max-bytes."),
     ] = None,
     max_rate: Annotated[
         int | None, typer.Option(min=0, max=COUNT_MAX, help="Requests a second of each of USERS, on each member.")
@@ -53,6 +72,10 @@ async def team_set(
     if has_user_limits and not users:
         raise usage("team set: --max-rate and --max-watches apply to users; name them after the team")
     limit, client = None if max_bytes is None else byte_limit("team set", max_bytes), session.client
+    finished = finished_limit("team set", max_finished_bytes)
+    # A limit that the command does not name must not raise the feature level.
+    if finished is None and limit is not None and await client.feature_level() >= levels.FINISHED_LIMIT:
+        finished = limit
     if missing := sorted(set(users) - set((await client.auth.user_list()).names)):
         raise Failure(f"there is no user {escaped(missing[0])}, so nothing was changed; see `kvctl user add`")
     prefixes = [
@@ -64,13 +87,7 @@ async def team_set(
     try:
         # Quotas come first, so that the team never has its permissions without its limits.
         before = await client.quotas()
-        limits = {one.prefix: (one.max_bytes, one.max_keys) for one in before.prefixes}
-        for prefix in prefixes:
-            keys = None if prefix.startswith(QUEUE_KEYS) else max_keys  # tasks are not keys
-            if limit is not None or keys is not None:
-                quota = await client.set_prefix_quota(prefix, max_bytes=limit, max_keys=keys)
-                if limits.get(prefix) != (quota.max_bytes, quota.max_keys):
-                    changes.append(f"set the quota of the prefix {quote(prefix)}")
+        await _limit_prefixes(session, prefixes, _Limits(limit, max_keys, finished), before.prefixes, changes)
         rates = {one.user: (one.max_requests_per_second, one.max_watches) for one in before.users}
         for user in users if has_user_limits else ():
             own = await client.set_user_quota(user, max_requests_per_second=max_rate, max_watches=max_watches)
@@ -88,6 +105,20 @@ async def team_set(
             differs = other not in users and any(rates.get(user) != rates.get(other) for user in users)
             if differs and name in (await client.auth.user_get(other)).names:
                 say(f"warning: {escaped(other)} of this team has other limits, since rates and watches are per user")
+
+
+async def _limit_prefixes(
+    session: Session, prefixes: list[bytes], given: _Limits, quotas: Sequence[PrefixQuota], changes: list[str]
+) -> None:
+    before = {quota.prefix: _Limits.of(quota) for quota in quotas}
+    for prefix in prefixes:
+        is_of_queues = prefix.startswith(QUEUE_KEYS)
+        limits = given._replace(max_keys=None) if is_of_queues else given._replace(max_finished_bytes=None)
+        if limits == _Limits():
+            continue
+        quota = await session.client.set_prefix_quota(prefix, **limits._asdict())
+        if before.get(prefix) != _Limits.of(quota):
+            changes.append(f"set the quota of the prefix {quote(prefix)}")
 
 
 async def _grant(session: Session, role: str, prefixes: list[bytes], users: list[str], changes: list[str]) -> None:

@@ -15,23 +15,20 @@ from kvstore.mvcc.history.retention import SLACK, first_with, written_at
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.walk import walk
 
 CHANGE_BYTES: Final = 64  # added to the size of each change, for its row keys and its share of the entry's record
-_ROWS: Final = 128  # rows that are read in one step
 
 
 async def retained(
     store: MvccStore, horizon: Horizon, first: int, end: int, budget: Budget
 ) -> AsyncGenerator[tuple[int, int], None]:
     """Yield the revision and the size of each change in the revisions [first, end) that `horizon` does not prune."""
-    low, high = schema.event_from(first), schema.event_from(end)
-    while low < high and (rows := store.scan(low, high).rows(_ROWS)):
+    async for rows in walk(store.scan, schema.event_from(first), schema.event_from(end), budget):
         for row, event in rows:
             key, revision = event_key(event), schema.split_event(row)[0]
             if revision >= horizon.at(key):
                 yield revision, len(event) + len(key) + CHANGE_BYTES
-        low = rows[-1][0] + b"\0"
-        await budget.pause_if_spent()
 
 
 class _Part(NamedTuple):

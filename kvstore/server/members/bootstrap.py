@@ -23,7 +23,7 @@ import structlog
 from kvstore.common.fsync import replace_durably
 from kvstore.pb.peer_pb2 import Founder, MemberView
 from kvstore.server.members.auto_join import POLL_SECONDS, ServerFactory, look, serve_identity
-from kvstore.server.members.features import supports_level
+from kvstore.server.members.features import negotiates_level
 from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.members.static_join import JoinRefused
 from kvstore.settings.config import ServerConfig
@@ -52,7 +52,7 @@ class Step:
 @dataclass(frozen=True, slots=True)
 class Agreement:
     config: ServerConfig  # the settings, with all initial members as --initial-cluster
-    has_older_member: bool  # whether an initial member runs a release without the newest feature level
+    has_older_member: bool  # whether an initial member runs a release that cannot negotiate the first feature level
 
 
 async def agree_on_members(
@@ -78,7 +78,9 @@ async def agree_on_members(
             step = next_step(own, ticket, seen, may_restore=config.backup_on_bootstrap == "restore")
             if step.action is Action.BOOTSTRAP:
                 log.info("bootstrapping cluster", members=step.text)
-                return Agreement(_with_initial_members(config, step.text), not all(map(supports_level, seen.values())))
+                return Agreement(
+                    _with_initial_members(config, step.text), not all(map(negotiates_level, seen.values()))
+                )
             if step.action is Action.JOIN:
                 return None
             if step.action is Action.REFUSE:

@@ -25,7 +25,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.errors import CANNOT_USE, NO_LEADER, Code, KvError
 from kvstore.mvcc import schema
-from kvstore.pb.command_pb2 import FeatureLevel, Request
+from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.audit.record import recording
 from kvstore.server.background import Background, is_set_within
@@ -34,7 +34,7 @@ from kvstore.server.members.level_needs import needed_level, refuse_raising
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
-from kvstore.state.command import Op, encode_request
+from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
 
@@ -72,6 +72,11 @@ VOTER_TARGET: Final = Feature(
 
 def supports_level(view: MemberView) -> bool:
     return max(view.feature_level, view.held_level) >= schema.LEVEL_NEWEST
+
+
+def negotiates_level(view: MemberView) -> bool:
+    """Whether the member would bootstrap a cluster at the highest level that all members support."""
+    return max(view.feature_level, view.held_level) >= schema.LEVEL_TASK_INDEX
 
 
 @final
@@ -198,7 +203,7 @@ class FeatureGate:
                 one.idempotency_tag and store.feature_level < schema.LEVEL_WRITES
             ):
                 with suppress(DecodeError):  # apply reports a malformed request
-                    level, name = needed_level(_request_of(one), bool(one.idempotency_tag))
+                    level, name = needed_level(one.decode(), bool(one.idempotency_tag))
             if level <= store.feature_level:
                 allowed.append(one)
             else:
@@ -213,9 +218,7 @@ class FeatureGate:
             await self.catch_up()
             if replica.store.feature_level < level:
                 await replica.linearizable()  # the check needs the current permissions
-                refusals = [
-                    (one, refuse_raising(replica.store, replica.tasks.ledger, _request_of(one))) for one in waiting
-                ]
+                refusals = [(one, refuse_raising(replica.store, replica.tasks.ledger, one.decode())) for one in waiting]
                 waiting = [one for one, refused in refusals if refused is None]
                 for one, refused in refusals:
                     if refused is not None:
@@ -302,10 +305,6 @@ def _refusal(code: Code, feature: Feature, reason: str) -> KvError:
 def _held(feature: Feature, member: str) -> KvError:
     reason = "holds the feature level so that the upgrade can be undone; restart it without --hold-feature-level"
     return _refusal(Code.FAILED_PRECONDITION, feature, f"{member} {reason}")
-
-
-def _request_of(proposal: Proposal) -> Request:
-    return Request.FromString(encode_request(proposal.op, proposal.raw, 0, 0, 0, proposal.user, proposal.auth_revision))
 
 
 async def query_members(calls: LeaderCalls, peers: Peers, members: Iterable[int]) -> dict[int, MemberView | None]:

@@ -52,6 +52,7 @@ def _needs(request: Request, is_tagged: bool) -> Iterator[tuple[int, str]]:
         (levels.RUN_STATUS, "the status of a run", command.complete.checkpoint.is_status),
         (levels.RUN_STATUS, "from_entry", command.retry.from_entry),
         (levels.TASK_INDEX, "the deletion of tasks", command.cancel.if_state),
+        (levels.FINISHED_LIMIT, "a limit for finished tasks", request.quota.set.prefix.max_finished_bytes),
     ):
         if is_used:
             yield level, name

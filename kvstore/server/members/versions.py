@@ -128,7 +128,7 @@ class ClusterVersions:
         store = self._replica.store
         # Wait until a request has been applied, because the first one decides a new cluster's feature level.
         if self._replica.leads and store.seen:
-            is_new = self.state.cluster is None and store.feature_level >= schema.LEVEL_NEWEST
+            is_new = self.state.cluster is None and store.feature_level >= schema.LEVEL_TASK_INDEX
             await self.advance(OWN if is_new else self._limit)
 
     async def _decide(self, limit: Minor) -> None:

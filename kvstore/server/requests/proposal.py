@@ -4,8 +4,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, final
 
+from kvstore.pb.command_pb2 import Request
 from kvstore.state.applier import Result
-from kvstore.state.command import Op
+from kvstore.state.command import Op, encode_request
 
 
 @final
@@ -31,6 +32,10 @@ class Proposal:
         self.auth_revision = auth_revision
         self.request_id = request_id
         self.idempotency_tag = tag  # empty if the call has no idempotency key (idempotency_tags.py)
+
+    def decode(self) -> Request:
+        """Return the request as apply will see it, but without its origin. Raises DecodeError."""
+        return Request.FromString(encode_request(self.op, self.raw, 0, 0, 0, self.user, self.auth_revision))
 
 
 @final

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Callable
 from typing import Final, final
 
@@ -20,6 +21,7 @@ from kvstore.state.cluster.alarms import raised
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.tasks import schedules
+from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import read_schedule
 from kvstore.state.tasks.timer_rows import MILLISECOND, timers_until
@@ -41,7 +43,14 @@ log = structlog.get_logger(__name__)
 
 @final
 class TaskClock:
-    def __init__(self, replica: Replica, tasks: Tasks, knows_time: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        tasks: Tasks,
+        knows_time: Callable[[], bool] = lambda: True,
+        has_room: Callable[[Counter[str]], bool] = lambda _: True,
+    ) -> None:
+        self._has_room = has_room
         self._replica = replica
         self._knows_time = knows_time
         self._tasks = tasks
@@ -80,7 +89,13 @@ class TaskClock:
         ledger, timers, rows = self._tasks.ledger, self._timers(now), TaskRows(self._replica.store)
         due = TasksDue(tokens=self._timed_out(now), queues=ledger.opened(now))
         deadline = self._replica.now() + CALENDAR_SECONDS
+        scheduled: Counter[str] = Counter()
         for timer, value in timers:
+            if value.startswith(schedules.TIMER):
+                is_full = self._must_skip(value[1:].decode(), scheduled)
+                if due.next and is_full != due.is_full:
+                    break  # a proposal either runs or skips all of its schedules
+                due.is_full = is_full
             due.timers.append(timer)
             if self._replica.now() >= self._warns_from and deletes_dead_letter(rows, timer, value):
                 self._warns_from = self._replica.now() + WARNING_SECONDS
@@ -90,10 +105,20 @@ class TaskClock:
                 due.next[name] = self._next_time(name, now // MILLISECOND)
                 if self._replica.now() >= deadline:
                     break
-        if due.next and self._replica.store.feature_level >= schema.LEVEL_DELIVERY:
-            due.is_full = AlarmType.NOSPACE in raised(self._replica.store)
         self._has_more = len(timers) == TIMERS_MAX or len(due.timers) < len(timers)
         return due
+
+    def _must_skip(self, name: str, scheduled: Counter[str]) -> bool:
+        """Whether the store has no room for a schedule's task. If it has, the task's size is added to `scheduled`."""
+        store = self._replica.store
+        schedule = read_schedule(TaskRows(store), name)
+        if schedule is None or store.feature_level < schema.LEVEL_DELIVERY:
+            return False
+        added = Counter({schedule.task.queue: TASK_BYTES + schedule.task.ByteSize()})
+        if AlarmType.NOSPACE in raised(store) or not self._has_room(scheduled + added):
+            return True
+        scheduled.update(added)
+        return False
 
     def _timed_out(self, now: int) -> list[int]:
         """Return the fencing tokens of the attempts that have exceeded their run timeout.

@@ -10,6 +10,7 @@ from kvstore.auth.table import Identity
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import (
+    CAPACITY_MAX,
     DROPPED_MAX,
     ERROR_LENGTH_MAX,
     FUNCTION_BYTES_MAX,
@@ -60,7 +61,6 @@ ANY_ID_BYTES_MAX: Final = 256  # for existing tasks, since ids that the cluster 
 GROUP_MAX: Final = 100_000  # tasks in one group
 SCHEDULE_NAME_BYTES_MAX: Final = 100  # below NAME_BYTES_MAX, since a time is appended to form a task id
 QUEUES_MAX: Final = 64  # queues that one worker may serve
-CAPACITY_MAX: Final = 1000  # tasks that one worker holds at a time
 RATE_MIN: Final = 0.001  # the lowest rate limit of a queue, in task starts per second
 RATE_MAX: Final = 1_000_000
 FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany

@@ -27,7 +27,6 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
-from kvstore.server.tasks.indexing import POLL_SECONDS, has_index
 from kvstore.services.permissions import check, check_unchanged
 from kvstore.services.tasks.checks import bad_request
 from kvstore.services.tasks.cursors import Cursors
@@ -36,6 +35,7 @@ from kvstore.services.tasks.text_filter import contains
 from kvstore.state.tasks import index
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.ids import id_to_read
+from kvstore.state.tasks.indexing import has_index
 from kvstore.state.tasks.journals import read_continued_payload, read_head
 from kvstore.state.tasks.permissions import refuse_queue, refuse_task
 from kvstore.state.tasks.reads import PAGE_BYTES, list_tasks, queue_of, read_options, read_status
@@ -49,6 +49,7 @@ LOOKED_MAX: Final = 20_000  # maximum number of tasks examined per request
 LOOKED_BYTES_MAX: Final = 64 << 20
 SORTED_MAX: Final = 5000  # in id order, up to this many tasks of a queue or a user are read from the index and sorted
 TEXT_LENGTH_MAX: Final = 1000  # characters of the text to search for
+POLL_SECONDS: Final = 0.25
 INDEX_POLLS: Final = 4  # how often a request looks whether the index is complete, since a small store's soon is
 
 _CURSOR: Final = re.compile(r"([0-9a-f]{16})/(.+)", re.DOTALL)
@@ -88,7 +89,7 @@ class Lists:
             remedy = "once all members are upgraded, run `kvctl feature-level --raise`"
             raise _no_index(f"they need feature level {schema.LEVEL_TASK_INDEX}; {remedy}")
         for _ in range(INDEX_POLLS):
-            if has_index(self._server):
+            if has_index(self._server.tasks.ledger.totals, self._store.feature_level):
                 return cache(lambda queue: refuse_queue(auth, who, queue) is None)
             await asyncio.sleep(POLL_SECONDS)
         raise _no_index("the cluster is still indexing the tasks from before its upgrade")
@@ -148,7 +149,7 @@ class Lists:
         prefixes = [request.prefix]
         if is_subscription(request.queue) and not request.prefix:
             prefixes = _message_prefixes([request.queue])
-        elif not request.prefix and has_index(self._server):
+        elif not request.prefix and has_index(self._server.tasks.ledger.totals, self._store.feature_level):
             sees_all = not request.queue and auth.refuse_read(who, QUEUE_KEYS, schema.after(QUEUE_KEYS)) is None
             may_read = cache(lambda queue: refuse_queue(auth, who, queue) is None)
             if not sees_all:

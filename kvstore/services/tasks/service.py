@@ -166,7 +166,7 @@ class TaskService:
         if name == "retry":
             check_redeliverable(server.store, who, request.id)
         commands = _commands(name, request)
-        if server.store.feature_level < schema.LEVEL_NEWEST:
+        if server.store.feature_level < schema.LEVEL_TASK_INDEX:
             for command in commands:
                 check_early(server.store, server.tasks.ledger, command, who)
         if name != "complete_many":

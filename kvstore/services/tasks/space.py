@@ -1,6 +1,8 @@
 """Admits task requests against the storage quota.
 
-When the store is full, everything that adds work is refused: new tasks, follow-up tasks, writes and larger schedules. A
+Only the keys that a request writes can raise NOSPACE, because server/space/reserve.py refuses the rest before that.
+
+During the alarm, everything that adds work is refused: new tasks, follow-up tasks, writes and larger schedules. A
 task's result is never refused, so that workers can empty the queues of a full cluster, but it counts towards the quota
 once it is stored. A repeated completion is not refused either, since it adds nothing.
 """
@@ -9,16 +11,16 @@ from collections.abc import Callable
 from typing import Any
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
+from kvstore.common.transactions import txn_of
 from kvstore.errors import NO_SPACE
-from kvstore.pb.rpc_pb2 import AlarmType
-from kvstore.pb.tasks_pb2 import TaskCommand, TaskSchedule
+from kvstore.pb.tasks_pb2 import TaskCommand
 from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
+from kvstore.server.space.demand import key_cost, schedule_growth
 from kvstore.state.space_cost import task_cost
 from kvstore.state.tasks.attempts import is_completed
 from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import read_schedule, stored_name
 
 
 def admit(
@@ -34,7 +36,7 @@ def admit(
     # During a NOSPACE alarm, refuse every call that needs space. A call with an idempotency key may be a retry of a
     # successful write, so leave the decision to apply. That is safe only if every command has a `task_cost`, because
     # apply never refuses the other commands for lack of space.
-    if any(one.alarm == AlarmType.NOSPACE for one in server.alarms.active):
+    if server.quota.has_alarm:
         free = []
         for call, request in calls:
             if cost(request) and not (call.text(IDEMPOTENCY_KEY) and all(map(task_cost, commands(request)))):
@@ -42,25 +44,17 @@ def admit(
             else:
                 free.append((call, request))
         return free
-    return server.quota.admit(calls, cost) if server.quota.tight else calls
+
+    def cost_of_keys(request: Any) -> int:
+        return sum([key_cost(txn_of(command)) for command in commands(request) if _cost(server, command)])
+
+    return server.quota.admit(calls, cost_of_keys) if server.quota.tight else calls
 
 
 def _cost(server: KvServer, command: TaskCommand) -> int:
     if command.HasField("set_schedule"):
-        return _growth(server, command.set_schedule.schedule)
+        return schedule_growth(server.store, command.set_schedule.schedule)
     cost = task_cost(command) + sum([TASK_BYTES + task.ByteSize() for task in command.complete.tasks])
     return (
         0 if cost and command.HasField("complete") and is_completed(TaskRows(server.store), command.complete) else cost
     )
-
-
-def _growth(server: KvServer, wanted: TaskSchedule) -> int:
-    """Return the number of bytes by which a schedule grows.
-
-    Only growth is charged, so that a program can still pause a schedule, or set it again, when the store is full.
-    """
-    rows = TaskRows(server.store)
-    stored = read_schedule(rows, stored_name(wanted.name, wanted.task.queue)) or read_schedule(rows, wanted.name)
-    if stored is None or stored.task.queue != wanted.task.queue:  # the plain name may be another team's
-        return wanted.ByteSize()
-    return max(0, wanted.task.ByteSize() - stored.task.ByteSize())

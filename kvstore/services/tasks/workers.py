@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import Identity
 from kvstore.common import levels
-from kvstore.common.task_rules import PROGRESS_LENGTH_MAX, shorten
+from kvstore.common.task_rules import CAPACITY_MAX, PROGRESS_LENGTH_MAX, shorten
 from kvstore.errors import PERMISSION_DENIED, TOO_MANY_REQUESTS, KvError
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.tasks_pb2 import Delivery
@@ -27,7 +27,7 @@ from kvstore.server.members.features import TASKS
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.attempt_encoder import AttemptEncoder
-from kvstore.services.tasks.checks import CAPACITY_MAX, DEFAULT_QUEUE, bad_request, check_early, check_work
+from kvstore.services.tasks.checks import DEFAULT_QUEUE, bad_request, check_early, check_work
 from kvstore.services.tasks.worker_cleanup import WorkerCleanup, propose_as_member
 from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.state.applier import Result

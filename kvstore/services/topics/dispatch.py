@@ -34,7 +34,7 @@ from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import DeferredKey, DeferredKeys, Fed, Subscription, TaskCommand, TasksFeed
 from kvstore.server.server import KvServer
-from kvstore.server.topics.backlog import queued
+from kvstore.server.space.unread import queued
 from kvstore.services.history.follow import new_spans
 from kvstore.state.command import Op
 from kvstore.state.tasks.consumer_groups import OFFSET_ADVANCED, next_revision

@@ -1,4 +1,4 @@
-"""Deleting finished tasks before their time: on request, or by pruning when a quota is nearly reached.
+"""Deleting finished tasks before their time: on request, or by pruning (server/space/retention.py).
 
 Pruning frees the payload, the result and the journal of a completed task. If the program has chosen the task's id, the
 rest of the task stays for its whole `keep_ms`, so that submitting the id again still does nothing. A cancelled task

@@ -1,27 +1,75 @@
-"""Adds the tasks and schedules that are older than LEVEL_TASK_INDEX to the index and to the usage of their queues.
+"""Brings the tasks of an upgraded cluster up to its feature level, in bounded steps that the leader proposes.
 
-The leader proposes one bounded step after another (server/tasks/indexing.py). Newer tasks are indexed from the start.
+First, the tasks and schedules that are older than LEVEL_TASK_INDEX are added to the index and to the usage of their
+queues. Then the finished tasks that are older than LEVEL_FINISHED_LIMIT are counted (finished.py).
 """
 
 from typing import Final
 
 from kvstore.mvcc import schema
-from kvstore.pb.tasks_pb2 import BLOCKED, DELAYED, FAILED, WAITING, TaskSchedule, TasksIndex
+from kvstore.pb.tasks_pb2 import BLOCKED, DELAYED, FAILED, WAITING, LedgerTotals, TaskSchedule, TasksIndex
+from kvstore.state.tasks import finished
 from kvstore.state.tasks.aliases import count_alias
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.index import TASK_BYTES, listing_of, write_rows
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import ENDS, TASKS, read_end, read_options, read_task
+from kvstore.state.tasks.redirects import REDIRECTS, queue_in
 from kvstore.state.tasks.schedules import SCHEDULES
 
 STEP_ROWS: Final = 250
 STEP_BYTES_MAX: Final = 8 << 20
 
 
+def has_index(totals: LedgerTotals, level: int) -> bool:
+    """Whether all tasks are in the index."""
+    return level >= schema.LEVEL_TASK_INDEX and (totals.is_indexed or not totals.bytes)
+
+
+def needs_step(totals: LedgerTotals, level: int) -> bool:
+    if not totals.bytes:
+        return False
+    if level >= schema.LEVEL_FINISHED_LIMIT:
+        return totals.counted_until != finished.ALL_COUNTED
+    return level >= schema.LEVEL_TASK_INDEX and not totals.is_indexed
+
+
 def index_more(tasks: Lifecycle, _: TasksIndex, now: int) -> None:
-    totals, enough = tasks.ledger.totals, tasks.rows.large_bytes + STEP_BYTES_MAX
-    if totals.is_indexed or not tasks.has_index:
-        return
+    totals = tasks.ledger.totals
+    if tasks.has_index and not totals.is_indexed:
+        _index_rows(tasks, now)
+    elif tasks.has_finished_limit and totals.counted_until != finished.ALL_COUNTED:
+        _count_finished(tasks)
+        tasks.ledger.write_totals()
+
+
+def _count_finished(tasks: Lifecycle) -> None:
+    """Count the next redirects, or after those the next finished tasks."""
+    ledger = tasks.ledger
+    enough = tasks.rows.large_bytes + STEP_BYTES_MAX
+    kind = ENDS if ledger.totals.counted_until >= ENDS else REDIRECTS
+    rows = tasks.rows.scan(max(ledger.totals.counted_until, kind), schema.after(kind), STEP_ROWS)
+    for row, value in rows:
+        ledger.totals.counted_until = row + b"\0"
+        if kind == REDIRECTS:
+            finished.count_row(ledger, row, queue_in(value), len(row + value))
+        else:
+            _count_task(tasks, row[1:].decode())
+        if tasks.rows.large_bytes >= enough:
+            return
+    if len(rows) < STEP_ROWS:
+        ledger.totals.counted_until = ENDS if kind == REDIRECTS else finished.ALL_COUNTED
+
+
+def _count_task(tasks: Lifecycle, id_: str) -> None:
+    end = read_end(tasks.rows, id_)
+    if end is not None and end.listing:
+        finished.count_task(tasks.rows, tasks.ledger, read_options(tasks.rows, id_).queue, id_, end, 1)
+
+
+def _index_rows(tasks: Lifecycle, now: int) -> None:
+    totals = tasks.ledger.totals
+    enough = tasks.rows.large_bytes + STEP_BYTES_MAX
     kind = SCHEDULES if totals.indexed_until >= SCHEDULES else TASKS
     found = tasks.rows.scan(max(totals.indexed_until, kind), schema.after(kind), STEP_ROWS)
     for row, _value in found:

@@ -31,6 +31,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskState,
 )
 from kvstore.state import cluster_time
+from kvstore.state.tasks import finished
 from kvstore.state.tasks.aliases import count_alias
 from kvstore.state.tasks.consumer_groups import (
     KEEP_MESSAGE_MS,
@@ -75,6 +76,7 @@ class Lifecycle:
         self.counts_errors = False  # whether error texts count towards the quota (from LEVEL_WRITES on)
         self.has_run_status = False  # whether the rules of LEVEL_RUN_STATUS apply
         self.has_index = False  # whether the rules of LEVEL_TASK_INDEX apply
+        self.has_finished_limit = False  # whether the rules of LEVEL_FINISHED_LIMIT apply
         # Finished tasks that have an ordering key. `match` enqueues the next task of each such key.
         self.gone: list[Delivery] = []
         # The events of the current write group (TaskEvents).
@@ -90,6 +92,8 @@ class Lifecycle:
         totals = self.ledger.totals
         if self.has_index and not totals.bytes:
             totals.is_indexed = True
+            if self.has_finished_limit:
+                totals.counted_until = finished.ALL_COUNTED
 
     def match(self, now: int) -> None:
         if self.gone:
@@ -321,11 +325,13 @@ class Lifecycle:
             end.prunable_bytes = prunable
         write_rows(self.rows, listing, queue, id_, state + (PRUNABLE if prunable else 0), b"")
         self.ledger.usage.add(queue, size, prunable)
+        finished.count_task(self.rows, self.ledger, queue, id_, end, 1)
 
     def unindex_end(self, queue: str, id_: str, end: TaskEnd) -> None:
         if listing := end.listing:
             write_rows(self.rows, listing, queue, id_, end.state + (PRUNABLE if end.prunable_bytes else 0), None)
             self.ledger.usage.add(queue, -_outcome_bytes(queue, end), -end.prunable_bytes)
+            finished.count_task(self.rows, self.ledger, queue, id_, end, -1)
 
     def notify(self, id_: str, head: JournalHead, entry: JournalEntry, now: int) -> None:
         """Append an entry to the journal of a workflow run, and wake the run if it is suspended."""
@@ -347,7 +353,9 @@ class Lifecycle:
             entry.state, entry.error = FAILED, "the parent's journal has no room for the result of its child"
         if end.state != DONE and (own := self.journals.head(id_)) is not None:
             head.has_compensated |= own.has_compensated  # resuming the parent may resume this child
+        size_before = journal_bytes(head)
         self.notify(parent.id, head, entry, end.time)
+        finished.count_journal_change(self.rows, self.ledger, head.queue, parent.id, journal_bytes(head) - size_before)
 
     def _submit_handler(self, task: Task, end: TaskEnd) -> None:
         if task.HasField("on_failure"):
@@ -441,7 +449,11 @@ class Lifecycle:
 
     def drop_journal(self, task: Task, now: int) -> None:
         """Begin to delete a run's journal at once, so that a member that is short of space sees the effect."""
-        if task.is_workflow and (serial := self.journals.close(task.id)):
+        if not task.is_workflow:
+            return
+        if (head := self.journals.head(task.id)) is not None:
+            finished.count_journal_change(self.rows, self.ledger, task.queue, task.id, -journal_bytes(head))
+        if serial := self.journals.close(task.id):
             self.delete_journal(str(serial), now)
 
 

@@ -18,6 +18,11 @@ def with_handlers(tasks: Iterable[Task]) -> list[Task]:
     return found
 
 
+def queues_of(tasks: Iterable[Task]) -> list[str]:
+    """Return the queues of the tasks and of their failure handlers."""
+    return [task.queue for task in with_handlers(tasks)]
+
+
 def keep_ms(task: Task | TaskDelivery, state: "TaskState.ValueType") -> int:
     """Return how long a finished task is kept."""
     return task.keep_ms or (KEEP_DEAD_LETTER_MS if state == FAILED else KEEP_MS)

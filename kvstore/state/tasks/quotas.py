@@ -1,121 +1,73 @@
 """Applies the prefix quotas under kvstore/tasks/ to the queues.
 
-Above a quota's limit, new work is refused. Work that is under way goes on, so that the queues can drain, but it may add
-steps, results and follow-up tasks without end. So above twice the limit it is *held back*: it gets the error of a rate
-limit, after which workers wait and try again instead of failing the attempt. If all attempts waited, none could finish
-and become prunable. So each worker's oldest attempt in a queue may use a reserve, up to three times the limit.
-
-Until all tasks are indexed, the usage is what the leader has measured (server/maintenance/quota_backlog.py), and
-nothing is held back.
+A quota refuses new tasks while its backlog is above `max_bytes`, and while the finished tasks that retention may not
+prune are above `max_finished_bytes`. It never refuses work that is under way, so its queues can always drain.
 """
 
-from collections import Counter
-from collections.abc import Iterable, Sequence
-from typing import Final
+from collections.abc import Sequence
 
 from kvstore.common.reserved import QUEUE_KEYS
-from kvstore.errors import rate_limited
+from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.tasks_pb2 import Task, TaskCommand
-from kvstore.state.prefix_quotas import backlog_refusal, is_backlog_full, shown_prefix
-from kvstore.state.tasks.index import TASK_BYTES
+from kvstore.pb.quota_pb2 import PrefixQuota
+from kvstore.pb.tasks_pb2 import Task, TaskSchedule
+from kvstore.state.prefix_quotas import Limit, backlog_limit, refusal
+from kvstore.state.tasks import level7_quotas
+from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.tasks.options import with_handlers
-from kvstore.state.tasks.reads import queue_of
-
-HELD_BACK_SHARE: Final = 2
-RESERVE_SHARE: Final = 3
-RETRY_MS: Final = 1000
-SHORT_ERROR_LENGTH: Final = 200  # how much of an error is stored while its queue is held back
+from kvstore.state.tasks.options import queues_of
 
 
-def full_prefix(tasks: Lifecycle, group: WriteGroup, queues: Iterable[str], share: int = 1) -> bytes | None:
-    """Return the prefix of a quota that covers one of the queues and holds more than `share` times its limit."""
-    quotas, is_exact = group.quotas, tasks.ledger.totals.is_indexed
-    if quotas is None or not (is_exact or share == 1):
-        return None
-    for queue in sorted(set(queues)):
+def backlog_bytes(ledger: Ledger, quota: PrefixQuota) -> int:
+    """Return the size of the unfinished tasks, the dead letters and the schedules under a quota of queues."""
+    if not ledger.totals.is_indexed:
+        return quota.backlog_bytes  # as the leader has measured it (server/space/old_levels.py)
+    return ledger.usage.under(quota.prefix.removeprefix(QUEUE_KEYS)) - finished_bytes(ledger, quota)
+
+
+def finished_bytes(ledger: Ledger, quota: PrefixQuota) -> int:
+    return ledger.finished.under(quota.prefix.removeprefix(QUEUE_KEYS))
+
+
+def kept_bytes(ledger: Ledger, quota: PrefixQuota) -> int:
+    """Return the part of the finished tasks that retention may not prune."""
+    return finished_bytes(ledger, quota) - ledger.usage.prunable_under(quota.prefix.removeprefix(QUEUE_KEYS))
+
+
+def exceeded_limit(tasks: Lifecycle, quotas: QuotaChanges, new: Sequence[Task]) -> Limit | None:
+    """Return a limit that leaves no room for these tasks or for their failure handlers."""
+    for queue in sorted(set(queues_of(new))):
         for prefix in quotas.covering(QUEUE_KEYS + queue.encode()):
-            quota = quotas.quota(prefix)
-            if not (is_exact and prefix.startswith(QUEUE_KEYS)):
-                if share == 1 and is_backlog_full(quota):
-                    return prefix
-            elif 0 < share * quota.max_bytes < tasks.ledger.usage.under(prefix.removeprefix(QUEUE_KEYS)):
-                return prefix
+            limit = _exceeded_by_usage(tasks.ledger, quotas.quota(prefix))
+            if limit is not None:
+                return limit
+    return level7_quotas.exceeded_twice(tasks, quotas, new)
+
+
+def _exceeded_by_usage(ledger: Ledger, quota: PrefixQuota) -> Limit | None:
+    if not quota.prefix.startswith(QUEUE_KEYS):
+        return None
+    if quota.max_bytes and backlog_bytes(ledger, quota) > quota.max_bytes:
+        return backlog_limit(quota)
+    if quota.max_finished_bytes and kept_bytes(ledger, quota) > quota.max_finished_bytes:
+        return Limit(quota.prefix, f"{quota.max_finished_bytes} bytes of finished tasks", "delete finished tasks")
     return None
 
 
-def queues_of(wanted: Iterable[Task]) -> list[str]:
-    return [task.queue for task in with_handlers(wanted)]
-
-
-def prefix_without_room(tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task]) -> bytes | None:
-    """Return the prefix of a quota that is full, or under which these new tasks would be held back at once."""
-    quotas, full = group.quotas, full_prefix(tasks, group, queues_of(wanted))
-    is_exact = tasks.ledger.totals.is_indexed or (tasks.has_index and not tasks.ledger.totals.bytes)
-    if quotas is None or full is not None or not is_exact:
-        return full
-    added: Counter[bytes] = Counter()
-    for task in wanted:
-        for prefix in quotas.covering(QUEUE_KEYS + task.queue.encode()):
-            added[prefix] += task.ByteSize() + TASK_BYTES if prefix.startswith(QUEUE_KEYS) else 0
-    for prefix, size in added.items():
-        limit = HELD_BACK_SHARE * quotas.quota(prefix).max_bytes
-        if size and 0 < limit < size + tasks.ledger.usage.under(prefix.removeprefix(QUEUE_KEYS)):
-            return prefix
-    return None
-
-
-def check_new(tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task]) -> None:
-    """Check the tasks that a submission would create, and their failure handlers. Raises KvError."""
-    if group.quotas is not None and (prefix := prefix_without_room(tasks, group, wanted)) is not None:
-        raise backlog_refusal(group.quotas, prefix)
-
-
-def hold_back(tasks: Lifecycle, group: WriteGroup, queues: Iterable[str], share: int = HELD_BACK_SHARE) -> None:
-    """Check the queues to which work that is under way would add. Raises KvError."""
-    if group.quotas is not None and (prefix := full_prefix(tasks, group, queues, share)) is not None:
-        group.quotas.count_refusal(prefix)
-        limit = group.quotas.quota(prefix).max_bytes
-        reason = f"the tasks of {shown_prefix(prefix)} have more than twice its quota of {limit} bytes"
-        reason += "; raise the quota, or delete tasks"
-        raise rate_limited(reason, RETRY_MS)
-
-
-def growing_queues(tasks: Lifecycle, command: TaskCommand) -> list[str]:
-    """Return the queues to which a completion or a step would add more than a small result."""
-    wanted = command.complete
-    if (held := tasks.ledger.held.get(wanted.token)) is None or held.item != wanted.id:
-        return []
-    grows = wanted.checkpoint.HasField("entry") or len(wanted.result) > TASK_BYTES
-    return queues_of(wanted.tasks) + [held.queue] * (grows and bool(held.listing))
-
-
-def _is_oldest(tasks: Lifecycle, token: int) -> bool:
-    """Whether a running attempt is the oldest that its worker holds in its queue."""
-    held = tasks.ledger.held[token]
-    others = tasks.ledger.workers[held.holder].held
-    return not any(other < token and others[other].queue == held.queue for other in others)
-
-
-def check_command(tasks: Lifecycle, group: WriteGroup, command: TaskCommand) -> None:
-    """Apply the quotas to any command but a submission, which may turn out to be a repeat. Raises KvError."""
-    if group.quotas is None or not tasks.ledger.totals.is_indexed:
+def check_new(tasks: Lifecycle, group: WriteGroup, new: Sequence[Task]) -> None:
+    """Check the tasks that a submission would create. Raises KvError."""
+    if group.quotas is None:
         return
-    if command.HasField("complete"):
-        queues = growing_queues(tasks, command)
-        if full_prefix(tasks, group, queues, HELD_BACK_SHARE) is not None:
-            hold_back(
-                tasks, group, queues, RESERVE_SHARE if _is_oldest(tasks, command.complete.token) else HELD_BACK_SHARE
-            )
-    elif command.HasField("retry") and tasks.journals.head(command.retry.id) is not None:
-        hold_back(tasks, group, [queue_of(tasks.rows, command.retry.id) or ""])  # resuming adds to the journal
-    elif command.HasField("set_schedule"):
-        wanted = command.set_schedule.schedule
-        before = tasks.schedules.get(wanted.name)
-        if before is None or before.task.queue != wanted.task.queue or before.task.ByteSize() < wanted.task.ByteSize():
-            check_new(tasks, group, [wanted.task])
-    elif command.HasField("fail") and (held := tasks.ledger.held.get(command.fail.token)) is not None:
-        error = command.fail.error
-        if len(error) > SHORT_ERROR_LENGTH and full_prefix(tasks, group, [held.queue], HELD_BACK_SHARE) is not None:
-            command.fail.error = f"(cut, because the queue is far above its quota) {error[-SHORT_ERROR_LENGTH:]}"
+    limit = exceeded_limit(tasks, group.quotas, new)
+    if limit is not None:
+        raise refusal(group.quotas, limit)
+
+
+def check_schedule(tasks: Lifecycle, group: WriteGroup, schedule: TaskSchedule) -> None:
+    """Check a schedule like a new task, unless it replaces one that is at least as large. Raises KvError."""
+    if not tasks.ledger.totals.is_indexed:
+        return
+    task = schedule.task
+    before = tasks.schedules.get(schedule.name)
+    if before is None or before.task.queue != task.queue or before.task.ByteSize() < task.ByteSize():
+        check_new(tasks, group, [task])

@@ -63,13 +63,30 @@ def read_options(rows: TaskRows, id_: str) -> Task:
 
 
 def definition_bytes(rows: TaskRows, id_: str) -> int:
-    """Return about the size of an existing task's definition, at a bounded cost."""
-    row, at = TASKS + id_.encode(), 0
-    if len(first := rows.get(row) or b"") < PIECE_BYTES:
-        return len(first)
+    """Return about the size of an existing task's definition. Listings store this estimate, so it cannot change."""
+    row = TASKS + id_.encode()
+    size = len(rows.get(row) or b"")
+    if size < PIECE_BYTES:
+        return size
+    return max(_options_start(rows, row), PIECE_BYTES)
+
+
+def exact_definition_bytes(rows: TaskRows, id_: str) -> int:
+    """Return the size of an existing task's definition, without reading a large payload."""
+    row = TASKS + id_.encode()
+    size = len(rows.get(row) or b"")
+    if size < PIECE_BYTES:
+        return size
+    start = _options_start(rows, row)
+    return start + len(rows.get_part(row, start))
+
+
+def _options_start(rows: TaskRows, row: bytes) -> int:
+    """Return the position of the fields that follow the payload in an encoded Task."""
+    at = 0
     while (head := rows.get_part(row, at, _FIELD_HEAD_BYTES)) and head[0] in (_ID, _QUEUE, _NAME, _PAYLOAD):
         at += sum(varint_at(head, 1))
-    return max(at, PIECE_BYTES)
+    return at
 
 
 def no_journal(rows: TaskRows, id_: str) -> KvError:

@@ -11,6 +11,7 @@ from typing import Final
 
 from kvstore.common.task_rules import GENERATED_ID
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.state.tasks import finished
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS, read_options
 from kvstore.state.tasks.rows import TaskRows
@@ -41,7 +42,7 @@ def add(tasks: Lifecycle, skipped: Sequence[Task], now: int) -> None:
         if owner and GENERATED_ID.fullmatch(task.id) and not tasks.is_known(task.id) and tasks.rows.get(row) is None:
             submitted = read_options(tasks.rows, owner.decode()).submitted
             tasks.rows.put(row, value := b"%b\0%b\0%d" % (task.queue.encode(), owner, submitted))
-            _count(tasks, task.queue, len(row + value))
+            _count(tasks, row, value, 1)
             tasks.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, task.id)
 
 
@@ -51,10 +52,18 @@ def expire(tasks: Lifecycle, id_: str, now: int) -> None:
         tasks.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, id_)
     else:
         tasks.rows.put(row, None)
-        _count(tasks, value.decode().partition("\0")[0], -len(row + value))
+        _count(tasks, row, value, -1)
 
 
-def _count(tasks: Lifecycle, queue: str, size: int) -> None:
+def queue_in(value: bytes) -> str:
+    """Return the queue of a redirect."""
+    return value.decode().partition("\0")[0]
+
+
+def _count(tasks: Lifecycle, row: bytes, value: bytes, sign: int) -> None:
+    queue = queue_in(value)
+    size = sign * len(row + value)
+    finished.count_row(tasks.ledger, row, queue, size)  # a redirect is no backlog, since it adds no work
     tasks.ledger.totals.bytes += size
     tasks.ledger.usage.add(queue, size)
     tasks.ledger.write_totals()

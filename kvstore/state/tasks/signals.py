@@ -8,11 +8,12 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import FAILED, JournalEntry, JournalHead, Task
+from kvstore.state.tasks import level7_quotas
 from kvstore.state.tasks.ids import id_to_change
 from kvstore.state.tasks.journals import NOT_A_RUN, SIGNAL_BYTES_MAX, SIGNALS_MAX
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.permissions import refuse_change
-from kvstore.state.tasks.quotas import RESERVE_SHARE, check_new, hold_back
+from kvstore.state.tasks.quotas import check_new
 from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, no_journal, queue_of, read_end
 
 
@@ -58,7 +59,7 @@ def _open_journal(tasks: Lifecycle, group: WriteGroup, id_: str) -> JournalHead:
     # A backlog of suspended runs may need signals to drain, so its quota refuses only the signals to other runs.
     if group.quotas is not None and not ((delivery := tasks.ledger.find(id_)) and delivery.task.is_suspended):
         check_new(tasks, group, [Task(queue=queue)])
-    hold_back(tasks, group, [queue], RESERVE_SHARE)
+    level7_quotas.hold_back(tasks, group, [queue], level7_quotas.RESERVE_SHARE)
     return head
 
 

@@ -28,13 +28,13 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitResponse,
 )
 from kvstore.state.draining import advanced_queue
-from kvstore.state.tasks import signals
+from kvstore.state.tasks import level7_quotas, signals
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.deletion import dismiss
 from kvstore.state.tasks.groups import GROUP_TAKEN
 from kvstore.state.tasks.ids import isolate
 from kvstore.state.tasks.lifecycle import Lifecycle, first_by_unique_key, new_delivery, unique_row, unknown_tasks
-from kvstore.state.tasks.quotas import hold_back, queues_of
+from kvstore.state.tasks.options import queues_of
 from kvstore.state.tasks.reads import NO_TASK, TASKS, no_journal, read_end, read_options, read_task
 from kvstore.state.tasks.rows import PIECE_BYTES
 from kvstore.state.tasks.staging import PART_LOST, submit_part
@@ -82,7 +82,7 @@ async def submit(
     is_limited = group.quotas is not None and not _moves_offset(group, wanted)
     limited = [task for task in new if not tasks.unique_key_owner(task)] if is_limited else []
     if group.quotas is not None and not is_limited:
-        hold_back(tasks, group, queues_of(new))
+        level7_quotas.hold_back(tasks, group, queues_of(new))
     tasks.groups.check(new)
     if len(new) < len(wanted.tasks):
         finals = {task.id for task in new if task.waits_for}

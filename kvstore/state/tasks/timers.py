@@ -14,13 +14,12 @@ from kvstore.pb.tasks_pb2 import (
     TasksDue,
 )
 from kvstore.state import cluster_time
-from kvstore.state.tasks import redirects, schedules, staging, submission
+from kvstore.state.tasks import level7_quotas, redirects, schedules, staging, submission
 from kvstore.state.tasks.clearing import continue_clearing
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.ids import id_in_queue
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.permissions import is_job_queue
-from kvstore.state.tasks.quotas import HELD_BACK_SHARE, full_prefix
 from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, is_needed, read_end, read_options, read_task
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import (
@@ -125,7 +124,7 @@ def _scheduled(tasks: Lifecycle, group: WriteGroup, timer: bytes, name: str, due
         # A lagging member may schedule a run that has already happened. That run's task may be deleted by now, so
         # detect the duplicate by comparing with `last_id`.
         is_repeated = tasks.has_isolation and task.id == schedule.last_id
-        is_full = due.is_full or full_prefix(tasks, group, [task.queue], HELD_BACK_SHARE) is not None
+        is_full = due.is_full or level7_quotas.is_held_back(tasks, group, task.queue)
         if is_full and tasks.has_delivery and not is_job_queue(task.queue):  # a full store still runs backups
             id_ = ""
         else:

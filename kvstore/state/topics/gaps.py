@@ -1,4 +1,4 @@
-"""Applies the checks that the leader makes on subscriptions before it prunes history (server/topics/retention.py).
+"""Applies the leader's checks of subscriptions before it prunes history (server/space/subscription_holds.py).
 
 Every subscription whose offset lies in the history to be pruned is checked. The check advances the subscription past
 changes that it does not want. If changes that it wants are to be pruned, the check records a gap. An ordered subscriber

@@ -13,13 +13,13 @@ from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.slices import Budget
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.pb.tasks_pb2 import TaskCommand
-from kvstore.state.prefix_quotas import backlog_refusal, is_backlog_full, shown_prefix
+from kvstore.state.prefix_quotas import RETRY_MS, backlog_limit, is_backlog_full, refusal, shown_prefix
 from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.permissions import permission_key
-from kvstore.state.tasks.quotas import RETRY_MS, SHORT_ERROR_LENGTH
 
+SHORT_ERROR_LENGTH: Final = 200  # how much of an error is stored while a quota is exceeded
 _QUEUES: Final = SUBSCRIPTION_QUEUE.encode()
 
 
@@ -56,12 +56,12 @@ def check_command(ledger: Ledger, quotas: QuotaChanges, command: TaskCommand) ->
         queue = SUBSCRIPTION_QUEUE + command.set_subscription.subscription.name
         for quota in limits_of(quotas, queue) if queue not in ledger.sources else ():
             if is_backlog_full(quota):
-                raise backlog_refusal(quotas, quota.prefix)
+                raise refusal(quotas, backlog_limit(quota))
     elif command.HasField("add_dead_letter"):
         if full := exceeded(ledger, limits_of(quotas, SUBSCRIPTION_QUEUE + command.add_dead_letter.name)):
             quotas.count_refusal(full.prefix)
             reason = f"the dead letters of {shown_prefix(full.prefix)} exceed its quota of {full.max_bytes} bytes"
-            raise rate_limited(reason, RETRY_MS)
+            raise rate_limited(f"{reason}; retry or delete them, or raise the quota", RETRY_MS)
     elif len(command.complete.result) > TASK_BYTES and (held := ledger.held.get(command.complete.token)):
         # The outcome of a message is kept for a minute, and is not counted.
         if is_subscription(held.queue) and limits_of(quotas, held.queue):

@@ -8,6 +8,7 @@ import asyncio
 import inspect
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from datetime import timedelta
@@ -20,6 +21,7 @@ from kvstore.client.errors import ClientError, NoSpace, NotFound, Overloaded, Qu
 from kvstore.client.logs import Logger
 from kvstore.client.recipes.session import Session
 from kvstore.client.tasks.work import WorkStream, must_confirm
+from kvstore.common.task_rules import CAPACITY_MAX
 from kvstore.pb.tasks_pb2 import TaskWorkResponse
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.log_context import label_records
@@ -218,15 +220,29 @@ class Worker:
     def _capacity(self) -> int:
         return 0 if self.is_stopping or self.abandoned >= ABANDONED_MAX else self._concurrency + self._prefetch
 
-    async def _send_heartbeats(self, stream: WorkStream) -> None:
+    def _registration(self) -> tuple[list[str], int]:
+        """Return the queues to take tasks from, and the number of attempts to hold.
+
+        An outcome for which the cluster has no room must not stop the other queues, so it uses up no capacity. To bound
+        these outcomes, a queue is left out while it has enough of them to fill the worker.
+        """
         capacity = self._capacity()
+        held_back = Counter([job.task.queue for job in self._jobs.values() if job.is_held_back])
+        queues = [queue for queue in self._queues if held_back[queue] < capacity]
+        if not queues:
+            return self._queues, 0
+        return queues, min(capacity + held_back.total(), CAPACITY_MAX)
+
+    async def _send_heartbeats(self, stream: WorkStream) -> None:
+        registered = self._queues, self._capacity()
         while True:
             self._keeper.pulse(self._runner.loop_deadline)
             if self._jobs:
                 self._beat(stream)
-            if capacity != self._capacity() and not self.is_stopping:
-                stream.set_capacity(capacity := self._capacity())
-                if not capacity:
+            if registered != self._registration() and not self.is_stopping:
+                queues, capacity = registered = self._registration()
+                stream.set_capacity(capacity, queues)
+                if not self._capacity():
                     log.error("too many task functions hang; taking no tasks until some return", count=self.abandoned)
             due = time.monotonic() + HEARTBEAT_SECONDS
             await asyncio.sleep(HEARTBEAT_SECONDS)

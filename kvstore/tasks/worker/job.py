@@ -53,6 +53,7 @@ class Job:
     progress: str = ""  # the latest progress text, until a heartbeat has sent it
     has_met_outage: bool = False  # a client call inside the task had to wait for the cluster
     is_reporting: bool = False  # the attempt has an outcome, which the cluster may be slow to accept
+    is_held_back: bool = False  # the cluster has had no room for the outcome
     report_stall: Callable[[], object] = bool  # tells the cluster to stop enforcing the run timeout
     on_append: Callable[[], object] = bool
     stopped: Failure | None = None  # the outcome, if the worker has stopped the attempt

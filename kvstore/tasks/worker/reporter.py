@@ -11,8 +11,10 @@ from kvstore.client.errors import (
     ClientError,
     DataLoss,
     DuplicateKey,
+    NoSpace,
     Overloaded,
     PreconditionFailed,
+    RateLimited,
     RequestTooLarge,
     ResponseDropped,
     SessionExpired,
@@ -153,6 +155,7 @@ class Reporter:
             except transient as refused:
                 if isinstance(refused, PreconditionFailed | SessionExpired):
                     raise
+                job.is_held_back |= isinstance(refused, RateLimited | NoSpace)
                 self._log.not_reported(job, refused.message)
                 job.set_progress(shorten(f"held back: {refused.message}", PROGRESS_LENGTH_MAX))
             await asyncio.sleep(RETRY_SECONDS)

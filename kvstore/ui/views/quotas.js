@@ -44,7 +44,7 @@ export function view() {
       <h2>Prefixes</h2>
       <form class="inline quota" @submit=${setPrefix}>
         <input name="subject" aria-label="Prefix" placeholder="Prefix" required />
-        ${limitField("mebibytes", "MiB")} ${limitField("keys", "Keys")}
+        ${limitField("mebibytes", "MiB")} ${limitField("keys", "Keys")} ${limitField("finished", "Finished")}
         <button>Set quota</button>
       </form>
     </div>
@@ -59,7 +59,8 @@ export function view() {
     </div>
     ${users.length ? table(USER_COLUMNS, users.map(userCells)) : empty("No user has a quota.")}
     <p class="note">
-      An empty field keeps the limit, and 0 means no limit. Each member limits users by itself, and the usage of users
+      An empty field keeps the limit, and 0 means no limit. Finished is the MiB that the finished tasks under a prefix
+      of queues may keep. Each member limits users by itself, and the usage of users
       is that of this member.
     </p>
     ${topics.length ? [html`<h2 class="section">Topic limits</h2>`, table(TOPIC_COLUMNS, topics.map(topicCells))] : nothing}
@@ -76,7 +77,7 @@ function prefixCells(quota) {
   return [
     html`<a class="mono" data-row href=${address("keys", { in: prefix })}>${prefix ? keyName(prefix) : "all keys"}</a>
       ${isCounting ? badge("counting", "active") : nothing}`,
-    [usage(quota.used_bytes, quota.max_bytes, size), backlog(quota)],
+    [usage(quota.used_bytes, quota.max_bytes, size), backlog(quota), finished(quota)],
     usage(quota.used_keys, quota.max_keys, count),
     removeButton(`prefix ${escaped(prefix)}`, { prefix: quota.prefix ?? "" }, ["--prefix", quoted(prefix)]),
   ];
@@ -87,6 +88,12 @@ function backlog({ backlog_bytes: used, max_bytes: limit }) {
   return html`<div title="Unread messages or unfinished tasks">
     ${usage(used, limit, size)} <small>backlog</small>
   </div>`;
+}
+
+/** Finished tasks are pruned down to their limit, so reaching it is no reason for a warning. */
+function finished({ finished_bytes: used = 0, max_finished_bytes: limit = 0 }) {
+  if (!Number(used) && !Number(limit)) return nothing;
+  return html`<div>${size(used)} ${Number(limit) ? `of ${size(limit)}` : nothing} <small>finished tasks</small></div>`;
 }
 
 function topicCells({ topic, max_age_ms: age, max_bytes: bytes, max_messages: messages }) {
@@ -118,11 +125,12 @@ function removeButton(id, request, options) {
 }
 
 async function setPrefix(event) {
-  const { subject, mebibytes, keys } = submitted(event);
+  const { subject, mebibytes, keys, finished } = submitted(event);
   const prefix = await attempt(() => unescaped(subject));
   const limits = [
     ["max_bytes", "--max-bytes", mebibytes && String(mebibytes * MIB)],
     ["max_keys", "--max-keys", keys],
+    ["max_finished_bytes", "--max-finished-bytes", finished && String(finished * MIB)],
   ];
   if (prefix !== undefined) await set("prefix", toBase64(prefix), ["--prefix", quoted(prefix)], limits);
 }

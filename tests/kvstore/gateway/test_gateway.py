@@ -321,7 +321,7 @@ async def test_metrics_count_applied_requests(live: Live) -> None:
     alive.cancel()
     await leader.kv.Compact(pb.CompactionRequest(revision=leader.server.store.current_revision, physical=True))
     await leader.server.history.set(HistoryBudget(bytes=0), "", 0)
-    await leader.server.history.prune()
+    await leader.server.space.prune_history()
     compactors = [member.server.compactor for member in live.running]
     await until(lambda: all(one.removed and not one.running for one in compactors), "all have done it")
     for member in (leader, follower):

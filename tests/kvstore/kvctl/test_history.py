@@ -272,7 +272,7 @@ async def test_retention_policy_is_set_shown_and_enforced(kvctl: Kvctl, member: 
         "retention: 10 GB and 30 days\n" in (await kvctl("history", "retention", "--size", "10GB", "--age", "30d")).out
     )
     assert "Only compacted revisions" in (await kvctl("history", "retention", "--size", "0")).err
-    await member.server.history.prune()
+    await member.server.space.prune_history()
     [found] = (await kvctl("history", "retention", "-w", "json")).documents
     assert (found["size"], found["age_seconds"], found["first_revision"]) == (0, None, 4)
     for refused in (("state", "--at", "3"), ("diff", "--from", "3"), ("log", "--from", "3")):

@@ -11,7 +11,7 @@ from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.debug.state import keys
 from kvstore.mvcc import deletes
 from kvstore.mvcc.leases import LeaseSweeper
-from kvstore.server.topics.message_keys import TopicKeys
+from kvstore.server.space.topic_keys import TopicKeys
 from tests.kvstore.services.member import RunningMember
 
 TOPIC = "orders.#"  # this name looks like a pattern, so it is accepted only if the topic exists
@@ -40,7 +40,7 @@ async def test_debug_lists_only_live_keys(member, prefix):
 
 
 async def test_reclaiming_topic_keys_skips_revoked_keys(member):
-    found = TopicKeys(member.server, lambda: asyncio.sleep(0))
+    found = TopicKeys(member.server)
     assert await found.delete_oldest(await found.measure()) == 1
     assert member.server.store.get_latest(LIVE) is None
 

@@ -21,14 +21,16 @@ from kvstore.server.auth import Auth
 from kvstore.server.leases import Leases
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.maintenance.defragment import Defragmenter
-from kvstore.server.maintenance.history_retention import HistoryPruner
-from kvstore.server.maintenance.space_quota import Quota
 from kvstore.server.members.clocks import Clocks
 from kvstore.server.members.features import FeatureGate
 from kvstore.server.members.leader_calls import LeaderCalls
 from kvstore.server.members.versions import ClusterVersions
 from kvstore.server.requests.headers import Headers
 from kvstore.server.requests.proposal import Proposal
+from kvstore.server.space.history_pruning import HistoryPruner
+from kvstore.server.space.jobs import SpaceJobs
+from kvstore.server.space.quota import Quota
+from kvstore.server.space.reserve import Reserve
 from kvstore.server.tasks.timers import TaskClock
 from kvstore.server.user_quotas import UserQuotas
 from kvstore.services import register
@@ -144,6 +146,8 @@ class FakeServer:
         self.quota = Quota(self, self.alarms)  # type: ignore[arg-type]
         self.defragmenter = Defragmenter(self, self.compactor)  # type: ignore[arg-type]
         self.history = HistoryPruner(self, self.features)  # type: ignore[arg-type]
+        self.reserve = Reserve(self, self.quota)  # type: ignore[arg-type]
+        self.space = SpaceJobs(self, self.quota, self.history)  # type: ignore[arg-type]
         self.leases.role_changed(True, self.raft_term)
         self.auth = Auth(self, auth)  # type: ignore[arg-type]
         self.user_quotas = UserQuotas(self.store, self.auth, lambda: len(self.leases.lessor), self.now)
@@ -189,6 +193,7 @@ class FakeServer:
 
     def propose(self, proposals: list[Proposal]) -> None:
         proposals = proposals if self.features.has_level else self.features.hold_back(proposals)
+        proposals = self.reserve.admit(proposals) if self.reserve.is_near else proposals
         self.proposed += proposals
         for proposal in proposals:
             if self.write_error is not None:
@@ -299,7 +304,7 @@ class RunningMember:
         if self.server.store.feature_level < self.level:
             await self.server.propose_one(Op.FEATURE_LEVEL, FeatureLevel(level=self.level).SerializeToString())
             self.server.entries, self.server.proposed = 0, []
-        clock = TaskClock(self.server, self.server.tasks)  # type: ignore[arg-type]
+        clock = TaskClock(self.server, self.server.tasks, has_room=self.server.reserve.has_room)  # type: ignore[arg-type]
         works = (self.server.leases.run_keep_alives(), self.server.leases.run_time(), clock.run())
         self._tasks = [asyncio.create_task(work) for work in works]
         [self.url] = await self._rpc.start(["http://127.0.0.1:0"])

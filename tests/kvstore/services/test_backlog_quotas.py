@@ -13,8 +13,8 @@ from kvstore.client.errors import InvalidRequest, NoSpace, QuotaExceeded, RateLi
 from kvstore.mvcc import schema
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task, TaskAddDeadLetterRequest
-from kvstore.server.maintenance import quota_backlog
-from kvstore.server.maintenance.quota_backlog import REPORT_SECONDS, BacklogMeter
+from kvstore.server.space import old_levels
+from kvstore.server.space.meter import REPORT_SECONDS
 from kvstore.services.topics import dispatch
 from kvstore.state.command import Op
 from tests.kvstore.services import test_topic_limits
@@ -30,12 +30,11 @@ Measure = Callable[[], Awaitable[int]]
 
 @pytest.fixture
 def backlog(member: Any, client: Client) -> Measure:
-    meter = BacklogMeter(member.server)
+    meter = member.server.space.meter
 
     async def measure() -> int:
         member.server.clock += REPORT_SECONDS
         await meter.scan()
-        await meter.count_tasks()
         await meter.report()
         return (await client.quotas()).prefixes[0].backlog_bytes
 
@@ -123,7 +122,7 @@ async def test_backlog_meter_rereads_only_the_tasks_that_changed_while_there_is_
     member.server.tasks.ledger.totals.is_indexed = False
     await client.set_prefix_quota("kvstore/tasks/mail", max_bytes=9000)
     assert 10_000 < await backlog() < 11_000
-    monkeypatch.setattr(quota_backlog, "queue_of", reads := Mock(wraps=quota_backlog.queue_of))
+    monkeypatch.setattr(old_levels, "queue_of", reads := Mock(wraps=old_levels.queue_of))
     await client.tasks.cancel("a")
     assert await backlog() == 0
     await submit("b")
@@ -140,7 +139,7 @@ async def test_message_ids_count_towards_the_quota_of_their_topic(client: Client
     assert await backlog() == 0
 
 
-async def test_tasks_count_towards_the_quota_until_they_are_deleted(client: Client, backlog: Measure) -> None:
+async def test_tasks_count_towards_the_quota_until_they_have_finished(client: Client, backlog: Measure) -> None:
     async def submit(id_: str, queue: str = "mail") -> Any:
         return await client.tasks.submit([Task(id=id_, queue=queue, name="send", payload=bytes(10_000))])
 
@@ -153,9 +152,8 @@ async def test_tasks_count_towards_the_quota_until_they_are_deleted(client: Clie
     assert (await submit("a")).repeated
     await submit("d", "other")
     await client.tasks.cancel("a")
-    assert 10_000 < await backlog() < 11_000
-    await client.tasks.dismiss("a")
     assert await backlog() == 0
+    assert 10_000 < (await client.quotas()).prefixes[0].finished_bytes < 11_000
     await submit("c")
 
 

@@ -183,7 +183,7 @@ async def test_history_is_not_pruned_until_all_members_support_retention(
         assert reason in (await refused(peer.history.Budget(request))).message
     answer = await peer.history.Budget(request)
     assert (answer.budget, answer.is_default, answer.first_revision) == (request.budget, False, 1)
-    await peer.server.history.prune()
+    await peer.server.space.prune_history()
     answer = await peer.history.Budget(HistoryBudgetRequest())
     assert (answer.first_revision, answer.full_seconds) == (7, 0)
     assert answer.first_time
@@ -217,7 +217,7 @@ async def test_prefix_is_pruned_according_to_its_own_retention_age(peer: Peer, m
     view.has_prefix_ages = True
     await peer.history.Budget(ages(b"a"))
     peer.server.clock += 1
-    await peer.server.history.prune()
+    await peer.server.space.prune_history()
     answer = await peer.history.Budget(HistoryBudgetRequest())
     assert (answer.first_revision, answer.whole_revision) == (1, 7)
     error = await refused(first(peer.history.Read(ReadHistoryRequest(from_revision=2, **EVERYTHING))))

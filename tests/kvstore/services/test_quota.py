@@ -9,7 +9,7 @@ import pytest
 from kvstore.errors import NO_SPACE
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import make_channel
-from kvstore.server.maintenance.space_quota import DEFAULT_BYTES, Quota
+from kvstore.server.space.quota import DEFAULT_BYTES, Quota
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.test_services import Peer, refused

@@ -13,7 +13,6 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client, MessagesPruned, TopicLimits, errors, txn
 from kvstore.client.errors import InvalidRequest, PreconditionFailed, RevisionError
-from kvstore.common.offsets import offset_key
 from kvstore.kvctl.commands.history_replay import new_replica, row_of
 from kvstore.kvctl.failures import Failure
 from kvstore.mvcc import schema
@@ -23,11 +22,9 @@ from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.history.retention import history_bytes
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.pb.command_pb2 import EntryRecord, Origin
-from kvstore.server.maintenance.topic_limits import TopicLimiter
-from kvstore.server.topics import message_keys as topic_keys
-from kvstore.server.topics import tally
-from kvstore.server.topics.full_quotas import free_full_quotas
-from kvstore.server.topics.tally import PRECISION, Series
+from kvstore.server.space import tally, topic_keys
+from kvstore.server.space.jobs import SpaceJobs
+from kvstore.server.space.tally import PRECISION, Series
 from kvstore.state import quota_commands
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.test_unread_messages import both_kinds, gaps, prune, publish, read
@@ -49,8 +46,8 @@ async def client(member: RunningMember) -> AsyncIterator[Client]:
 
 
 @pytest.fixture
-def limiter(member: Any) -> TopicLimiter:
-    return TopicLimiter(member.server, member.server.history)
+def limiter(member: Any) -> SpaceJobs:
+    return SpaceJobs(member.server, member.server.quota, member.server.history)
 
 
 async def kept(client: Client) -> list[int]:
@@ -60,16 +57,16 @@ async def kept(client: Client) -> list[int]:
 @both_kinds
 @pytest.mark.parametrize("limit", [{"max_messages": 3}, {"max_bytes": 3 * len(ORDERS + "ann0")}, {"max_age": 60}])
 async def test_a_limit_drops_unread_messages_and_reports_the_gap(
-    member: RunningMember, client: Client, limiter: TopicLimiter, kind: str, limit: dict[str, Any]
+    member: RunningMember, client: Client, limiter: SpaceJobs, kind: str, limit: dict[str, Any]
 ) -> None:
     await read(client, kind, 0)
     await client.set_topic_limits("orders", **limit)
     await publish(client, range(2), key="bob")
-    await limiter.enforce()
+    await limiter.drop_messages()
     await publish(client, range(2, 5))
     member.server.clock += 100
     await publish(client, range(5, 8))
-    await limiter.enforce()
+    await limiter.drop_messages()
     assert await kept(client) == [5, 6, 7]
     assert [kv.value for kv in (await client.get(ORDERS, prefix=True)).kvs] == [b"7"]
     missed: list[MessagesPruned] = []
@@ -82,31 +79,31 @@ async def test_a_limit_drops_unread_messages_and_reports_the_gap(
 
 @both_kinds
 async def test_a_subscription_that_keeps_up_has_no_gap(
-    member: RunningMember, client: Client, limiter: TopicLimiter, kind: str
+    member: RunningMember, client: Client, limiter: SpaceJobs, kind: str
 ) -> None:
     await client.set_topic_limits("orders", max_age=60)
     for number in range(3):
         await publish(client, range(number, number + 1))
         assert await read(client, kind, 1) == [number]
         member.server.clock += 100
-        await limiter.enforce()
+        await limiter.drop_messages()
         assert await kept(client) == []
         if number:
             await prune(member, client)
     index = member.server.store.applied_index
-    await limiter.enforce()
+    await limiter.drop_messages()
     assert (gaps(member), member.server.store.applied_index) == (0, index)
 
 
 @both_kinds
 async def test_topic_limit_does_not_drop_messages_of_other_topics(
-    member: RunningMember, client: Client, limiter: TopicLimiter, kind: str
+    member: RunningMember, client: Client, limiter: SpaceJobs, kind: str
 ) -> None:
     await read(client, kind, 0, topic="*")
     await client.set_topic_limits("orders", max_messages=1)
     await client.publish("payments", "9")
     await publish(client, range(3))
-    await limiter.enforce()
+    await limiter.drop_messages()
     await prune(member, client)
     assert sorted(await read(client, kind, 4, topic="*")) == [0, 1, 2, 9]
 
@@ -114,7 +111,7 @@ async def test_topic_limit_does_not_drop_messages_of_other_topics(
 @both_kinds
 @pytest.mark.filterwarnings("ignore:changes before")
 async def test_readers_of_a_wider_range_miss_only_the_dropped_messages(
-    member: RunningMember, client: Client, limiter: TopicLimiter, kind: str, monkeypatch: pytest.MonkeyPatch
+    member: RunningMember, client: Client, limiter: SpaceJobs, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = member.server.store
     await client.set_topic_limits("orders", max_messages=1)
@@ -123,7 +120,7 @@ async def test_readers_of_a_wider_range_miss_only_the_dropped_messages(
     await client.put("config", "8")
     await client.publish("payments", "9")
     await publish(client, range(1, 4))
-    await limiter.enforce()
+    await limiter.drop_messages()
     last = store.current_revision
 
     async def check() -> bytes:
@@ -147,21 +144,21 @@ async def test_readers_of_a_wider_range_miss_only_the_dropped_messages(
 
 
 async def test_max_age_applies_even_if_history_retention_is_shorter(
-    member: RunningMember, client: Client, limiter: TopicLimiter
+    member: RunningMember, client: Client, limiter: SpaceJobs
 ) -> None:
     await client.set_history_retention(0)
     await client.set_topic_limits("orders", max_age=60)
     await publish(client, range(1))
     for age in range(0, 100, 25):
         await prune(member, client)
-        await limiter.enforce()
+        await limiter.drop_messages()
         assert (await client.get(ORDERS, prefix=True)).count == (age < 60)
         member.server.clock += 25
 
 
 @pytest.mark.parametrize("is_pruned", [False, True])
 async def test_a_new_leader_warns_if_it_does_not_know_the_age_of_keys(
-    member: RunningMember, client: Client, limiter: TopicLimiter, is_pruned: bool
+    member: RunningMember, client: Client, limiter: SpaceJobs, is_pruned: bool
 ) -> None:
     await client.set_topic_limits("orders", max_age=60)
     await publish(client, range(1))
@@ -169,24 +166,24 @@ async def test_a_new_leader_warns_if_it_does_not_know_the_age_of_keys(
         await client.set_history_retention(0)
         await prune(member, client)
     with capture_logs() as logs:
-        await limiter.enforce()
-        await limiter.enforce()
+        await limiter.drop_messages()
+        await limiter.drop_messages()
     assert [one["topic"] for one in logs if "deleted late" in one["event"]] == ["orders"] * is_pruned
 
 
 async def test_enforcing_limits_reads_neither_all_keys_nor_the_whole_history(
-    member: RunningMember, client: Client, limiter: TopicLimiter, monkeypatch: pytest.MonkeyPatch
+    member: RunningMember, client: Client, limiter: SpaceJobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await client.publish("clicks", "", key="a")
     await client.publish("clicks", "", key="b")
     await asyncio.gather(*[client.publish("orders", "0", key=str(key)) for key in range(600)])
     await client.set_topic_limits("orders", max_messages=500)
-    await limiter.enforce()
+    await limiter.drop_messages()
     monkeypatch.setattr(topic_keys, "KeyValue", keys := Mock(wraps=topic_keys.KeyValue))
     monkeypatch.setattr(tally, "event_key", events := Mock(wraps=tally.event_key))
     await client.set_topic_limits("orders", max_messages=490)
     await client.set_topic_limits("clicks", max_messages=1)
-    await limiter.enforce()
+    await limiter.drop_messages()
     assert (await client.get("kvstore/topics/", prefix=True)).count == 491
     assert keys.FromString.call_count + events.call_count < 200  # includes the 100 deletions of the first round
 
@@ -206,7 +203,9 @@ async def test_values_of_dropped_keys_are_freed_once_their_deletion_is_beyond_th
             await publish(client, range(1))
             await read(client, kind, 1)
         member.server.clock += 100
-        await TopicLimiter(member.server, member.server.history).enforce()  # a new limiter, as after a leader change
+        await SpaceJobs(
+            member.server, member.server.quota, member.server.history
+        ).drop_messages()  # as after a leader change
         await prune(member, client)
     events = member.server.store.scan(schema.EVENT, schema.after(schema.EVENT)).rows(1000)
     assert not [event for _, event in events if b"123456789" in event]
@@ -215,14 +214,14 @@ async def test_values_of_dropped_keys_are_freed_once_their_deletion_is_beyond_th
 
 
 async def test_pruning_many_topics_reads_the_history_once(
-    member: RunningMember, client: Client, limiter: TopicLimiter, monkeypatch: pytest.MonkeyPatch
+    member: RunningMember, client: Client, limiter: SpaceJobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await asyncio.gather(*[client.put("config", "") for _ in range(200)])
     for topic in "abcdefghij":
         await client.set_topic_limits(topic, max_messages=1)
         await client.publish(topic, "")
         await client.publish(topic, "")
-    await limiter.enforce()
+    await limiter.drop_messages()
     monkeypatch.setattr("kvstore.mvcc.history.pruning._SWEPT_ROWS_MAX", 0)  # as in a large store
     monkeypatch.setattr("kvstore.mvcc.history.pruning.event_key", events := Mock(wraps=event_key))
     monkeypatch.setattr("kvstore.mvcc.history.size.event_key", events)
@@ -233,7 +232,7 @@ async def test_pruning_many_topics_reads_the_history_once(
 
 @pytest.mark.filterwarnings("ignore:changes before")
 async def test_replay_tolerates_dropped_topic_messages_but_detects_other_missing_changes(
-    member: RunningMember, client: Client, limiter: TopicLimiter, tmp_path: Path
+    member: RunningMember, client: Client, limiter: SpaceJobs, tmp_path: Path
 ) -> None:
     await client.set_topic_limits("orders", max_messages=2)
     revisions = []
@@ -241,7 +240,7 @@ async def test_replay_tolerates_dropped_topic_messages_but_detects_other_missing
         await client.publish("orders", "", key=key)
         await client.publish("payments", "")
         revisions.append((await client.put("config", key)).header.revision)
-    await limiter.enforce()
+    await limiter.drop_messages()
     last = await prune(member, client)
     for revision in range(1, last + 1):
         with new_replica(tmp_path / str(revision)) as replica:
@@ -324,21 +323,21 @@ async def test_hot_counters_evict_only_their_own_history(
         for _ in range(10):
             await asyncio.gather(*[client.increment(next(keys)) for _ in range(100)])
         await prune(member, client)
-        await member.server.history.prune()
+        await member.server.space.prune_history()
     assert len([one async for one in client.history("app/color")]) == 2
     assert size - 2 * MARK_BYTES < (await client.history_retention()).bytes < size * 1.1
     assert 1 < len(member.server.store.horizon.keys) <= 5
 
 
 async def test_a_limit_lets_a_consumer_finish_the_message_that_it_holds(
-    member: RunningMember, client: Client, limiter: TopicLimiter
+    member: RunningMember, client: Client, limiter: SpaceJobs
 ) -> None:
     await client.set_topic_limits("orders", max_messages=1)
     await publish(client, range(1))
     async with client.consume("mail", topic="orders", prefetch=1) as messages:
         message = await anext(aiter(messages))
         await publish(client, range(1, 2), key="bob")
-        await limiter.enforce()
+        await limiter.drop_messages()
         await prune(member, client)
         assert not member.server.tasks.ledger.held[message.token].task.is_cancelled
         assert await messages.done(message, [txn.increment("handled")])
@@ -346,7 +345,7 @@ async def test_a_limit_lets_a_consumer_finish_the_message_that_it_holds(
 
 
 async def test_topic_limit_does_not_inflate_the_measured_size_of_the_history(
-    member: RunningMember, client: Client, limiter: TopicLimiter
+    member: RunningMember, client: Client, limiter: SpaceJobs
 ) -> None:
     await client.set_topic_limits("orders", max_messages=1)
     first = (await client.put("config", "1")).header.revision
@@ -355,95 +354,24 @@ async def test_topic_limit_does_not_inflate_the_measured_size_of_the_history(
     await publish(client, range(3))
     await client.compact((await client.put("config", "2")).header.revision)
     await client.set_history_retention(history_bytes(member.server.store) * 21 // 20)
-    await limiter.enforce()
+    await limiter.drop_messages()
     await prune(member, client)
     assert member.server.store.first_revision <= first
 
 
-@both_kinds
-async def test_a_full_quota_frees_only_the_oldest_finished_keys_of_the_refused_topic(
-    member: RunningMember, client: Client, kind: str
-) -> None:
-    await client.set_prefix_quota("kvstore/topics/", max_keys=10)
-
-    async def keys(*, refused: str = "") -> list[str]:
-        if refused:
-            with pytest.raises(errors.QuotaExceeded):
-                await client.publish(refused, "9", key="9")
-        await free_full_quotas(member.server, member.server.history.subscriptions)
-        return [one.key.decode() for one in (await client.get("kvstore/topics/", prefix=True)).kvs]
-
-    await client.publish("state", "0", key="oldest")
-    async with client.consume("cache", topic="state") as messages:
-        await messages.done(await anext(aiter(messages)))
-    for number in range(9):
-        await client.publish("orders", str(number), key=str(number))
-    everything = await keys()
-    assert await keys(refused="orders") == everything, "the topic has no subscription"
-    async with getattr(client, kind)("mail", topic="orders") as messages:
-        await anext(aiter(messages))
-        assert await keys(refused="orders") == everything, "the first message is being handled"
-    await read(client, kind, 3)
-    assert await keys() == everything, "nothing was refused since"
-    assert await keys(refused="state") == everything, "another topic has filled the quota"
-    with pytest.raises(errors.QuotaExceeded):
-        await client.txn(then=[txn.put(ORDERS + "8", "8"), txn.put("kvstore/topics/state/new", "")])
-    assert await keys() == everything, "the largest topic was not the one to grow"
-    assert await keys(refused="orders") == everything[1:]
-    await client.publish("orders", "9", key="9")
-    assert sorted(await read(client, kind, 7)) == list(range(3, 10))
-    assert len(await keys()) == 10
-
-
-@pytest.mark.parametrize(
-    "reason", ["message ids", "a large message", "an unregistered subscriber", "an unfinished upgrade"]
-)
-async def test_a_full_quota_keeps_its_keys_if_deleting_them_is_useless_or_unsafe(
-    member: RunningMember, client: Client, reason: str
-) -> None:
-    if reason == "an unregistered subscriber":
-        await client.put(offset_key("old"), "1 0")
+async def test_a_full_quota_deletes_no_key_and_names_the_limit_that_does(client: Client, limiter: SpaceJobs) -> None:
+    await client.set_prefix_quota(ORDERS, max_keys=8)
     for number in range(8):
-        await client.publish("orders", f"{number:1000}", key=str(number))
+        await client.publish("orders", str(number), key=str(number))
     await read(client, "consume", 8)
-    for number in range(12 if reason == "message ids" else 0):
-        await client.publish("clicks", "", id=str(number))
-    limit = {"max_bytes": 10_000} if reason == "a large message" else {"max_keys": 8}
-    await client.set_prefix_quota("kvstore/topics/", **limit)
-    with pytest.raises(errors.QuotaExceeded):
-        await client.publish("orders", "x" * 6000, key="new")
-    if reason == "an unfinished upgrade":
-        member.server.store.feature_level = schema.LEVEL_TASK_INDEX - 1
-    await free_full_quotas(member.server, member.server.history.subscriptions)
+    with pytest.raises(errors.QuotaExceeded, match="set a topic limit"):
+        await client.publish("orders", "8", key="8")
+    for job in limiter.all():
+        await job.step()
     assert (await client.get(ORDERS, prefix=True)).count == 8
-
-
-@pytest.mark.parametrize(("refused", "freed"), [("abc", ["b"]), ("ac", [])])
-async def test_a_quota_that_several_topics_fill_frees_only_the_largest(
-    member: RunningMember, client: Client, refused: str, freed: list[str]
-) -> None:
-    sizes = {"a": 4, "b": 5, "c": 4}
-    await client.set_prefix_quota("kvstore/topics/", max_keys=13)
-    for topic, size in sizes.items():
-        async with client.consume(topic, topic=topic) as messages:
-            for number in range(size):
-                await client.publish(topic, "", key=str(number))
-                await messages.done(await anext(aiter(messages)))
-    for topic in refused:
-        with pytest.raises(errors.QuotaExceeded):
-            await client.publish(topic, "", key="new")
-    await free_full_quotas(member.server, member.server.history.subscriptions)
-    left = {topic: (await client.get(f"kvstore/topics/{topic}/", prefix=True)).count for topic in sizes}
-    assert [topic for topic in sizes if left[topic] < sizes[topic]] == freed
-
-
-async def test_a_pruned_unregistered_offset_does_not_keep_a_quota_full(member: RunningMember, client: Client) -> None:
-    await publish(client, range(8))
-    await read(client, "consume", 8)
-    await client.set_history_retention(1)
-    await prune(member, client)
-    await client.put(offset_key("old"), "1 0")
-    assert await member.server.history.subscriptions.first_pending(ORDERS.encode()) > 8
+    await client.set_topic_limits("orders", max_messages=4)
+    await limiter.drop_messages()
+    await client.publish("orders", "8", key="8")
 
 
 @pytest.mark.parametrize("is_restored", [False, True])

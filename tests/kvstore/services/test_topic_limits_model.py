@@ -8,7 +8,7 @@ from fnmatch import fnmatch
 import pytest
 
 from kvstore.client import Client, Message, MessagesPruned
-from kvstore.server.maintenance.topic_limits import TopicLimiter
+from kvstore.server.space.jobs import SpaceJobs
 from tests.kvstore.services import test_topic_limits
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.services.test_unread_messages import both_kinds, prune
@@ -43,7 +43,7 @@ class Reader:
 @both_kinds
 @pytest.mark.parametrize("seed", seeds("TOPIC_LIMITS_SEED"))
 async def test_no_message_is_lost_silently(
-    member: RunningMember, client: Client, limiter: TopicLimiter, kind: str, seed: int
+    member: RunningMember, client: Client, limiter: SpaceJobs, kind: str, seed: int
 ) -> None:
     rng, patterns = random.Random(seed), [*TOPICS, "shop.*", "*.paid", "*.clicks", "*"]
     rng.shuffle(patterns)
@@ -62,7 +62,7 @@ async def test_no_message_is_lost_silently(
                 messages[revision] = topic
         elif choice < 0.85:
             await client.set_topic_limits(rng.choice(LIMITED), max_messages=rng.randrange(4))
-            await limiter.enforce()
+            await limiter.drop_messages()
             for limits in (await client.quotas()).topics:
                 for at in [at for at, one in kept.items() if one == limits.topic][: -limits.max_messages]:
                     del kept[at]

@@ -14,7 +14,7 @@ from kvstore.client.errors import RevisionError
 from kvstore.mvcc import schema
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.server.topics import retention
+from kvstore.server.space import subscription_holds
 from kvstore.services.topics import dispatch, dispatchers
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
@@ -30,7 +30,7 @@ async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         monkeypatch.setattr(dispatch, name, value)
     for name in ("POLL_SECONDS", "RETRY_SECONDS"):
         monkeypatch.setattr(dispatchers, name, 0.005)
-    monkeypatch.setattr(retention, "ITEMS_MAX", 3)
+    monkeypatch.setattr(subscription_holds, "ITEMS_MAX", 3)
     async with RunningMember(tmp_path / "state") as member:
         await member.server.features.require_level("this test", schema.LEVEL_DELIVERY)
         yield member
@@ -67,7 +67,7 @@ async def prune(member: RunningMember, client: Client, *, unchecked: bool = Fals
     if unchecked:
         await member.server.propose_one(Op.HISTORY, HistoryCommand(forget=revision).SerializeToString())
     else:
-        await member.server.history.prune()
+        await member.server.space.prune_history()
     await until(lambda: not member.server.compactor.running)
     await member.server.compactor.run()
     return revision
@@ -270,7 +270,7 @@ async def test_idle_subscriptions_are_not_rewritten_at_every_pruning(member: Run
     for revision in revisions[1:]:
         await client.compact(revision)
         before = member.server.entries
-        await member.server.history.prune()
+        await member.server.space.prune_history()
         entries.append(member.server.entries - before)
         assert member.server.store.first_revision == revision
     assert entries == [4, 1, 1], "three batches of checks, and then only the pruning"

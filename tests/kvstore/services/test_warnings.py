@@ -25,7 +25,7 @@ from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, PutRequest
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.rpc import FRONTS, make_channel
-from kvstore.server.maintenance.topic_limits import TopicLimiter
+from kvstore.server.space.jobs import SpaceJobs
 from kvstore.tasks import App
 from kvstore.tasks.change import Change
 from tests.kvstore.services import test_topic_limits
@@ -102,12 +102,12 @@ async def test_keep_ttl_in_a_transaction_warns_if_it_creates_the_key(member: Run
 
 
 async def test_wider_readers_are_warned_of_dropped_messages(
-    member: RunningMember, client: Client, limiter: TopicLimiter
+    member: RunningMember, client: Client, limiter: SpaceJobs
 ) -> None:
     await client.set_topic_limits("orders", max_messages=1)
     await client.put("config")
     await publish(client, range(4))
-    await limiter.enforce()
+    await limiter.drop_messages()
     last = await prune(member, client)
 
     async def history(revision: int) -> None:

@@ -151,7 +151,7 @@ async def test_subscriber_sends_a_signal_with_its_acknowledgement(client, kind):
     assert len(await client.tasks.journal("r")) == 1
 
 
-async def test_backlog_counts_the_journal_of_a_run_until_it_is_deleted(member, client, backlog):
+async def test_backlog_counts_the_journal_of_a_run_until_it_has_finished(member, client, backlog):
     await client.set_prefix_quota("kvstore/tasks/q", max_bytes=9000)
     empty = await backlog()
     await send(client, "x" * 10_000)
@@ -161,8 +161,6 @@ async def test_backlog_counts_the_journal_of_a_run_until_it_is_deleted(member, c
     await call(client, "Complete", checkpoint(member, None, drop=[1]))
     assert 10_000 < await backlog() - empty < 10_200
     await client.tasks.complete("r", token(member))
-    assert 10_000 < await backlog() - empty < 10_200
-    await client.tasks.dismiss("r", if_state="done")
     assert await backlog() == 0
 
 

@@ -9,7 +9,7 @@ from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.journals import journal_bytes, read_head
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.ledger.storage import all_rows
-from kvstore.state.tasks.reads import TASKS, read_end, read_status
+from kvstore.state.tasks.reads import ENDS, TASKS, read_end, read_status
 from kvstore.state.tasks.redirects import REDIRECTS
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import SCHEDULES
@@ -19,15 +19,18 @@ from kvstore.state.tasks.totals import count_totals
 
 def assert_index_matches(store):
     rows = TaskRows(store)
-    if not count_totals(rows).is_indexed:
+    totals = count_totals(rows)
+    if not totals.is_indexed:
         return
     expected, stored, prunable, schedules = set(), Counter(), Counter(), Counter()
+    finished = Counter()
     for row, _ in all_rows(rows, TASKS):
         status = read_status(store, row[1:].decode())
         task, end = status.task, read_end(rows, status.task.id)
         is_message = is_subscription(task.queue)
         if is_message and status.state != FAILED and not (end and end.listing):
             continue
+        size_before = stored[task.queue]
         stored[task.queue] += index.TASK_BYTES + (0 if is_message else task.ByteSize())
         if end is not None:
             stored[task.queue] += len(end.result) + end.error_size
@@ -37,6 +40,8 @@ def assert_index_matches(store):
             stored[task.queue] += delivery.error_bytes
         if (head := read_head(rows, task.id)) is not None:
             stored[task.queue] += journal_bytes(head)
+        if end is not None and end.state != FAILED and ENDS + row[1:] < totals.counted_until:
+            finished[task.queue] += stored[task.queue] - size_before
         selections = [index.ALL, index.selection(index.BY_NAME, task.name), *[index.WORKFLOWS] * task.is_workflow]
         selections += [index.selection(index.BY_PARENT, task.parent.id)] * task.HasField("parent")
         state = status.state + index.PRUNABLE * bool(end and end.prunable_bytes)
@@ -47,11 +52,15 @@ def assert_index_matches(store):
         stored[schedule.task.queue] += schedule.ByteSize()
         schedules[schedule.task.queue] += 1
     for row, value in all_rows(rows, REDIRECTS):
-        stored[value.partition(b"\0")[0].decode()] += len(row + value)
+        queue = value.partition(b"\0")[0].decode()
+        stored[queue] += len(row + value)
+        if row < totals.counted_until:
+            finished[queue] += len(row + value)
     for row, _ in all_rows(rows, PARTS):
         for task in TaskSubmitRequest.FromString(rows.get_large(row)).tasks:
             stored[task.queue] += task.ByteSize() + index.TASK_BYTES
     assert {row for row, _ in all_rows(rows, b"y")} == expected
     assert {row[1:].decode(): unpack(">qq", value)[0] for row, value in all_rows(rows, b"V")} == schedules
+    assert {row[1:].decode(): unpack(">qq", value)[0] for row, value in all_rows(rows, b"F")} == finished
     usage = {row[1:].decode(): unpack(">qq", value) for row, value in all_rows(rows, b"v")}
     assert usage == {queue: (size, prunable[queue]) for queue, size in stored.items()}

@@ -135,8 +135,8 @@ async def test_the_error_names_the_prefix_and_the_limit(state: State) -> None:
     await state.apply(quota(b"a/", max_bytes=20), quota(b"a/\xff", max_keys=1))
     keys = (b"a/\xff1", b"a/\xff2", b"a/" + b"x" * 20, b"b" * 30)
     _, inner, outer, elsewhere = await state.apply(*[pb.PutRequest(key=key, value=b"v") for key in keys])
-    assert inner == errors.quota_exceeded('prefix "a/\\xff" may hold 1 keys')
-    assert outer == errors.quota_exceeded('prefix "a/" may hold 20 bytes')
+    assert inner == errors.quota_exceeded('prefix "a/\\xff" may hold 1 keys; delete keys, or raise the quota')
+    assert outer == errors.quota_exceeded('prefix "a/" may hold 20 bytes; delete keys, or raise the quota')
     assert isinstance(elsewhere, AppliedResult)
     assert errors.retry_after(errors.quota_exceeded(": retry after 5 ms").message) is None
 

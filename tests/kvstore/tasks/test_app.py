@@ -198,6 +198,8 @@ async def test_a_full_cluster_takes_no_new_work_but_can_be_drained(member: Runni
         for _ in range(9):
             await app.submit(anything.using(keep=1), "x" * 1_000_000)
     with pytest.raises(NoSpace):
+        await app.client.put("the rest", bytes(1_500_000))
+    with pytest.raises(NoSpace):
         await app.schedule("new", anything.task(), every=60)
     await app.schedule("s", anything.task(), every=60)
     member.server.clock += 61
@@ -207,7 +209,7 @@ async def test_a_full_cluster_takes_no_new_work_but_can_be_drained(member: Runni
         await app.client.lease_grant(1000)
     async with Session(app.client, 1000, outlasts_outages=True) as session:
         stream, done = aiter(tasks.work(session.lease, ["default"], 1)), 0
-        while done < 8:
+        while done < 7:
             for attempt in (await anext(stream)).attempts:
                 with pytest.raises(NoSpace):
                     await tasks.complete(attempt.task.id, attempt.token, tasks=[Task()])

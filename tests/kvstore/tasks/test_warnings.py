@@ -93,26 +93,6 @@ async def test_worker_reports_skipped_hooks_and_dead_letters_that_it_leaves(app,
     assert warned("asynchronous task hooks") == warned("dead letters") == is_wrong
 
 
-async def test_run_that_its_quota_holds_back_says_so_and_goes_on_when_that_is_raised(app, warned):
-    @app.workflow
-    async def grow():
-        for number in range(3):
-            await step(str.zfill, str(number), 20_000)
-
-    async def is_reported():
-        return "held back: the tasks of" in (await handle.info()).progress
-
-    await app.client.set_prefix_quota("kvstore/tasks/", max_bytes=10_000)
-    async with App(app.endpoints, timeout=0.3) as impatient:
-        impatient.workflow(name=grow.name)(grow.__wrapped__)
-        handle = await app.submit(grow)
-        async with working(impatient):
-            await until(is_reported)
-            await app.client.set_prefix_quota("kvstore/tasks/", max_bytes=100_000)
-            await handle.result(30)
-    assert warned("waits for the cluster")
-
-
 @dataclass
 class Item:
     parts: "list[Item]"

@@ -37,7 +37,7 @@ from kvstore.pb.tasks_pb2 import DELAYED, WAITING, Delivery, LedgerHolder, Ledge
 from kvstore.state.tasks.index import is_run, write_rows
 from kvstore.state.tasks.ledger.queue_state import Queue, Worker
 from kvstore.state.tasks.ledger.storage import Rows, all_rows
-from kvstore.state.tasks.ledger.usage import SCHEDULE_COUNTS, Usage
+from kvstore.state.tasks.ledger.usage import FINISHED, SCHEDULE_COUNTS, Usage
 from kvstore.state.tasks.timer_rows import DELIVERY, MILLISECOND, timer_row
 from raft.varint import varint
 
@@ -96,6 +96,7 @@ class Ledger:
         totals = self._rows.get(TOTALS)
         self.totals = LedgerTotals() if totals is None else LedgerTotals.FromString(totals)
         self.usage = Usage(self._rows)
+        self.finished = Usage(self._rows, FINISHED)
         self.schedule_counts = Usage(self._rows, SCHEDULE_COUNTS)
         self.queues: dict[str, Queue] = {}
         self.workers: dict[int, Worker] = {}
@@ -480,6 +481,7 @@ class Ledger:
             worker = self.workers.get(id_)
             self._rows.put(_worker_row(id_), None if worker is None else worker.encode())
         self.usage.flush()
+        self.finished.flush()
         self.schedule_counts.flush()
         self.write_totals()
         self._dirty_queues, self._dirty_workers = set(), set()

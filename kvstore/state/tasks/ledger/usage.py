@@ -1,6 +1,7 @@
 """How many bytes each queue stores, for the quotas of queues. From LEVEL_TASK_INDEX on.
 
     v QUEUE               -> BYTES PRUNABLE
+    F QUEUE               -> BYTES 0           the part that has completed or was cancelled, for finished.py
     V QUEUE               -> SCHEDULES 0       the number of its schedules, for limits.py
 
 The bytes are those of the queue's indexed tasks with their results, errors and journals, of its schedules, and of its
@@ -13,6 +14,7 @@ from typing import Final, final
 from kvstore.state.tasks.ledger.storage import Rows, all_rows
 
 _USAGE: Final = b"v"
+FINISHED: Final = b"F"
 SCHEDULE_COUNTS: Final = b"V"
 _SIZES: Final = Struct(">qq")
 _SUMS_MAX: Final = 4096  # the sums of removed quotas are forgotten only when there are this many
@@ -27,6 +29,7 @@ class Usage:
         self.prunable: dict[str, int] = {}
         self.changed: set[str] = set()  # the queues whose rows `flush` must write
         self._sums: dict[bytes, int] = {}  # caches `under`
+        self._prunable_sums: dict[bytes, int] = {}  # caches `prunable_under`, for the same prefixes
         self._lengths: set[int] = set()  # of the prefixes in `_sums`
         for row, value in all_rows(rows, kind):
             queue = row[1:].decode()
@@ -41,15 +44,28 @@ class Usage:
             for length in self._lengths:
                 if length <= len(name) and name[:length] in self._sums:
                     self._sums[name[:length]] += size
+                    self._prunable_sums[name[:length]] += prunable
 
     def under(self, prefix: bytes) -> int:
         """Return the bytes of all queues whose names begin with `prefix`."""
-        if prefix not in self._sums:
-            if len(self._sums) == _SUMS_MAX:
-                self._sums, self._lengths = {}, set()
-            self._sums[prefix] = sum([size for name, size in self.stored.items() if name.encode().startswith(prefix)])
-            self._lengths.add(len(prefix))
+        self._sum_up(prefix)
         return self._sums[prefix]
+
+    def prunable_under(self, prefix: bytes) -> int:
+        self._sum_up(prefix)
+        return self._prunable_sums[prefix]
+
+    def _sum_up(self, prefix: bytes) -> None:
+        if prefix in self._sums:
+            return
+        if len(self._sums) == _SUMS_MAX:
+            self._sums.clear()
+            self._prunable_sums.clear()
+            self._lengths.clear()
+        queues = [queue for queue in self.stored if queue.encode().startswith(prefix)]
+        self._sums[prefix] = sum([self.stored[queue] for queue in queues])
+        self._prunable_sums[prefix] = sum([self.prunable[queue] for queue in queues])
+        self._lengths.add(len(prefix))
 
     def flush(self) -> None:
         for queue in self.changed:

@@ -13,6 +13,7 @@ from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.walk import ROWS, walk
 from kvstore.pb.history_pb2 import Change, Place
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import FAILED, Delivery, Subscription
@@ -22,7 +23,6 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.topics.gaps import message_revision, row_after
 from kvstore.state.topics.selection import is_reclaimed, is_wanted, pattern_of
 
-_ROWS: Final = 128  # rows that are read at once
 _CHUNK: Final = 4096  # how many events are read and then matched against all subscriptions at once
 
 
@@ -50,15 +50,11 @@ async def _task_rows(
     store: MvccStore, kind: bytes, name: str, budget: Budget
 ) -> AsyncGenerator[tuple[str, bytes], None]:
     """Yield the task id and the value of the rows that may belong to a subscription's messages."""
-    rows = TaskRows(store)
     for prefix in message_prefixes(name):
-        low = kind + prefix.encode()
-        high = schema.after(low)
-        while found := rows.scan(low, high, _ROWS):
-            for row, value in found:
-                yield row[1:].decode(), value
-            low = found[-1][0] + b"\0"
-            await budget.pause_if_spent()
+        low = schema.TASK + kind + prefix.encode()
+        async for rows in walk(store.scan, low, schema.after(low), budget):
+            for row, value in rows:
+                yield row.removeprefix(schema.TASK + kind).decode(), value
 
 
 @final
@@ -113,14 +109,14 @@ async def search_all(store: MvccStore, searches: Sequence[Search], end_revision:
 async def _chunk(store: MvccStore, begin: bytes, end: bytes, count: int, budget: Budget) -> tuple[list[_Event], bytes]:
     """Return the next events in key order, and the row at which to continue."""
     events: list[_Event] = []
-    while begin < end and len(events) < count and (rows := store.scan(begin, end).rows(min(count, _ROWS))):
+    async for rows in walk(store.scan, begin, end, budget, min(count, ROWS)):
         records = Records(store)
         for row, one in rows:
             kind = Change.DELETE if is_delete(one) else Change.PUT
             events.append(_Event(event_key(one), row, kind, is_reclaimed(records, row, one)))
-        begin = rows[-1][0] + b"\0"
-        await budget.pause_if_spent()
-    return sorted(events), begin
+        if len(events) >= count:
+            break
+    return sorted(events), events[-1].row + b"\0" if events else end
 
 
 def _first_wanted(store: MvccStore, search: Search, events: list[_Event]) -> bytes:

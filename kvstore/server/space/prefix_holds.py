@@ -8,16 +8,15 @@ limit, counting only their own changes, and the largest is given up first.
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, final
+from typing import NamedTuple, final
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.size import CHANGE_BYTES
 from kvstore.mvcc.store import MvccStore
-from kvstore.server.topics.tally import Series
-
-_ROWS: Final = 128  # rows that are read at once
+from kvstore.mvcc.walk import walk
+from kvstore.server.space.tally import Series
 
 
 class Hold(NamedTuple):
@@ -86,11 +85,9 @@ class PrefixHolds:
             spans[begin, end][prefix], self._counted[prefix] = one.changes, _Counted(first, end, one.changes)
         store, budget = self._store, self._store.background_budget()
         for (begin, end), series in spans.items():
-            low, high, lengths = schema.event_from(begin), schema.event_from(end), {len(one) for one in series}
-            while low < high and (rows := store.scan(low, high).rows(_ROWS)):
+            lengths = {len(prefix) for prefix in series}
+            async for rows in walk(store.scan, schema.event_from(begin), schema.event_from(end), budget):
                 for row, event in rows:
                     key = event_key(event)
                     for prefix in {key[:length] for length in lengths} & series.keys():
                         series[prefix].add(row, len(event) + len(key) + CHANGE_BYTES)
-                low = rows[-1][0] + b"\0"
-                await budget.pause_if_spent()

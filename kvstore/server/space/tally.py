@@ -12,9 +12,9 @@ from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.history.log import indexed_rows
 from kvstore.mvcc.quotas import stored_bytes
 from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.walk import walk
 
 PRECISION: Final = 1024  # number of newest messages counted exactly; older counts are accurate to 1/PRECISION
-_ROWS: Final = 128  # rows that are read at once
 
 
 class _Point(NamedTuple):
@@ -108,12 +108,10 @@ class Tally:
         self.series.update(rest.series)
 
     async def _read(self, store: MvccStore, end: bytes) -> None:
-        budget = store.background_budget()
-        while self.prefixes and self._next < end and (rows := store.scan(self._next, end).rows(_ROWS)):
-            for row, event in rows:
-                self._add(store, row, event)
-            self._next = rows[-1][0] + b"\0"
-            await budget.pause_if_spent()
+        if self.prefixes:
+            async for rows in walk(store.scan, self._next, end, store.background_budget()):
+                for row, event in rows:
+                    self._add(store, row, event)
         self._next = max(self._next, end)
 
     def _add(self, store: MvccStore, row: bytes, event: bytes) -> None:

@@ -3,10 +3,9 @@
 The policy is part of the replicated state. Until a policy is set, the history's size limit equals the space quota. A
 cluster that was bootstrapped before retention policies existed keeps everything, and its members warn before their
 disks fill up. History that a subscription has not read is kept beyond the policy, up to a separate size limit
-(server/topics/retention.py).
+(server/space/subscription_holds.py).
 """
 
-import asyncio
 import shutil
 from typing import Final, final
 
@@ -21,16 +20,15 @@ from kvstore.mvcc.history.size import HistorySize
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
-from kvstore.server.background import is_set_within
-from kvstore.server.maintenance.space_quota import DEFAULT_BYTES
 from kvstore.server.members.features import PREFIX_RETENTION, RETENTION, FeatureGate
 from kvstore.server.replica import Replica
-from kvstore.server.topics.retention import SubscriptionRetention
+from kvstore.server.space.quota import DEFAULT_BYTES
+from kvstore.server.space.subscription_holds import SubscriptionRetention
 from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
 
-CHECK_SECONDS: Final = 10.0
+FIRST_WARNING_SECONDS: Final = 5.0  # the estimate needs the cluster's time, which a starting member does not know
 WARN_SECONDS: Final = 86_400.0
 PREFIXES_MAX: Final = 64  # maximum number of prefixes with their own age limit; each costs a history scan
 PREFIX_BYTES_MAX: Final = 1024
@@ -48,16 +46,10 @@ class HistoryPruner:
         self._held_bytes = self._prefix_bytes = 0
         # The measured size of the history. It is needed only if prefixes are pruned to different revisions.
         self._size: HistorySize | None = None
-        self._refused = ""  # the error message of the last attempt to prune; "" if it succeeded
         self._holder = ""  # the last subscription that was logged as blocking pruning
-        self._compact_revision = replica.store.compact_revision
-        self._compacted = asyncio.Event()
-
-    def applied(self) -> None:
-        """Wake the pruner if an applied batch contained a compaction, since the history may then exceed the policy."""
-        if self._replica.store.compact_revision != self._compact_revision:
-            self._compact_revision = self._replica.store.compact_revision
-            self._compacted.set()
+        self._warn_at = replica.now() + FIRST_WARNING_SECONDS
+        if compacted := replica.store.compacted_revision:
+            log.info("indexing history that an earlier version compacted", up_to_revision=compacted)
 
     @property
     def budget(self) -> HistoryBudget:
@@ -105,53 +97,32 @@ class HistoryPruner:
         if (budget.HasField("age_seconds") or budget.prefixes) and not self._replica.config.auto_compaction_retention:
             log.warning("the policy's ages prune only compacted revisions, and --auto-compaction-retention is off")
 
-    async def run(self) -> None:
-        compacted = self._replica.store.compacted_revision
-        if compacted:
-            log.info("indexing history that an earlier version compacted", up_to_revision=compacted)
-        warned_at = -WARN_SECONDS
-        while True:
-            await is_set_within(self._compacted, CHECK_SECONDS)
-            self._compacted.clear()
-            if self._replica.leads:
-                await self.prune()
-            else:
-                self._held_bytes = self._prefix_bytes = 0
-                await self._measure(self._replica.store.pruned)
-            if self._replica.now() >= warned_at + WARN_SECONDS:
-                warned_at = self._replica.now()
-                self._warn_if_filling()
+    async def follow(self) -> None:
+        """Keep the sizes current on a member that is not the leader."""
+        self._held_bytes = self._prefix_bytes = 0
+        await self._measure(self._replica.store.pruned)
 
-    async def prune(self) -> None:
-        """Prune the history that exceeds the policy, except what subscriptions still need."""
+    async def prune(self, policy: HistoryBudget) -> None:
+        """Prune the history that exceeds the policy, except what subscriptions still need. Raises KvError."""
         store = self._replica.store
         if store.compacted_revision:
             return  # the history's size is not known yet (mvcc/history/pruning.py)
+        # The messages that topics have dropped go first, or they would push other changes out of the history.
         if starts := await self.subscriptions.prunable_topics():
             command = HistoryCommand(prune_dropped=Horizon.of_prefixes({b"": 0} | starts).encode())
-            try:
-                await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
-            except KvError as error:
-                log.warning("could not prune the messages that topics have dropped", reason=error.message)
-                # The unpruned messages still count towards the size, so continuing would prune too much other history.
-                return
-        before, due = self.bytes, await self._due()
+            await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
+        before = self.bytes
+        due = await self._due(policy)
         if due.raised(store.horizon) == store.horizon:
-            self._held_bytes, self._prefix_bytes, self._holder = 0, 0, ""
+            self._held_bytes = self._prefix_bytes = 0
+            self._holder = ""
             return
-        try:
-            await self._features.require(RETENTION)
-            allowed = await self.subscriptions.prepare(due, floor_of(store, due, self.unread_bytes), self.unread_bytes)
-            if allowed.raised(store.horizon) != store.horizon:
-                await self._replica.propose_one(Op.HISTORY, _command(allowed).SerializeToString())
-                log.info("pruned old history", first_revision=store.first_revision, bytes=self.bytes, before=before)
-        except KvError as error:
-            if error.message != self._refused:
-                log.warning("could not prune history", bytes=before, reason=error.message, again_in=CHECK_SECONDS)
-            self._refused = error.message
-        else:
-            self._refused = ""
-            self._note_held(due)
+        await self._features.require(RETENTION)
+        allowed = await self.subscriptions.prepare(due, floor_of(store, due, self.unread_bytes), self.unread_bytes)
+        if allowed.raised(store.horizon) != store.horizon:
+            await self._replica.propose_one(Op.HISTORY, _command(allowed).SerializeToString())
+            log.info("pruned old history", first_revision=store.first_revision, bytes=self.bytes, before=before)
+        self._note_held(due)
 
     def _note_held(self, due: Horizon) -> None:
         prefixes, holder = self.subscriptions.prefixes, self.subscriptions.oldest
@@ -174,10 +145,10 @@ class HistoryPruner:
         """
         return min(self._replica.agreed_time(), self._replica.log_time() - read_offset(self._replica.store))
 
-    async def _due(self) -> Horizon:
+    async def _due(self, policy: HistoryBudget) -> Horizon:
         """Return the revisions up to which the policy allows pruning, ignoring subscriptions."""
         store, budget, now = self._replica.store, HistoryBudget(), self.now()
-        budget.CopyFrom(self.budget)
+        budget.CopyFrom(policy)
         due = due_horizon(store, budget, now) if budget.prefixes else Horizon()
         counters = counter_horizon(store, budget.bytes)
         due, limit = due.raised(counters), budget.bytes + (budget.bytes // SPARED_PARTS if counters.highest() else 0)
@@ -215,7 +186,10 @@ class HistoryPruner:
         rate = daily_bytes(self._replica.store, self.now())
         return shutil.disk_usage(self._replica.config.data_dir).free * 86_400 // rate if rate > 0 else 0
 
-    def _warn_if_filling(self) -> None:
+    def warn_if_filling(self) -> None:
+        if self._replica.now() < self._warn_at:
+            return
+        self._warn_at = self._replica.now() + WARN_SECONDS
         days = self.full_seconds() / 86_400
         if 0 < days < FULL_DAYS:
             log.warning(

@@ -1,8 +1,8 @@
 """This member's space quota. When its store is full, it raises the NOSPACE alarm, which all members obey.
 
-The quota counts the size of the tasks, and the size of the keys as mvcc/live.py defines it. Old revisions that this
-member is about to compact by itself (reclaim.py) do not count. The stored receipts of idempotency keys count for at
-most a sixteenth of the quota, because they expire by themselves and no delete could free them if they filled the store.
+The store's size is that of the tasks, of the keys as mvcc/live.py defines it, and of the receipts of idempotency keys.
+Receipts count for at most a sixteenth of the quota, because they expire by themselves and no delete could free them. A
+member that compacts by itself refuses nothing because of old revisions or receipts, since both go away without help.
 
 The quota is a setting and may differ between members, so the applier does not use it. The applier refuses writes while
 the alarm is active, and the alarm goes through the log (state/cluster/alarms.py). Requests are also refused here,
@@ -12,24 +12,23 @@ For each list of calls, services read only the attribute `tight`, which is true 
 quota. Only then do they compute the cost of each request.
 """
 
-import asyncio
 from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeVar, final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.errors import NO_SPACE
-from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType
+from kvstore.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType
 from kvstore.rpc.server.base import Call
 from kvstore.server.maintenance.alarms import Alarms
 from kvstore.server.replica import Replica
+from kvstore.server.space.retention import HIGH_SHARE, SLACK_PARTS
+from kvstore.state.command import Op
 from kvstore.state.space_cost import PUT_OVERHEAD
 
 DEFAULT_BYTES: Final = 2 << 30
 # Subscribers may write their progress beyond the quota, until the store reaches this multiple of the quota.
 DRAINING_SHARE: Final = 2
-HIGH_SHARE: Final = 0.8  # reclaiming starts when the store reaches this share of the quota
-SLACK_PARTS: Final = 16  # amounts below 1/SLACK_PARTS of the quota are not worth reclaiming
 Message = TypeVar("Message")
 Calls = list[tuple[Call, Message]]
 
@@ -40,20 +39,19 @@ class Quota:
         self._replica = replica
         self._alarms = alarms
         self.flag = replica.config.quota_backend_bytes or DEFAULT_BYTES  # the quota in bytes; negative: no quota
-        self.slack = self.flag // SLACK_PARTS
-        self._reclaims = replica.config.auto_compaction_at_quota and self.flag > 0
-        self.high = asyncio.Event()  # wakes reclaim.py after a batch that leaves the store nearly full
-        self._used = self._counted_bytes()
+        self._receipt_bytes_max = max(self.flag // SLACK_PARTS, 0)
+        self.reclaims = replica.config.auto_compaction_at_quota and self.flag > 0
+        self.used_bytes = self._counted_bytes()
         self._margin = replica.config.max_request_bytes + PUT_OVERHEAD
         self.tight = self._is_tight()
         self._alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
-        # True while this member's NOSPACE alarm is due to a full store. Only then does reclaim.py disarm the alarm.
+        # True while this member's NOSPACE alarm is due to a full store. Only then does the member disarm it.
         self.was_full = False
         self._note_alarm(self.is_high)
 
     @property
     def stored_bytes(self) -> int:
-        return self._replica.store.live.total + self._replica.store.task_bytes + self._receipt_bytes()
+        return self._replica.store.live.total + self._replica.store.task_bytes + self.receipt_bytes
 
     @property
     def can_drain(self) -> bool:
@@ -62,36 +60,44 @@ class Quota:
 
     @property
     def is_high(self) -> bool:
-        return self._reclaims and self.stored_bytes >= HIGH_SHARE * self.flag
+        return self.reclaims and self.stored_bytes >= HIGH_SHARE * self.flag
 
     def _counted_bytes(self) -> int:
         store = self._replica.store
-        keys = min(store.live.total, store.live.keys + self.slack) if self._reclaims else store.live.total
-        return keys + store.task_bytes + self._receipt_bytes()
+        return store.live.keys + store.task_bytes if self.reclaims else self.stored_bytes
 
-    def _receipt_bytes(self) -> int:
-        return min(self._replica.store.receipt_bytes, max(self.slack, 0))
+    @property
+    def receipt_bytes(self) -> int:
+        return min(self._replica.store.receipt_bytes, self._receipt_bytes_max)
 
     def _is_tight(self) -> bool:
-        return 0 < self.flag <= self._used + self._margin
+        return 0 < self.flag <= self.used_bytes + self._margin
 
     def _note_alarm(self, is_full: bool) -> None:
         self.was_full = (self.was_full or is_full) and self._alarm in self._alarms.active
-        if self.was_full:
-            self.high.set()
+
+    @property
+    def has_alarm(self) -> bool:
+        """Whether any member's NOSPACE alarm is active."""
+        return any(alarm.alarm == AlarmType.NOSPACE for alarm in self._alarms.active)
+
+    async def disarm_if_freed(self) -> None:
+        """Disarm the alarm that a full store has raised, if there is room again. Raises KvError."""
+        if self.was_full and not self.is_high:
+            member = self._replica.member_id
+            request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=AlarmType.NOSPACE)
+            await self._replica.propose_one(Op.ALARM, request.SerializeToString())
 
     def applied(self) -> None:
         """Update the used size after a batch has been applied, and raise the alarm if it has grown beyond the quota."""
-        before, self._used = self._used, self._counted_bytes()
-        if self.is_high:
-            self.high.set()
+        before, self.used_bytes = self.used_bytes, self._counted_bytes()
         self.tight = self._is_tight()
         # Also check the alarm if the store is nearly full (`tight`), since log replay at a restart can activate it.
         if self.was_full or self.tight:
             self._note_alarm(self.tight and self.is_high)
         # A member with a larger quota may admit writes that exceed ours, so raise the alarm here as well. The size must
         # have grown, so that a disarmed alarm stays off until the next write.
-        if self.tight and before < self._used >= self.flag:
+        if self.tight and before < self.used_bytes >= self.flag:
             self._raise(lambda: None)
 
     def admit(self, calls: Calls[Message], cost: Callable[[Message], int]) -> Calls[Message]:
@@ -104,7 +110,7 @@ class Quota:
         is_raised = self._alarm in self._alarms.active
         for call, request in calls:
             bytes_ = cost(request)
-            if bytes_ and self._used + bytes_ >= self.flag and not (is_raised and call.text(IDEMPOTENCY_KEY)):
+            if bytes_ and self.used_bytes + bytes_ >= self.flag and not (is_raised and call.text(IDEMPOTENCY_KEY)):
                 self._raise(partial(call.fail, NO_SPACE))
             else:
                 fitting.append((call, request))

@@ -5,11 +5,11 @@
 
 A policy's `tick` gets the monotonic time and the newest revision, and returns the revision to compact to, or 0. `done`
 reports that this compaction has succeeded. All members take samples, so that a new leader has them too. Only the leader
-proposes, and what it proposes is an ordinary compaction. It is off by default; reclaim.py compacts when the quota
-requires it.
+proposes, and what it proposes is an ordinary compaction. It is off by default; `compact_down_to` serves a nearly full
+store (retention.py).
 """
 
-import asyncio
+from bisect import bisect_left
 from collections import deque
 from typing import Final, final
 
@@ -17,6 +17,8 @@ import structlog
 
 from kvstore.auth.table import ROOT
 from kvstore.errors import COMPACTED, KvError
+from kvstore.mvcc import schema
+from kvstore.mvcc.live import NO_MARK, mark_at
 from kvstore.pb.rpc_pb2 import CompactionRequest
 from kvstore.server.replica import Replica
 from kvstore.settings.config import ServerConfig
@@ -80,25 +82,37 @@ def policy(config: ServerConfig, now: float) -> Policy | None:
     return Periodic(config.auto_compaction_retention, now)
 
 
-async def run(replica: Replica, chosen: Policy) -> None:
-    """Compact whenever the policy says so. Runs until it is cancelled."""
-    while True:
-        revision = chosen.tick(replica.now(), replica.store.current_revision)
-        if revision and replica.leads:
-            await _compact(replica, chosen, revision)
-        await asyncio.sleep(chosen.seconds)
-
-
-async def _compact(replica: Replica, chosen: Policy, revision: int) -> None:
+async def compact_if_due(replica: Replica, chosen: Policy) -> None:
+    """Take a sample, and compact if the policy says so. Raises KvError."""
     began = replica.now()
+    revision = chosen.tick(began, replica.store.current_revision)
+    if revision and replica.leads:
+        await _compact(replica, revision)
+        chosen.done(replica.now(), revision)
+        log.info("automatic compaction", revision=revision, took_seconds=round(replica.now() - began, 6))
+
+
+async def compact_down_to(replica: Replica, size: int) -> None:
+    """Compact so that at most `size` bytes of old revisions are left, counting deleted keys. Raises KvError."""
+    store = replica.store
+    revisions = range(store.compact_revision + 1, store.current_revision + 1)
+    if not revisions or store.live.total - store.live.keys <= size:
+        return
+
+    def is_enough(revision: int) -> bool:
+        mark = mark_at(store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
+        keys, written = mark
+        return mark != NO_MARK and keys + store.live.written - written - store.live.keys <= size
+
+    revision = revisions[bisect_left(revisions, True, hi=len(revisions) - 1, key=is_enough)]
+    await _compact(replica, revision)
+    log.info("compacted because the quota is nearly reached", revision=revision)
+
+
+async def _compact(replica: Replica, revision: int) -> None:
     try:
         # Propose as the user root, which exists whenever authentication is on.
         await replica.propose_one(Op.COMPACTION, CompactionRequest(revision=revision).SerializeToString(), ROOT)
     except KvError as error:
-        if error != COMPACTED:
-            log.warning(
-                "automatic compaction failed", revision=revision, reason=error.message, again_in_seconds=chosen.seconds
-            )
-            return
-    chosen.done(replica.now(), revision)
-    log.info("automatic compaction", revision=revision, took_seconds=round(replica.now() - began, 6))
+        if error != COMPACTED:  # a client or another member may have compacted first
+            raise

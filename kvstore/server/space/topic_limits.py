@@ -3,33 +3,29 @@
     delete the keys that have only such messages --> record the subscriptions' gaps --> move the start
 
 A new leader can repeat each step. The start applies at once to the readers of that one topic (`Horizon.topics`). The
-messages leave the disk after a compaction, once no wider subscription needs them (history_retention.py).
+messages leave the disk after a compaction, once no wider subscription needs them (history_pruning.py).
 """
 
-import asyncio
-from typing import Final, final
+from collections.abc import Sequence
+from typing import final
 
 import structlog
 
 from kvstore.common.topics import topic_key
-from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.records import first_known, last_time, newest_at, time_of
 from kvstore.mvcc.history.retention import SLACK
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.quota_pb2 import TopicLimits
-from kvstore.server.maintenance.history_retention import HistoryPruner
 from kvstore.server.replica import Replica
-from kvstore.server.topics.message_keys import TopicKeys
-from kvstore.server.topics.tally import Series, Tally
+from kvstore.server.space.history_pruning import HistoryPruner
+from kvstore.server.space.tally import Series, Tally
+from kvstore.server.space.topic_keys import TopicKeys
 from kvstore.state.command import Op
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 log = structlog.get_logger(__name__)
-
-CHECK_SECONDS: Final = 1.0
-REST: Final = 2  # minimum pause after a round, as a multiple of the round's duration
 
 
 @final
@@ -42,23 +38,14 @@ class TopicLimiter:
         self._times: dict[str, list[tuple[int, int]]] = {}
         self._sampled: set[str] = set()  # the topics that have been sampled since this member became the leader
 
-    async def run(self) -> None:
-        replica = self._replica
-        while True:
-            start = replica.now()
-            try:
-                if replica.leads:
-                    await self.enforce()
-                else:
-                    self._sampled.clear()
-            except KvError as error:
-                log.warning("could not enforce the limits of topics", reason=error.message)
-            await asyncio.sleep(max(CHECK_SECONDS, REST * (replica.now() - start)))
+    def follow(self) -> None:
+        """Note that this member is not the leader, and so takes no samples."""
+        self._sampled.clear()
 
-    async def enforce(self) -> None:
+    async def enforce(self, topics: Sequence[TopicLimits]) -> None:
         """Drop the messages that exceed their topic's limits. Raises KvError."""
         store = self._replica.store
-        limits = {topic_key(one.topic): one for one in store.history.topics}
+        limits = {topic_key(limit.topic): limit for limit in topics}
         await self._tally.catch_up(store)
         await self._tally.set_topics(store, frozenset(limits))
         self._times = {one.topic: self._times.get(one.topic, []) for one in limits.values()}

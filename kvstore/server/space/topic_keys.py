@@ -1,5 +1,4 @@
-"""Deletes the topic keys with the oldest messages, for the store's quota (reclaim.py), a prefix's quota
-(full_quotas.py) or a topic's limits (topic_limits.py).
+"""Deletes the topic keys with the oldest messages, in a nearly full store or for a topic's limits (retention.py).
 
 The newest message of a key is its value, which no compaction releases. So a topic whose keys do not repeat would grow
 without end. Deleting a key leaves its messages in the history, where subscriptions read them. These deletions have a
@@ -9,25 +8,31 @@ Keys are not stored in order of age. A first pass therefore adds up their sizes 
 """
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator
 from typing import Final, NamedTuple, final
+
+import structlog
 
 from kvstore.auth.table import MEMBER
 from kvstore.common.reserved import RECLAIM, TOPIC_KEYS
-from kvstore.common.topics import split_key, topic_prefix
+from kvstore.common.topics import split_key
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.latest import hides
 from kvstore.mvcc.live import KEY_BYTES
+from kvstore.mvcc.walk import walk
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
 
+log = structlog.get_logger(__name__)
+
 KEYS_MAX: Final = 500  # maximum number of keys per proposal
 BYTES_MAX: Final = 1 << 20  # maximum key and value bytes per proposal; its compares read all of them
 AGE_BITS: Final = 8  # ages are rounded to this many significant bits, to keep their histogram small
-_ROWS: Final = 256  # rows that are read at once
+MANY_KEYS: Final = 256  # a topic with this many keys is searched through its recent events instead
+REST: Final = 10  # after a search that finds little to delete, none begins for this many times its duration
 
 
 class _Key(NamedTuple):
@@ -35,24 +40,14 @@ class _Key(NamedTuple):
     revision: int
     age: int  # in revisions, rounded
     size: int
-    data_bytes: int = 0  # of the key and its value alone
 
 
 @final
 class TopicKeys:
     """The topic keys that have not changed since a revision, by default the current one."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        between: Callable[[], Awaitable[None]] | None = None,
-        *,
-        prefix: bytes = TOPIC_KEYS,
-        revision: int | None = None,
-    ) -> None:
-        """`between` is called after each step of a scan, so that other work can run during a long scan."""
+    def __init__(self, replica: Replica, *, prefix: bytes = TOPIC_KEYS, revision: int | None = None) -> None:
         self._replica = replica
-        self._between = between
         self._revision = replica.store.current_revision if revision is None else revision
         self._prefix = prefix
         self._sizes: Counter[int] = Counter()  # the keys' total size, by age
@@ -63,17 +58,10 @@ class TopicKeys:
             self._sizes[one.age] += one.size
         return self._sizes.total()
 
-    async def by_topic(self, *, count: bool) -> Counter[bytes]:
-        """Return the number of the keys, or their size as a prefix's quota counts it, by the prefix of their topic."""
-        found: Counter[bytes] = Counter()
-        async for one in self._keys():
-            found[topic_prefix(one.key)] += 1 if count else one.data_bytes
-        return found
-
     async def delete_all(self, since: int) -> None:
         """Delete all these keys. since: a lower bound on their mod revisions, or 0. Raises KvError."""
         rows = schema.latest_rows(self._prefix, schema.after(self._prefix))
-        has_many = len(self._replica.store.scan(*rows).keys(_ROWS)) == _ROWS
+        has_many = len(self._replica.store.scan(*rows).keys(MANY_KEYS)) == MANY_KEYS
         await self._delete_each(self._logged_keys(since) if since and has_many else self._keys())
 
     async def delete_oldest(self, size: int) -> int:
@@ -108,29 +96,23 @@ class TopicKeys:
         store = self._replica.store
         budget = store.background_budget()
         first, end = schema.latest_rows(self._prefix, schema.after(self._prefix))
-        while rows := store.scan(first, end).rows(_ROWS):
+        async for rows in walk(store.scan, first, end, budget):
             for value in [value for _, value in rows if not (store.ended and hides(store.ended, value))]:
                 kv = KeyValue.FromString(value)
                 if kv.mod_revision <= self._revision and split_key(kv.key) is not None:
                     age = _rounded(self._revision - kv.mod_revision)
-                    yield _Key(kv.key, kv.mod_revision, age, len(value) + KEY_BYTES, len(kv.key) + len(kv.value))
-            first = rows[-1][0] + b"\0"
-            await budget.pause_if_spent()
-            if self._between is not None:
-                await self._between()
+                    yield _Key(kv.key, kv.mod_revision, age, len(value) + KEY_BYTES)
 
     async def _logged_keys(self, since: int) -> AsyncGenerator[_Key, None]:
         """Find the keys through their events from revision `since` on. Pruning keeps each key's newest event."""
         store = self._replica.store
         budget, first, end = store.background_budget(), schema.event_from(since), schema.event_from(self._revision + 1)
-        while first < end and (rows := store.scan(first, end).rows(_ROWS)):
+        async for rows in walk(store.scan, first, end, budget):
             for row, key in [(row, event_key(event)) for row, event in rows if self._prefix in event]:
                 revision = schema.split_event(row)[0]
                 value = store.get_latest(key) if key.startswith(self._prefix) else None
                 if value and KeyValue.FromString(value).mod_revision == revision:
                     yield _Key(key, revision, 0, len(value) + KEY_BYTES)
-            first = rows[-1][0] + b"\0"
-            await budget.pause_if_spent()
 
     async def _delete(self, keys: list[_Key]) -> None:
         """Delete each key unless it has changed. One nested txn per key keeps a changed key from failing the rest."""
@@ -140,6 +122,30 @@ class TopicKeys:
             nested.compare.add(key=one.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=one.revision)
             nested.success.add().request_delete_range.key = one.key
         await self._replica.propose_one(Op.TXN, request.SerializeToString(), MEMBER.user, MEMBER.revision, RECLAIM)
+
+
+@final
+class TopicKeyReclaimer:
+    """Frees space in a nearly full store."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._search_at = 0.0
+
+    async def reclaim(self, needed: int, kept: int) -> bool:
+        """Delete `needed` bytes of topic keys, but leave `kept`. Returns whether it deleted any. Raises KvError."""
+        start = self._replica.now()
+        if not needed or start < self._search_at:
+            return False
+        keys = TopicKeys(self._replica)
+        size = min(needed, await keys.measure() - kept)
+        if size < kept:
+            self._search_at = self._replica.now() + REST * (self._replica.now() - start)
+        if size <= 0:
+            return False
+        count = await keys.delete_oldest(size)
+        log.warning("deleted the topic keys with the oldest messages because the quota is nearly reached", keys=count)
+        return count > 0
 
 
 def _rounded(age: int) -> int:

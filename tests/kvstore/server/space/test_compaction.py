@@ -1,6 +1,7 @@
 """Tests when automatic compaction is due, with a simulated clock, and that the leader of a real cluster runs it."""
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -8,8 +9,8 @@ import pytest
 
 from kvstore.errors import COMPACTED, TIMEOUT, KvError
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.maintenance import compaction as auto_compaction
-from kvstore.server.maintenance.compaction import Newest, Periodic, policy
+from kvstore.server.space import compaction as auto_compaction
+from kvstore.server.space.compaction import Newest, Periodic, policy
 from kvstore.settings.config import ServerConfig
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_for
@@ -70,6 +71,8 @@ class FakeReplica:
     def __init__(self, errors: list[KvError | None]) -> None:
         self.proposed: list[int] = []
         self._errors = errors
+        self.leads = True
+        self.store = SimpleNamespace(current_revision=10)
 
     def now(self) -> float:
         return 0.0
@@ -83,9 +86,9 @@ class FakeReplica:
 
 async def test_already_compacted_revision_counts_as_success() -> None:
     replica, chosen = FakeReplica([TIMEOUT, COMPACTED, None]), Newest(1)
-    for _ in range(2):
-        due = chosen.tick(0.0, 10)
-        await auto_compaction._compact(replica, chosen, due)  # type: ignore[arg-type]
+    with pytest.raises(KvError):
+        await auto_compaction.compact_if_due(replica, chosen)
+    await auto_compaction.compact_if_due(replica, chosen)
     assert replica.proposed == [9, 9]
     assert chosen.tick(0.0, 10) == 0
 

@@ -5,7 +5,7 @@
 The *horizon* is the revision at which the history begins. A *check* (state/topics/gaps.py) records whether a
 subscription loses anything by a pruning, and enters the log before that pruning does. So a subscription whose offset is
 behind the horizon normally has a check. It has none if an older version pruned, or if the subscription was moved back.
-It is then checked when it is next read, from the traces that pruning leaves (backlog.py).
+It is then checked when it is next read, from the traces that pruning leaves (unread.py).
 """
 
 import asyncio
@@ -35,8 +35,8 @@ from kvstore.pb.tasks_pb2 import (
     TasksFeed,
 )
 from kvstore.server.replica import Replica
-from kvstore.server.topics.backlog import Search, may_hide_unread, oldest_dead_letter, queued, search_all
-from kvstore.server.topics.prefix_holds import Hold, PrefixHolds
+from kvstore.server.space.prefix_holds import Hold, PrefixHolds
+from kvstore.server.space.unread import Search, may_hide_unread, oldest_dead_letter, queued, search_all
 from kvstore.state.command import Op
 from kvstore.state.tasks.consumer_groups import next_revision
 from kvstore.state.tasks.ledger.assignment import Ledger
@@ -158,16 +158,6 @@ class SubscriptionRetention:
                         starts |= {topic: min(starts[topic], one.needed) for topic in topics}
                 await budget.pause_if_spent()
         return advanced(starts, min([store.compact_revision, *[at for at in offsets if at >= store.first_revision]]))
-
-    async def first_pending(self, topic: bytes) -> int:
-        """Return a revision before which all subscriptions have finished a topic, or 0 if none subscribes to it."""
-        queues = {queue: source for queue, source in self._ledger.sources.items() if may_read(source, topic)}
-        found = await self._examine(queues, _NOTHING, 0) if any(one.pattern for one in queues.values()) else []
-        budget = self._replica.store.budget()
-        held = [at for one in found for at, _ in await self._messages(one.source.name, budget)]  # not in `pending`
-        strangers = await unregistered(self._replica.store, self._ledger) if found else []  # they may read any key
-        offsets = [at for one in strangers if (at := next_revision(one.place)) >= self._replica.store.first_revision]
-        return min([one.pending for one in found] + held + offsets, default=0)
 
     def is_behind(self, source: Subscription) -> bool:
         """Whether the revision at which the subscription would resume has been pruned."""

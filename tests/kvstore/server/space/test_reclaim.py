@@ -13,8 +13,8 @@ from kvstore.embedded import Member
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.server.maintenance import reclaim, task_pruning
-from kvstore.server.topics.message_keys import TopicKeys
+from kvstore.server.space import task_pruning
+from kvstore.server.space.topic_keys import TopicKeys
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 
@@ -37,7 +37,6 @@ async def test_published_messages_never_exhaust_the_quota_but_ordinary_keys_do()
 
 async def test_only_successful_tasks_with_the_default_retention_are_deleted_early(monkeypatch) -> None:
     monkeypatch.setattr(task_pruning, "TASK_AGE_MS_MIN", 0)
-    monkeypatch.setattr(reclaim, "SCAN_SECONDS", 0)
 
     async def finish(task: Task) -> None:
         await client.tasks.submit([task])
@@ -74,7 +73,6 @@ def test_etcd_command_disables_compaction_at_the_quota_by_default(tmp_path: Path
 
 async def test_task_results_retained_for_a_group_do_not_block_deletion_of_other_tasks(monkeypatch) -> None:
     monkeypatch.setattr(task_pruning, "TASK_AGE_MS_MIN", 0)
-    monkeypatch.setattr(reclaim, "SCAN_SECONDS", 0)
     monkeypatch.setattr(task_pruning, "TASKS_MAX", 2)
 
     async def finish(count: int) -> None:
@@ -145,15 +143,12 @@ async def test_oldest_topic_keys_are_deleted_without_affecting_subscriptions(has
 
 
 async def test_reclaimed_topic_keys_do_not_block_pruning_or_cause_a_gap(tmp_path: Path) -> None:
-    async def nothing() -> None:
-        pass
-
     async with RunningMember(tmp_path) as member, Client(member.url) as client:
         server: Any = member.server
         await server.features.require_level("this test")
         for key in ("old", "changed"):
             await client.publish("orders", "first", key=key)
-        keys = TopicKeys(server, nothing)
+        keys = TopicKeys(server)
         size = await keys.measure()
         await client.publish("orders", "second", key="changed")
         await client.set_subscription("view", topic="orders", only_new=True, ordered=True)
@@ -166,7 +161,6 @@ async def test_reclaimed_topic_keys_do_not_block_pruning_or_cause_a_gap(tmp_path
 
 
 async def test_nospace_alarm_after_a_burst_is_disarmed_without_further_writes(monkeypatch) -> None:
-    monkeypatch.setattr(reclaim, "SCAN_SECONDS", 0)
     with Member(quota_backend_bytes=QUOTA) as member:
         async with Client(member.address) as client, client.session(60) as session:
             stream = client.tasks.work(session.lease, ["default"], 1)
@@ -176,6 +170,9 @@ async def test_nospace_alarm_after_a_burst_is_disarmed_without_further_writes(mo
                     await client.tasks.submit([Task(payload=b"x" * 100_000)])
                     attempt = await anext(attempts)
                     await client.tasks.complete(attempt.task.id, attempt.token)
+            assert await has_no_alarm(client)
+            with pytest.raises(NoSpace):
+                await client.put("key", bytes(300_000))
             assert not await has_no_alarm(client)
             monkeypatch.setattr(task_pruning, "TASK_AGE_MS_MIN", 0)
             await until(lambda: has_no_alarm(client), "the alarm to be disarmed")
@@ -199,5 +196,5 @@ async def test_deleting_keys_disarms_an_automatic_nospace_alarm_but_not_a_manual
             await client.delete("key", prefix=True)
             await client.compact((await client.get("key")).header.revision)
             with pytest.raises(TimeoutError):
-                async with asyncio.timeout(6 * reclaim.PAUSE_SECONDS):
+                async with asyncio.timeout(0.6):
                     await until(lambda: has_no_alarm(client))

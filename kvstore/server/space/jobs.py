@@ -1,0 +1,122 @@
+"""The jobs that measure the usage (meter.py), plan the deletions (retention.py), and carry them out.
+
+They are separate jobs, so that a long scan delays neither a compaction nor a report. Only the leader proposes, with one
+exception: the store's quota is a setting of each member, so a follower whose own store is almost full reclaims too.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, final
+
+from kvstore.common.reserved import QUEUE_KEYS
+from kvstore.mvcc import schema
+from kvstore.server.replica import Replica
+from kvstore.server.space import compaction, old_levels
+from kvstore.server.space.history_pruning import HistoryPruner
+from kvstore.server.space.meter import Meter
+from kvstore.server.space.quota import Quota
+from kvstore.server.space.retention import Deletions, Policies, QueueUsage, plan
+from kvstore.server.space.runner import Job
+from kvstore.server.space.task_pruning import TaskPruner
+from kvstore.server.space.topic_keys import TopicKeyReclaimer
+from kvstore.server.space.topic_limits import TopicLimiter
+
+FOLLOWER_SHARE: Final = 0.85  # a follower reclaims above this share of its quota, before it would refuse producers
+REST: Final = 9  # a job that scans takes at most a tenth of the time
+
+
+@final
+class SpaceJobs:
+    def __init__(self, replica: Replica, quota: Quota, history: HistoryPruner) -> None:
+        self._replica = replica
+        self._store = replica.store
+        self._quota = quota
+        self._history = history
+        self.meter = Meter(replica, quota)
+        self._tasks = TaskPruner(replica)
+        self._topic_keys = TopicKeyReclaimer(replica)
+        self._topics = TopicLimiter(replica, history)
+        self._compact_revision = replica.store.compact_revision
+        self._compaction_due = asyncio.Event()
+        self._reclaim_due = asyncio.Event()
+        self._history_due = asyncio.Event()
+
+    def all(self) -> list[Job]:
+        meter = self.meter
+        jobs = [
+            Job("count the existing keys and tasks", meter.count_existing, pause=0.005, idle=0.25),
+            Job("measure the ids of messages", meter.scan, pause=0.01, rest=REST, idle=10, due=meter.scan_due),
+            Job("report the backlogs", meter.report, pause=0.01, rest=REST, idle=10, due=meter.report_due),
+            Job("compact at the quota", self.compact, pause=0.05, idle=0.25, due=self._compaction_due),
+            Job("prune tasks or topic keys", self.reclaim, pause=0.05, rest=REST, idle=0.25, due=self._reclaim_due),
+            Job("enforce the limits of topics", self.drop_messages, pause=1, rest=2),
+            Job("prune history", self.prune_history, idle=10, due=self._history_due),
+        ]
+        schedule = compaction.policy(self._replica.config, self._replica.now())
+        if schedule is not None:
+            jobs.append(Job("compact", partial(compaction.compact_if_due, self._replica, schedule), schedule.seconds))
+        return jobs
+
+    def applied(self) -> None:
+        """Wake the jobs for which an applied batch may have made work."""
+        self.meter.applied()
+        if self._quota.is_high:
+            self._compaction_due.set()
+            self._reclaim_due.set()
+        if self._store.compact_revision != self._compact_revision:
+            self._compact_revision = self._store.compact_revision
+            self._history_due.set()
+
+    def _policies(self) -> Policies:
+        """Return the policies that this member has to enforce now."""
+        quota = self._quota
+        leads = self._replica.leads
+        is_almost_full = quota.was_full or quota.stored_bytes >= FOLLOWER_SHARE * quota.flag
+        reclaims = quota.reclaims and (leads or is_almost_full)
+        return Policies(
+            store_bytes=quota.flag if reclaims else 0,
+            history=self._history.budget,
+            topics=self._store.history.topics,
+            finished_bytes=self._finished_limits() if leads else {},
+        )
+
+    def _finished_limits(self) -> dict[bytes, int]:
+        quotas = [quota for prefix, quota in self._store.quotas.prefixes.items() if prefix.startswith(QUEUE_KEYS)]
+        if self._store.feature_level == schema.LEVEL_TASK_INDEX:
+            return old_levels.level7_limits(self._replica.tasks.ledger, quotas)
+        return {quota.prefix: quota.max_finished_bytes for quota in quotas if quota.max_finished_bytes}
+
+    def _plan(self, queues: Sequence[QueueUsage] = ()) -> Deletions:
+        """Without `queues`, which take long to measure, the plan prunes no tasks."""
+        return plan(self.meter.usage(queues), self._policies())
+
+    async def compact(self) -> None:
+        kept = self._plan().old_bytes_kept
+        if kept is not None:
+            await compaction.compact_down_to(self._replica, kept)
+        await self._quota.disarm_if_freed()
+
+    async def reclaim(self) -> bool:
+        """Prune finished tasks, and then topic keys. Returns whether that has freed space."""
+        if self._store.feature_level < schema.LEVEL_DELIVERY:
+            return False
+        if not self._quota.is_high and not self._policies().finished_bytes:
+            return False
+        has_pruned = await self._tasks.prune(self._plan(await self.meter.queues()).task_bytes)
+        deletions = self._plan()
+        has_deleted = await self._topic_keys.reclaim(deletions.topic_key_bytes, deletions.topic_key_bytes_kept)
+        return has_pruned or has_deleted
+
+    async def drop_messages(self) -> None:
+        if self._replica.leads:
+            await self._topics.enforce(self._plan().topics)
+        else:
+            self._topics.follow()
+
+    async def prune_history(self) -> None:
+        self._history.warn_if_filling()
+        if self._replica.leads:
+            await self._history.prune(self._plan().history)
+        else:
+            await self._history.follow()

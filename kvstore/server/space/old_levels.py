@@ -1,0 +1,116 @@
+"""How the leader measures and prunes tasks while an upgraded cluster is still at an older feature level."""
+
+from collections.abc import AsyncIterator, Sequence
+from typing import Final, final
+
+from kvstore.common.reserved import QUEUE_KEYS
+from kvstore.mvcc import schema
+from kvstore.mvcc.slices import Budget
+from kvstore.mvcc.walk import walk
+from kvstore.pb.quota_pb2 import PrefixQuota
+from kvstore.pb.tasks_pb2 import FAILED, TaskCommand, TasksDue
+from kvstore.server.replica import Replica
+from kvstore.server.space.retention import HIGH_SHARE, TASK_AGE_MS_MIN, TASK_TARGET_SHARE
+from kvstore.state.command import Op
+from kvstore.state.tasks.consumer_groups import is_subscription
+from kvstore.state.tasks.groups import GROUPS
+from kvstore.state.tasks.index import TASK_BYTES
+from kvstore.state.tasks.journals import HEADS, read_head
+from kvstore.state.tasks.ledger.assignment import DELIVERIES, Ledger
+from kvstore.state.tasks.options import KEEP_MS
+from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_end
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.timer_rows import MILLISECOND, TIMERS, timers_until
+from kvstore.state.tasks.timers import may_expire_early
+
+TIMERS_MAX: Final = 500  # maximum number of timers per proposal
+
+
+def level7_limits(ledger: Ledger, quotas: Sequence[PrefixQuota]) -> dict[bytes, int]:
+    """Return the sizes to which the nearly full quotas are pruned, since at level 7 finished tasks would fill them."""
+    return {
+        quota.prefix: int(TASK_TARGET_SHARE * quota.max_bytes)
+        for quota in quotas
+        if quota.max_bytes and ledger.usage.under(quota.prefix.removeprefix(QUEUE_KEYS)) > HIGH_SHARE * quota.max_bytes
+    }
+
+
+async def delete_oldest_tasks(replica: Replica, needed: int) -> int:
+    """Below level 7, delete completed tasks whole by firing their timers. Returns the bytes freed. Raises KvError."""
+    store = replica.store
+    end = timers_until(replica.log_time() + (KEEP_MS - TASK_AGE_MS_MIN) * MILLISECOND)
+    freed = 0
+    async for rows in walk(store.scan, schema.TASK + TIMERS, schema.TASK + end, store.budget(), TIMERS_MAX):
+        tasks = TaskRows(store)
+        timers = [row[1:] for row, value in rows if may_expire_early(tasks, value)]
+        if timers:
+            size_before = store.task_bytes
+            await replica.propose_one(Op.TASK, TaskCommand(due=TasksDue(early=timers)).SerializeToString())
+            freed += max(size_before - store.task_bytes, TASK_BYTES * len(timers))  # new tasks may have arrived
+        if freed >= needed:
+            break
+    return freed
+
+
+@final
+class UnindexedBacklogs:
+    """Measures the backlogs of queues until all tasks are indexed. After that, apply counts them."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._sizes: dict[bytes, int] = {}  # by prefix
+        self._tasks: dict[str, tuple[list[bytes], int]] = {}  # by id: the prefixes that count a task, and its size
+
+    async def measure(self, prefixes: frozenset[bytes]) -> dict[bytes, int]:
+        """Return the backlog of each prefix. Only the changed tasks are read, unless the prefixes are new."""
+        applied = self._replica.tasks.lifecycle.rows
+        changed = applied.committed_rows
+        applied.committed_rows = set() if prefixes else None
+        budget = self._replica.store.budget()
+        if changed is not None and prefixes == self._sizes.keys():
+            for row in changed:
+                if row[:1] in (TASKS, ENDS, UNSUCCESSFUL, HEADS):
+                    self._recount(row[1:].decode())
+                await budget.pause_if_spent()
+            return self._sizes
+        self._sizes = dict.fromkeys(prefixes, 0)
+        self._tasks = {}
+        if prefixes:
+            async for id_ in self._backlog_ids(budget):
+                self._recount(id_)
+                await budget.pause_if_spent()
+        return self._sizes
+
+    async def _backlog_ids(self, budget: Budget) -> AsyncIterator[str]:
+        """Yield the ids in the order of a task's life cycle, so that a task that changes meanwhile is not missed."""
+        for kind in (GROUPS, DELIVERIES, UNSUCCESSFUL):
+            low = schema.TASK + kind
+            async for rows in walk(self._replica.store.scan, low, schema.after(low), budget):
+                for row, _ in rows:
+                    yield row.removeprefix(low).decode()
+
+    def _recount(self, id_: str) -> None:
+        prefixes, size = self._tasks.pop(id_, ([], 0))
+        for prefix in prefixes:
+            self._sizes[prefix] -= size
+        rows = TaskRows(self._replica.store)
+        queue = queue_of(rows, id_)
+        if not queue or is_subscription(queue):
+            return
+        key = QUEUE_KEYS + queue.encode()
+        prefixes = [prefix for prefix in self._sizes if key.startswith(prefix)]
+        size = _backlog_bytes(rows, id_) if prefixes else 0
+        if size:
+            self._tasks[id_] = prefixes, size
+            for prefix in prefixes:
+                self._sizes[prefix] += size
+
+
+def _backlog_bytes(rows: TaskRows, id_: str) -> int:
+    """Return the size of a task that is unfinished or dead-lettered, and 0 for any other."""
+    end = read_end(rows, id_)
+    if end is not None and end.state != FAILED:
+        return 0
+    size = len(rows.peek_large(TASKS + id_.encode())) + TASK_BYTES
+    head = read_head(rows, id_)
+    return size if head is None else size + head.record_bytes + head.signal_bytes

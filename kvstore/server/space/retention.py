@@ -1,0 +1,168 @@
+"""What may delete data: the retention policies, as one function without I/O from usage and policies to deletions.
+
+    policy                      deletes                                  when
+    the history's retention     compacted revisions                      they exceed its size or age
+    a topic's limits            its oldest messages, and their keys      they exceed a limit
+    max_finished_bytes          the results of the oldest tasks          a quota's finished tasks exceed it
+    auto-compaction-at-quota    old revisions, then results of tasks,    the store is nearly full
+                                then the oldest keys of topics
+
+The cluster deletes nothing else, except what was given a lifetime: keys with a TTL or a lease, and finished tasks after
+their `keep`. The plan says what goes and how much. jobs.py passes each part to the module that finds its rows.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, TypeVar
+
+from kvstore.pb.history_pb2 import HistoryBudget
+from kvstore.pb.quota_pb2 import TopicLimits
+
+# These are shares of the store's quota.
+HIGH_SHARE: Final = 0.8  # from here on, the store is nearly full
+TASK_TARGET_SHARE: Final = 0.7  # tasks are pruned until the store is down to this
+TOPIC_TARGET_SHARE: Final = 0.6  # the same for topic keys; it is lower, because each round reads all of them
+# Above this, finished tasks give up their slack too. Otherwise they could keep new tasks out of the store (reserve.py).
+CROWDED_SHARE: Final = 0.88
+# Old revisions, finished tasks and topic keys may each keep 1/SLACK_PARTS of the quota, which is not worth reclaiming.
+SLACK_PARTS: Final = 16
+RECENT_SHARE: Final = 0.25  # the share of the free space in which a compaction keeps recent revisions for watchers
+TASK_AGE_MS_MIN: Final = 60_000  # younger tasks are not pruned, so that their results can be fetched
+
+Key = TypeVar("Key")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policies:
+    store_bytes: int  # the store's quota, or 0 if nothing may be reclaimed for it
+    history: HistoryBudget
+    topics: Sequence[TopicLimits] = ()
+    finished_bytes: Mapping[bytes, int] = field(default_factory=dict)  # limits, by the prefix of a quota of queues
+
+
+class QueueUsage(NamedTuple):
+    name: str
+    prunable_bytes: int  # what pruning its finished tasks would free; those with a `keep` of their own stay
+    holder: bytes  # queues with the same holder share one part of the store (holders.py)
+    prefixes: Sequence[bytes] = ()  # of the quotas that cover it
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Usage:
+    live_bytes: int  # the current keys and all tasks, which no compaction reduces
+    old_bytes: int = 0  # the revisions that a compaction would move to the history
+    receipt_bytes: int = 0
+    has_alarm: bool = False  # whether this member has raised NOSPACE because its store was full
+    queues: Sequence[QueueUsage] = ()
+    finished_bytes: Mapping[bytes, int] = field(default_factory=dict)  # by the prefix of a quota of queues
+
+    @property
+    def stored_bytes(self) -> int:
+        return self.live_bytes + self.old_bytes + self.receipt_bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Deletions:
+    history: HistoryBudget  # prune the history down to this
+    topics: Sequence[TopicLimits]  # drop the messages beyond these limits
+    task_bytes: dict[str, int]  # by queue: prune this much of its oldest finished tasks
+    old_bytes_kept: int | None = None  # compact all but this much of the old revisions; None: do not compact
+    topic_key_bytes: int = 0  # delete this much of the topic keys with the oldest messages
+    topic_key_bytes_kept: int = 0  # but leave at least this much of them
+
+
+def plan(usage: Usage, policies: Policies) -> Deletions:
+    """Return what the policies delete at this usage.
+
+    Topic keys are the last resort, so the caller plans again after it has pruned the tasks.
+    """
+    task_bytes = _tasks_beyond_limits(usage, policies)
+    quota = policies.store_bytes
+    if not quota or usage.stored_bytes < HIGH_SHARE * quota:
+        return Deletions(history=policies.history, topics=policies.topics, task_bytes=task_bytes)
+
+    for queue, size in _tasks_for_store(usage, quota).items():
+        task_bytes[queue] = max(size, task_bytes.get(queue, 0))
+    return Deletions(
+        history=policies.history,
+        topics=policies.topics,
+        task_bytes=task_bytes,
+        old_bytes_kept=_old_bytes_kept(usage, quota),
+        topic_key_bytes=_topic_keys_for_store(usage, quota),
+        topic_key_bytes_kept=quota // SLACK_PARTS,
+    )
+
+
+def _recent_bytes(usage: Usage, quota: int) -> int:
+    return int(RECENT_SHARE * max(quota - usage.live_bytes, 0))
+
+
+def _is_compaction_enough(usage: Usage, quota: int) -> bool:
+    return usage.live_bytes + _recent_bytes(usage, quota) < HIGH_SHARE * quota
+
+
+def _old_bytes_kept(usage: Usage, quota: int) -> int | None:
+    if not usage.has_alarm and usage.old_bytes <= quota // SLACK_PARTS:
+        return None
+    can_disarm = usage.has_alarm and usage.live_bytes < HIGH_SHARE * quota
+    if can_disarm and not _is_compaction_enough(usage, quota):
+        return 0  # the recent revisions alone would keep the alarm active
+    return _recent_bytes(usage, quota)
+
+
+def _topic_keys_for_store(usage: Usage, quota: int) -> int:
+    if _is_compaction_enough(usage, quota):
+        return 0
+    return usage.live_bytes - int(TOPIC_TARGET_SHARE * quota)
+
+
+def _tasks_for_store(usage: Usage, quota: int) -> dict[str, int]:
+    """Take space from the largest holders, and within each holder from its largest queues."""
+    stored_bytes = usage.stored_bytes
+    old_bytes_kept = _old_bytes_kept(usage, quota)
+    if old_bytes_kept is not None:
+        stored_bytes -= max(usage.old_bytes - old_bytes_kept, 0)
+    if stored_bytes < HIGH_SHARE * quota:
+        return {}
+
+    holders: dict[bytes, dict[str, int]] = {}
+    for queue in usage.queues:
+        holders.setdefault(queue.holder, {})[queue.name] = queue.prunable_bytes
+    sizes = {holder: sum(queues.values()) for holder, queues in holders.items()}
+    beyond_slack = sum(sizes.values()) - quota // SLACK_PARTS
+    needed = min(stored_bytes - int(TASK_TARGET_SHARE * quota), beyond_slack)
+    needed = max(needed, usage.live_bytes - int(CROWDED_SHARE * quota))
+
+    task_bytes: dict[str, int] = {}
+    for holder, share in shares(sizes, needed).items():
+        task_bytes |= shares(holders[holder], share)
+    return task_bytes
+
+
+def _tasks_beyond_limits(usage: Usage, policies: Policies) -> dict[str, int]:
+    covered: dict[bytes, dict[str, int]] = {}
+    for queue in usage.queues:
+        for prefix in queue.prefixes:
+            covered.setdefault(prefix, {})[queue.name] = queue.prunable_bytes
+
+    task_bytes: dict[str, int] = {}
+    # Inner prefixes come first, because what they give up also counts for the prefixes around them.
+    for prefix in sorted(covered.keys() & policies.finished_bytes.keys(), reverse=True):
+        planned = {name: task_bytes.get(name, 0) for name in covered[prefix]}
+        sizes = {name: size - planned[name] for name, size in covered[prefix].items()}
+        excess = usage.finished_bytes[prefix] - sum(planned.values()) - policies.finished_bytes[prefix]
+        for name, size in shares(sizes, excess).items():
+            task_bytes[name] = planned[name] + size
+    return task_bytes
+
+
+def shares(sizes: dict[Key, int], needed: int) -> dict[Key, int]:
+    """Return how much each size gives up, if the largest are cut down to a common level until `needed` is free."""
+    largest = sorted(sizes.values(), reverse=True)
+    total = level = 0
+    for count, (size, following) in enumerate(zip(largest, [*largest[1:], 0], strict=False), 1):
+        total += size
+        level = max((total - needed) // count, 0)
+        if level >= following:
+            break
+    return {key: size - level for key, size in sizes.items() if size > level}

@@ -1,0 +1,53 @@
+"""Repeats the background jobs that measure and free space."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+import structlog
+
+from kvstore.errors import KvError
+from kvstore.server.background import is_set_within
+from kvstore.server.replica import Replica
+
+log = structlog.get_logger(__name__)
+
+RETRY_SECONDS: Final = 1.0
+REST_SECONDS_MAX: Final = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A job keeps its progress in the replicated state, or can start anew, so that any leader can take it over."""
+
+    name: str  # completes "could not ..." in the log
+    step: Callable[[], Awaitable[bool | None]]  # returns True if it is making progress; raises KvError
+    pause: float = 0  # the least seconds between two steps
+    # Unless the step has returned True, the job then waits longer:
+    rest: float = 0  # for this multiple of the step's duration,
+    idle: float = 0  # and then for these seconds, or until `due` is set
+    due: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+async def run(replica: Replica, job: Job) -> None:
+    """Run the job until this call is cancelled. A failure that repeats is logged once."""
+    failure = ""
+    while True:
+        start = replica.now()
+        try:
+            is_busy = await job.step()
+        except KvError as error:
+            if error.message != failure:
+                log.warning(f"could not {job.name}", reason=error.message)
+            failure = error.message
+            await asyncio.sleep(max(job.pause, RETRY_SECONDS))
+            continue
+        failure = ""
+        if is_busy:
+            await asyncio.sleep(job.pause)
+            continue
+        rest = min(job.rest * (replica.now() - start), REST_SECONDS_MAX)
+        await asyncio.sleep(max(job.pause, rest))
+        await is_set_within(job.due, job.idle)
+        job.due.clear()

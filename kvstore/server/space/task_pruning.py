@@ -1,0 +1,72 @@
+"""Finds the oldest finished tasks of the queues that retention has chosen, and proposes to prune them."""
+
+from typing import Final, final
+
+import structlog
+
+from kvstore.mvcc import schema
+from kvstore.mvcc.walk import walk
+from kvstore.pb.tasks_pb2 import CANCELLED, DONE, TaskCommand, TasksPrune
+from kvstore.server.replica import Replica
+from kvstore.server.space.old_levels import delete_oldest_tasks
+from kvstore.server.space.retention import TASK_AGE_MS_MIN
+from kvstore.state.command import Op
+from kvstore.state.tasks import index
+from kvstore.state.tasks.deletion import may_prune
+from kvstore.state.tasks.reads import read_end
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.timer_rows import MILLISECOND
+
+log = structlog.get_logger(__name__)
+
+TASKS_MAX: Final = 250  # maximum number of tasks per proposal
+LOG_SECONDS: Final = 60.0
+
+
+@final
+class TaskPruner:
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._log_at = 0.0
+
+    async def prune(self, task_bytes: dict[str, int]) -> bool:
+        """Free up to these bytes in each queue. Returns whether any task was old enough. Raises KvError."""
+        has_pruned = False
+        budget = self._replica.store.budget()
+        for queue, needed in task_bytes.items():
+            if self._replica.store.feature_level < schema.LEVEL_TASK_INDEX:
+                freed = await delete_oldest_tasks(self._replica, needed)
+            else:
+                # A cancelled task may yet be retried, so it goes last.
+                freed = await self._prune_oldest(queue, DONE, needed)
+                freed += await self._prune_oldest(queue, CANCELLED, needed - freed)
+            has_pruned |= freed > 0
+            if freed and self._replica.now() >= self._log_at:
+                self._log_at = self._replica.now() + LOG_SECONDS
+                log.info("pruned finished tasks", queue=queue, bytes=freed)
+            await budget.pause_if_spent()
+        return has_pruned
+
+    async def _prune_oldest(self, queue: str, state: int, needed: int) -> int:
+        store = self._replica.store
+        latest = self._replica.log_time() - TASK_AGE_MS_MIN * MILLISECOND
+        series = schema.TASK + index.series(state + index.PRUNABLE, index.ALL, queue)
+        low = series + index.inverted(latest)
+        budget = store.budget()
+        freed = 0
+        async for rows in walk(store.scan_back, low, schema.after(series), budget, TASKS_MAX):
+            ids = []
+            for row, _ in rows:
+                if freed >= needed:
+                    break
+                id_ = row[len(series) + index.TIME.size :].decode()
+                end = read_end(TaskRows(store), id_)
+                if end is not None and end.time <= latest and may_prune(TaskRows(store), id_, end):
+                    ids.append(id_)
+                    freed += end.prunable_bytes
+                await budget.pause_if_spent()
+            if ids:
+                await self._replica.propose_one(Op.TASK, TaskCommand(prune=TasksPrune(ids=ids)).SerializeToString())
+            if freed >= needed:
+                break
+        return freed

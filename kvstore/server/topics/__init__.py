@@ -1,1 +1,0 @@
-"""The leader's maintenance of topics: retention of unread messages, and deletion of old message keys."""

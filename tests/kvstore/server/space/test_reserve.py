@@ -1,0 +1,140 @@
+"""Queues and topics are refused before they fill the store."""
+
+import asyncio
+from contextlib import aclosing
+
+import pytest
+
+from kvstore.client import Client, errors
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks import App
+from kvstore.tasks.workflows import step
+from tests.kvstore.services.member import RunningMember
+from tests.kvstore.tasks.workers import working
+from tests.support.waiting import until
+
+QUOTA = 1_000_000
+
+
+@pytest.fixture
+async def member(tmp_path, monkeypatch):
+    monkeypatch.setattr(errors.RateLimited, "retry_after", 3600)  # the client raises it instead of waiting
+    async with RunningMember(tmp_path, quota_backend_bytes=QUOTA) as running:
+        yield running
+
+
+@pytest.fixture
+async def client(member):
+    async with Client(member.url, timeout=60) as connected:
+        yield connected
+
+
+async def submit(client, queue, percent, id_="", **options):
+    return await client.tasks.submit([Task(id=id_, queue=queue, payload=bytes(percent * QUOTA // 100))], **options)
+
+
+async def test_a_large_queue_is_refused_first_and_keys_last(client):
+    await submit(client, "large", 89)
+    for percent in (2, 20):
+        with pytest.raises(errors.NoSpace):
+            await submit(client, "large", percent)
+    await submit(client, "small", 5)
+    with pytest.raises(errors.NoSpace):
+        await submit(client, "small", 2)
+    for size in (20_000, 200_000):
+        with pytest.raises(errors.NoSpace):
+            await client.publish("orders", bytes(size))
+    await client.put("key", bytes(40_000))
+    assert not (await client.alarms()).alarms
+
+
+async def test_a_team_within_its_limits_is_not_large(client):
+    await client.set_prefix_quota("kvstore/tasks/a.", max_bytes=QUOTA // 2)
+    await submit(client, "a.mail", 30)
+    await submit(client, "runaway", 59)
+    assert (await submit(client, "a.mail", 4)).ids
+
+
+async def test_a_burst_does_not_pass_whole(client):
+    outcomes = await asyncio.gather(*[submit(client, "q", 4) for _ in range(50)], return_exceptions=True)
+    assert sum(not isinstance(outcome, errors.NoSpace) for outcome in outcomes) == 22
+
+
+async def test_repeats_succeed_in_a_nearly_full_store(client):
+    await submit(client, "q", 80, "first")
+    first = await client.put("kvstore/topics/orders/", "1", idempotency_key="once")
+    await client.put("key", bytes(170_000))
+    assert (await submit(client, "q", 80, "first")).repeated
+    again = await client.put("kvstore/topics/orders/", "1", idempotency_key="once")
+    assert again.header.revision == first.header.revision
+
+
+async def test_a_full_queue_can_drain_but_not_fill_the_store_with_results_or_errors(client):
+    await client.tasks.submit([Task(id="a", queue="q")])
+    await submit(client, "q", 89, "b")
+    stream = client.tasks.work((await client.lease_grant(600)).id, ["q"], 1)
+    async with aclosing(attempt.token async for response in stream for attempt in response.attempts) as tokens:
+        await client.tasks.complete("a", await anext(tokens), bytes(37_000))
+        token = await anext(tokens)
+        with pytest.raises(errors.RateLimited, match="nearly full"):
+            await client.tasks.complete("b", token, bytes(4000))
+        with pytest.raises(errors.RateLimited, match="nearly full"):
+            await client.tasks.fail("b", token, "e" * 4000)
+        assert (await client.tasks.complete("b", token, b"null")).completed
+
+
+async def test_only_the_schedules_of_a_refused_queue_skip_their_runs(member, client):
+    for queue in ("large", "small"):
+        await client.tasks.set_schedule(queue, Task(queue=queue, payload=bytes(15_000)), every=60)
+    await submit(client, "large", 86)
+    member.server.clock += 61
+
+    async def have_fired():
+        return all(schedule.skipped or schedule.last_id for schedule in await client.tasks.schedules())
+
+    await until(have_fired)
+    assert [schedule.skipped for schedule in await client.tasks.schedules()] == [1, 0]
+
+
+async def test_a_worker_keeps_refused_results_and_serves_its_other_queues(member, client):
+    app = App(member.url, timeout=60)
+    runs = []
+
+    @app.task(queue="reports")
+    async def report(number):
+        runs.append(number)
+        return "x" * 60_000
+
+    @app.task(queue="mail")
+    async def mail():
+        return "sent"
+
+    await client.tasks.submit([Task(id="ballast", queue="reports", payload=bytes(880_000), delay_ms=10**9)])
+    async with app, working(app, concurrency=2):
+        reports = [await app.submit(report, number) for number in range(8)]
+        await until(lambda: len(runs) >= 2)
+        assert await (await app.submit(mail)).result() == "sent"
+        assert len(runs) < 8
+        await client.tasks.cancel("ballast")
+        await client.tasks.dismiss("ballast")
+        await asyncio.gather(*[handle.result() for handle in reports])
+    assert sorted(runs) == list(range(8))
+
+
+async def test_a_run_that_is_held_back_says_so_and_goes_on_when_there_is_room(member, client):
+    app = App(member.url, timeout=60)
+
+    @app.workflow
+    async def grow():
+        return len(await step(str.zfill, "1", 60_000))
+
+    async def is_reported():
+        return "held back: the store is nearly full" in (await handle.info()).progress
+
+    await client.tasks.submit([Task(id="ballast", payload=bytes(880_000), delay_ms=10**9)])
+    async with app, working(app, ttl=600):
+        handle = await app.submit(grow)
+        await until(is_reported)
+        await client.tasks.cancel("ballast")
+        await client.tasks.dismiss("ballast")
+        assert await handle.result() == 60_000

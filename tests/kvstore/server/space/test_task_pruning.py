@@ -1,0 +1,99 @@
+"""When space is short, the largest holder gives up results. At level 7, a quota also holds back work under way."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from kvstore.client import Client, errors
+from kvstore.common import levels
+from kvstore.embedded import Member
+from kvstore.pb.tasks_pb2 import Task
+from kvstore.server.space import task_pruning
+from kvstore.server.space.retention import shares
+from tests.kvstore.services.member import RunningMember
+from tests.support.waiting import until
+
+
+@pytest.mark.parametrize(
+    ("needed", "expected"),
+    [(-5, {}), (0, {}), (30, {"a": 30}), (80, {"a": 70, "b": 10}), (1000, {"a": 100, "b": 40, "c": 5})],
+)
+def test_the_largest_holders_are_cut_down_to_a_common_size(needed, expected):
+    assert shares({"a": 100, "b": 40, "c": 5}, needed) == expected
+
+
+async def test_a_full_store_prunes_the_largest_holder_and_remembers_its_ids(monkeypatch):
+    monkeypatch.setattr(task_pruning, "TASK_AGE_MS_MIN", 0)
+
+    async def finish(id_, queue, size):
+        await client.tasks.submit([Task(id=id_, queue=queue)])
+        await client.tasks.complete(id_, (await anext(attempts)).token, bytes(size))
+
+    async def has_room():
+        return (await client.status()).db_size_in_use < 800_000
+
+    with Member(quota_backend_bytes=1_000_000) as member:
+        async with Client(member.address) as client, client.session(600) as session:
+            await client.set_prefix_quota("kvstore/tasks/b.")
+            queues = [f"b.{number}" for number in range(20)]  # each is smaller than a's queue, but they are one holder
+            stream = client.tasks.work(session.lease, ["a", *queues], 1)
+            attempts = (one async for response in stream for one in response.attempts)
+            await finish("order", "a", 100_000)
+            for queue in queues:
+                await finish(queue, queue, 50_000)
+                await until(has_room)
+            assert len((await client.tasks.get("order")).result) == 100_000
+            assert len((await client.tasks.find(prefix="b."))[0]) < len(queues)
+            assert (await client.tasks.submit([Task(id=one, queue=one) for one in queues])).duplicates == (*queues,)
+            await attempts.aclose()
+
+
+@asynccontextmanager
+async def at_level_7(path):
+    member = RunningMember(path)
+    member.level = levels.TASK_INDEX
+    async with member:
+        yield member
+
+
+async def test_at_level_7_a_result_waits_above_twice_the_quota_until_older_results_are_pruned(tmp_path):
+    async with at_level_7(tmp_path) as member, Client(member.url) as client, client.session(600) as session:
+        await client.set_prefix_quota("kvstore/tasks/", max_bytes=10_000)
+        await client.tasks.submit([Task(id=id_) for id_ in "abcd"])
+        stream = client.tasks.work(session.lease, ["default"], 1)
+        attempts = (one.token async for response in stream for one in response.attempts)
+        await client.tasks.complete("a", await anext(attempts), bytes(30_000))
+        with pytest.raises(errors.QuotaExceeded):
+            await client.tasks.submit([Task()])
+        with pytest.raises(errors.QuotaExceeded):
+            await client.tasks.set_schedule("s", Task(), every=60)
+        await client.tasks.complete("b", await anext(attempts), b"small")
+        await client.tasks.fail("c", await anext(attempts), "x" * 3000 + "cause", is_final=True)
+        assert (error := (await client.tasks.get("c")).error).endswith("cause")
+        assert len(error) < 300
+        token = await anext(attempts)
+        with pytest.raises(errors.RateLimited, match="more than twice its quota"):
+            await client.tasks.complete("d", token, bytes(1000), timeout=0.5)
+        completing = asyncio.create_task(client.tasks.complete("d", token, bytes(1000), timeout=30))
+        member.server.clock += 61
+        await member.server.space.reclaim()
+        assert (await completing).completed
+        await attempts.aclose()
+
+
+async def test_at_level_7_the_oldest_attempt_of_a_worker_goes_on_when_the_others_are_held_back(tmp_path):
+    async with at_level_7(tmp_path) as member, Client(member.url) as client, client.session(600) as session:
+        await client.set_prefix_quota("kvstore/tasks/", max_bytes=10_000)
+        with pytest.raises(errors.QuotaExceeded):
+            await client.tasks.submit([Task(payload=bytes(8000)) for _ in range(3)])
+        await client.tasks.submit([Task(id=id_) for id_ in "abc"])
+        stream = client.tasks.work(session.lease, ["default"], 3)
+        attempts = (one.token async for response in stream for one in response.attempts)
+        a, b, c = [await anext(attempts) for _ in range(3)]
+        await client.tasks.complete("a", a, bytes(21_000))
+        with pytest.raises(errors.RateLimited):
+            await client.tasks.complete("c", c, bytes(1000), timeout=0.5)
+        await client.tasks.complete("b", b, bytes(1000), timeout=0.5)
+        await client.tasks.complete("c", c, bytes(1000), timeout=0.5)
+        await attempts.aclose()
