@@ -22,7 +22,7 @@ RUN_STATUS: Final = 6
 # that a queue stores counts in its quota, and a task that is pruned for lack of space keeps its id.
 TASK_INDEX: Final = 7
 # Level 8: the quota of a queue limits only its backlog, and holds back no work that is under way. Finished tasks are
-# counted separately, and have a limit of their own.
+# counted separately, and have a limit of their own. Room is reserved for failure handlers.
 FINISHED_LIMIT: Final = 8
 
 NEWEST: Final = FINISHED_LIMIT

@@ -3295,6 +3295,7 @@ class TaskDelivery(_message.Message):
     DEADLINE_FIELD_NUMBER: _builtins.int
     PARENT_FIELD_NUMBER: _builtins.int
     IS_SUSPENDED_FIELD_NUMBER: _builtins.int
+    RESERVED_BYTES_FIELD_NUMBER: _builtins.int
     heartbeat_ms: _builtins.int
     keep_ms: _builtins.int
     unique_key: _builtins.str
@@ -3313,6 +3314,8 @@ class TaskDelivery(_message.Message):
     """Row key of the timer for the deadline."""
     is_suspended: _builtins.bool
     """The task is a workflow run that a new entry in its journal makes due."""
+    reserved_bytes: _builtins.int
+    """This task's part of LedgerTotals.reserved_bytes."""
     @_builtins.property
     def parent(self) -> Global___TaskParent: ...
     def __init__(
@@ -3330,10 +3333,11 @@ class TaskDelivery(_message.Message):
         deadline: _builtins.bytes = ...,
         parent: Global___TaskParent | None = ...,
         is_suspended: _builtins.bool = ...,
+        reserved_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "releases", b"releases", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "error", b"error", "heartbeat_ms", b"heartbeat_ms", "is_cancelled", b"is_cancelled", "is_suspended", b"is_suspended", "keep_ms", b"keep_ms", "late", b"late", "parent", b"parent", "progress", b"progress", "releases", b"releases", "reserved_bytes", b"reserved_bytes", "then", b"then", "unique_key", b"unique_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3567,6 +3571,7 @@ class LedgerTotals(_message.Message):
     INDEXED_UNTIL_FIELD_NUMBER: _builtins.int
     SUBMITTED_FIELD_NUMBER: _builtins.int
     COUNTED_UNTIL_FIELD_NUMBER: _builtins.int
+    RESERVED_BYTES_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The last value of the counter for queue positions, fencing tokens and timers."""
     bytes: _builtins.int
@@ -3580,6 +3585,8 @@ class LedgerTotals(_message.Message):
     """The newest Task.submitted."""
     counted_until: _builtins.bytes
     """The rows before this one are counted in the size of finished tasks."""
+    reserved_bytes: _builtins.int
+    """What the cluster would add if all unfinished tasks failed: their failure handlers, and the errors of timeouts."""
     def __init__(
         self,
         *,
@@ -3590,10 +3597,11 @@ class LedgerTotals(_message.Message):
         indexed_until: _builtins.bytes = ...,
         submitted: _builtins.int = ...,
         counted_until: _builtins.bytes = ...,
+        reserved_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "counted_until", b"counted_until", "indexed_until", b"indexed_until", "is_indexed", b"is_indexed", "number", b"number", "schedules", b"schedules", "submitted", b"submitted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "counted_until", b"counted_until", "indexed_until", b"indexed_until", "is_indexed", b"is_indexed", "number", b"number", "reserved_bytes", b"reserved_bytes", "schedules", b"schedules", "submitted", b"submitted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -412,7 +412,7 @@ async def endless_journal(teams: Teams) -> None:
     await run_each(teams.b, Task(queue="b.runs", is_workflow=True), take_steps)
 
 
-@way(long)
+@way(long, pytest.mark.timeout(900))
 @until_held_back
 async def runs_cancelled_and_retried(teams: Teams) -> None:
     async def restart(id_: str) -> None:

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final
 
-from kvstore.client.errors import ClientError, RateLimited, SessionExpired, Unavailable
+from kvstore.client.errors import ClientError, NoSpace, RateLimited, SessionExpired, Unavailable
 from kvstore.client.logs import Logger
 from kvstore.client.tracebacks import stored_error
 from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
@@ -13,7 +13,15 @@ log = Logger(__name__)
 ALREADY_DONE: Final = "the message is already acknowledged, so this `done` adds no operations or tasks"
 FAILED_TOO_LATE: Final = "the message is already acknowledged, so `failed` neither retries nor dead-letters it"
 PRUNED: Final = "the message was pruned from the history, or erased"
-BLAMELESS: Final = (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit, Unavailable, SessionExpired, RateLimited)
+BLAMELESS: Final = (
+    KeyboardInterrupt,
+    asyncio.CancelledError,
+    GeneratorExit,
+    Unavailable,
+    SessionExpired,
+    NoSpace,
+    RateLimited,
+)
 
 
 def count_failure(earlier: int, subscription: str, error: ClientError) -> int:

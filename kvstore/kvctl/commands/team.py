@@ -47,7 +47,7 @@ async def team_set(
     ] = None,
     max_finished_bytes: Annotated[
         str | None,
-        typer.Option(help="Size of its finished tasks, beyond which results are pruned. The default is --max-bytes."),
+        typer.Option(help="Size of its finished tasks, beyond which results are pruned. Follows --max-bytes if equal."),
     ] = None,
     max_rate: Annotated[
         int | None, typer.Option(min=0, max=COUNT_MAX, help="Requests a second of each of USERS, on each member.")
@@ -73,9 +73,6 @@ async def team_set(
         raise usage("team set: --max-rate and --max-watches apply to users; name them after the team")
     limit, client = None if max_bytes is None else byte_limit("team set", max_bytes), session.client
     finished = finished_limit("team set", max_finished_bytes)
-    # A limit that the command does not name must not raise the feature level.
-    if finished is None and limit is not None and await client.feature_level() >= levels.FINISHED_LIMIT:
-        finished = limit
     if missing := sorted(set(users) - set((await client.auth.user_list()).names)):
         raise Failure(f"there is no user {escaped(missing[0])}, so nothing was changed; see `kvctl user add`")
     prefixes = [
@@ -112,13 +109,24 @@ async def _limit_prefixes(
 ) -> None:
     before = {quota.prefix: _Limits.of(quota) for quota in quotas}
     for prefix in prefixes:
-        is_of_queues = prefix.startswith(QUEUE_KEYS)
-        limits = given._replace(max_keys=None) if is_of_queues else given._replace(max_finished_bytes=None)
+        limits = given._replace(max_finished_bytes=None)
+        if prefix.startswith(QUEUE_KEYS):  # tasks are not keys
+            limits = _Limits(
+                given.max_bytes, None, await _finished_limit(session, given, before.get(prefix, _Limits()))
+            )
         if limits == _Limits():
             continue
         quota = await session.client.set_prefix_quota(prefix, **limits._asdict())
         if before.get(prefix) != _Limits.of(quota):
             changes.append(f"set the quota of the prefix {quote(prefix)}")
+
+
+async def _finished_limit(session: Session, given: _Limits, before: _Limits) -> int | None:
+    """Return the limit of finished tasks to set. It follows --max-bytes for as long as the two are equal."""
+    if given.max_finished_bytes is not None or before.max_finished_bytes != before.max_bytes:
+        return given.max_finished_bytes
+    # A limit that the command does not name must not raise the feature level.
+    return given.max_bytes if await session.client.feature_level() >= levels.FINISHED_LIMIT else None
 
 
 async def _grant(session: Session, role: str, prefixes: list[bytes], users: list[str], changes: list[str]) -> None:

@@ -14,6 +14,7 @@ from kvstore.mvcc.store import MvccStore
 from kvstore.pb.command_pb2 import Request
 from kvstore.pb.tasks_pb2 import CANCELLED, Task, TaskCommand, TaskCompleteRequest, TaskSchedule
 from kvstore.state.checks import single_key
+from kvstore.state.draining import is_progress
 from kvstore.state.operations import txn_in
 from kvstore.state.space_cost import op_cost, txn_cost
 from kvstore.state.tasks.attempts import held_attempt
@@ -22,6 +23,7 @@ from kvstore.state.tasks.ids import id_in_queue, id_to_read
 from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.journals import ENTRY_BYTES, read_head
 from kvstore.state.tasks.lifecycle import Lifecycle
+from kvstore.state.tasks.options import failure_bytes
 from kvstore.state.tasks.reads import UNSUCCESSFUL, queue_of, read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import read_schedule, stored_name
@@ -32,13 +34,14 @@ ACKNOWLEDGEMENT_BYTES: Final = 8  # a result of this size, such as null or true,
 @dataclass(slots=True)
 class Demand:
     queues: Counter[str] = field(default_factory=Counter)  # bytes, by queue
-    messages: dict[bytes, int] = field(default_factory=dict)  # bytes, by the message's key
+    messages: Counter[bytes] = field(default_factory=Counter)  # bytes, by the message's key
+    other_bytes: int = 0  # they take room too, but are no reason for a refusal by themselves
     is_new_work: bool = False  # False if the request continues work that the cluster has accepted
     is_report: bool = False  # whether its sender would lose an outcome by giving up
 
     @property
     def size(self) -> int:
-        return self.queues.total() + sum(self.messages.values())
+        return self.queues.total() + self.messages.total() + self.other_bytes
 
 
 def demand_of(request: Request, store: MvccStore, tasks: Lifecycle) -> Demand:
@@ -47,7 +50,10 @@ def demand_of(request: Request, store: MvccStore, tasks: Lifecycle) -> Demand:
     txn = txn_in(request)
     who = Identity(request.user, request.auth_revision)
     demand = Demand(messages=_messages(txn))
-    if command.HasField("complete"):
+    demand.other_bytes = max(txn_cost(txn) - demand.messages.total(), 0)
+    if command.HasField("feed"):  # the dispatcher asks for room itself
+        demand.other_bytes = command.feed.ByteSize() + TASK_BYTES * len(command.feed.changes)
+    elif command.HasField("complete"):
         if not _add_completion(demand, store, tasks, command.complete):
             return Demand()
     elif command.HasField("fail") or command.HasField("add_dead_letter"):
@@ -61,11 +67,15 @@ def demand_of(request: Request, store: MvccStore, tasks: Lifecycle) -> Demand:
         if command.HasField("set_schedule"):
             schedule = command.set_schedule.schedule
             demand.queues[schedule.task.queue] += schedule_growth(store, schedule)
-        demand.is_new_work = bool(demand.queues or demand.messages)
+        demand.is_new_work = bool(demand.queues or demand.messages) and not _moves_offset(store, txn)
     for signal in signals_in(all_ops(txn)):
         _add_entry(demand, store, who, signal.id, signal.ByteSize())
     demand.queues = Counter({queue: size for queue, size in demand.queues.items() if size > 0})
     return demand
+
+
+def task_bytes(task: Task) -> int:
+    return TASK_BYTES + task.ByteSize() + failure_bytes(task)
 
 
 def key_cost(txn: AnyTxn | None) -> int:
@@ -85,13 +95,20 @@ def schedule_growth(store: MvccStore, schedule: TaskSchedule) -> int:
     return max(0, schedule.task.ByteSize() - stored.task.ByteSize())
 
 
-def _messages(txn: AnyTxn | None) -> dict[bytes, int]:
-    messages: dict[bytes, int] = {}
+def _messages(txn: AnyTxn | None) -> Counter[bytes]:
+    messages: Counter[bytes] = Counter()
     for op in all_ops(txn):
         key = op.request_put.key or single_key(op)
         if key.startswith(TOPIC_KEYS) and op_cost(op):
-            messages[key] = max(op_cost(op), messages.get(key, 0))
+            messages[key] = max(op_cost(op), messages[key])
     return messages
+
+
+def _moves_offset(store: MvccStore, txn: AnyTxn | None) -> bool:
+    """Whether the txn is the `done` of an ordered subscriber."""
+    if txn is None or not txn.success:
+        return False
+    return is_progress(store.quotas, store.feature_level, txn.success[0].request_put)
 
 
 def _add_tasks(demand: Demand, store: MvccStore, tasks: Sequence[Task]) -> None:
@@ -99,7 +116,7 @@ def _add_tasks(demand: Demand, store: MvccStore, tasks: Sequence[Task]) -> None:
     for task in tasks:
         id_ = id_in_queue(rows, task.queue, task.id)
         if queue_of(rows, id_) is None or _is_cancelled(rows, id_):
-            demand.queues[task.queue] += TASK_BYTES + task.ByteSize()
+            demand.queues[task.queue] += task_bytes(task)
 
 
 def _is_cancelled(rows: TaskRows, id_: str) -> bool:
@@ -115,7 +132,8 @@ def _add_completion(demand: Demand, store: MvccStore, tasks: Lifecycle, completi
         return False
     demand.is_report = not is_subscription(attempt.queue)  # a consumer can acknowledge without its writes instead
     if len(completion.result) > ACKNOWLEDGEMENT_BYTES:
-        demand.queues[attempt.queue] += len(completion.result)
+        copies = 2 if attempt.task.HasField("parent") else 1  # the journal of its parent gets one
+        demand.queues[attempt.queue] += copies * len(completion.result)
     if completion.checkpoint.HasField("entry"):
         demand.queues[attempt.queue] += ENTRY_BYTES + completion.checkpoint.entry.ByteSize()
     _add_tasks(demand, store, completion.tasks)

@@ -103,7 +103,10 @@ class SpaceJobs:
             return False
         if not self._quota.is_high and not self._policies().finished_bytes:
             return False
-        has_pruned = await self._tasks.prune(self._plan(await self.meter.queues()).task_bytes)
+        deletions = self._plan(await self.meter.queues())
+        has_pruned = await self._tasks.prune(deletions.task_bytes)
+        if not deletions.topic_key_bytes:
+            return has_pruned
         deletions = self._plan()
         has_deleted = await self._topic_keys.reclaim(deletions.topic_key_bytes, deletions.topic_key_bytes_kept)
         return has_pruned or has_deleted

@@ -15,10 +15,10 @@ from kvstore.mvcc import schema
 from kvstore.pb.quota_pb2 import PrefixQuota, QuotaCommand
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksIndex
 from kvstore.server.replica import Replica
-from kvstore.server.space.holders import holder_of, queue_quotas
 from kvstore.server.space.old_levels import UnindexedBacklogs
 from kvstore.server.space.quota import Quota
 from kvstore.server.space.retention import QueueUsage, Usage
+from kvstore.server.space.tenants import is_large, queue_quotas, tenant_of
 from kvstore.server.space.topic_backlogs import TopicBacklogs, id_bytes
 from kvstore.state.command import Op
 from kvstore.state.prefix_quotas import is_backlog_full
@@ -75,7 +75,8 @@ class Meter:
         for name, size in list(self._replica.tasks.ledger.usage.prunable.items()):
             if size:
                 prefixes = [quota.prefix for quota in queue_quotas(store.quotas, name)]
-                queues.append(QueueUsage(name, size, holder_of(store.quotas, name), prefixes))
+                large = is_large(self._replica, self._quota.flag, name)
+                queues.append(QueueUsage(name, size, tenant_of(store.quotas, name), prefixes, large))
             await budget.pause_if_spent()
         return queues
 

@@ -22,7 +22,7 @@ from kvstore.pb.quota_pb2 import TopicLimits
 HIGH_SHARE: Final = 0.8  # from here on, the store is nearly full
 TASK_TARGET_SHARE: Final = 0.7  # tasks are pruned until the store is down to this
 TOPIC_TARGET_SHARE: Final = 0.6  # the same for topic keys; it is lower, because each round reads all of them
-# Above this, finished tasks give up their slack too. Otherwise they could keep new tasks out of the store (reserve.py).
+# Above this, the tasks of a large tenant give up their slack, which would keep its further results out (reserve.py).
 CROWDED_SHARE: Final = 0.88
 # Old revisions, finished tasks and topic keys may each keep 1/SLACK_PARTS of the quota, which is not worth reclaiming.
 SLACK_PARTS: Final = 16
@@ -43,8 +43,9 @@ class Policies:
 class QueueUsage(NamedTuple):
     name: str
     prunable_bytes: int  # what pruning its finished tasks would free; those with a `keep` of their own stay
-    holder: bytes  # queues with the same holder share one part of the store (holders.py)
+    tenant: bytes  # queues with the same tenant share one part of the store (tenants.py)
     prefixes: Sequence[bytes] = ()  # of the quotas that cover it
+    is_large: bool = False  # whether its tenant is
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,7 +118,7 @@ def _topic_keys_for_store(usage: Usage, quota: int) -> int:
 
 
 def _tasks_for_store(usage: Usage, quota: int) -> dict[str, int]:
-    """Take space from the largest holders, and within each holder from its largest queues."""
+    """Take space from the largest tenants, and within each tenant from its largest queues."""
     stored_bytes = usage.stored_bytes
     old_bytes_kept = _old_bytes_kept(usage, quota)
     if old_bytes_kept is not None:
@@ -125,17 +126,18 @@ def _tasks_for_store(usage: Usage, quota: int) -> dict[str, int]:
     if stored_bytes < HIGH_SHARE * quota:
         return {}
 
-    holders: dict[bytes, dict[str, int]] = {}
+    tenants: dict[bytes, dict[str, int]] = {}
     for queue in usage.queues:
-        holders.setdefault(queue.holder, {})[queue.name] = queue.prunable_bytes
-    sizes = {holder: sum(queues.values()) for holder, queues in holders.items()}
+        tenants.setdefault(queue.tenant, {})[queue.name] = queue.prunable_bytes
+    sizes = {tenant: sum(queues.values()) for tenant, queues in tenants.items()}
     beyond_slack = sum(sizes.values()) - quota // SLACK_PARTS
     needed = min(stored_bytes - int(TASK_TARGET_SHARE * quota), beyond_slack)
-    needed = max(needed, usage.live_bytes - int(CROWDED_SHARE * quota))
 
     task_bytes: dict[str, int] = {}
-    for holder, share in shares(sizes, needed).items():
-        task_bytes |= shares(holders[holder], share)
+    for tenant, share in shares(sizes, needed).items():
+        task_bytes |= shares(tenants[tenant], share)
+    if usage.live_bytes > CROWDED_SHARE * quota and beyond_slack <= 0:
+        task_bytes |= {queue.name: queue.prunable_bytes for queue in usage.queues if queue.is_large}
     return task_bytes
 
 

@@ -6,13 +6,13 @@ import structlog
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.walk import walk
-from kvstore.pb.tasks_pb2 import CANCELLED, DONE, TaskCommand, TasksPrune
+from kvstore.pb.tasks_pb2 import CANCELLED, DONE, TaskCommand
 from kvstore.server.replica import Replica
 from kvstore.server.space.old_levels import delete_oldest_tasks
 from kvstore.server.space.retention import TASK_AGE_MS_MIN
 from kvstore.state.command import Op
 from kvstore.state.tasks import index
-from kvstore.state.tasks.deletion import may_prune
+from kvstore.state.tasks.deletion import PRUNED_BYTES_MAX, may_prune
 from kvstore.state.tasks.reads import read_end
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND
@@ -20,6 +20,7 @@ from kvstore.state.tasks.timer_rows import MILLISECOND
 log = structlog.get_logger(__name__)
 
 TASKS_MAX: Final = 250  # maximum number of tasks per proposal
+BYTES_MAX: Final = PRUNED_BYTES_MAX // 4  # their size, well below where apply would leave some out
 LOG_SECONDS: Final = 60.0
 
 
@@ -43,7 +44,7 @@ class TaskPruner:
             has_pruned |= freed > 0
             if freed and self._replica.now() >= self._log_at:
                 self._log_at = self._replica.now() + LOG_SECONDS
-                log.info("pruned finished tasks", queue=queue, bytes=freed)
+                log.info("pruned finished tasks, for their limit or for a nearly full store", queue=queue, bytes=freed)
             await budget.pause_if_spent()
         return has_pruned
 
@@ -55,18 +56,30 @@ class TaskPruner:
         budget = store.budget()
         freed = 0
         async for rows in walk(store.scan_back, low, schema.after(series), budget, TASKS_MAX):
-            ids = []
+            sizes: dict[str, int] = {}
             for row, _ in rows:
                 if freed >= needed:
                     break
                 id_ = row[len(series) + index.TIME.size :].decode()
                 end = read_end(TaskRows(store), id_)
                 if end is not None and end.time <= latest and may_prune(TaskRows(store), id_, end):
-                    ids.append(id_)
+                    sizes[id_] = end.prunable_bytes
                     freed += end.prunable_bytes
                 await budget.pause_if_spent()
-            if ids:
-                await self._replica.propose_one(Op.TASK, TaskCommand(prune=TasksPrune(ids=ids)).SerializeToString())
+            for command in _commands(sizes):
+                await self._replica.propose_one(Op.TASK, command.SerializeToString())
             if freed >= needed:
                 break
         return freed
+
+
+def _commands(sizes: dict[str, int]) -> list[TaskCommand]:
+    commands: list[TaskCommand] = []
+    room = 0
+    for id_, size in sizes.items():
+        if size > room:
+            commands.append(TaskCommand())
+            room = BYTES_MAX
+        commands[-1].prune.ids.append(id_)
+        room -= size
+    return commands

@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-from collections import Counter
 from collections.abc import Callable
 from typing import Final, final
 
@@ -15,13 +14,13 @@ from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.pb.tasks_pb2 import TaskCommand, TasksDue
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
+from kvstore.server.space.demand import task_bytes
 from kvstore.server.tasks.cron import EVERY_MS_MIN, next_time, too_long
 from kvstore.state.applier import Result
 from kvstore.state.cluster.alarms import raised
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.tasks import schedules
-from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import read_schedule
 from kvstore.state.tasks.timer_rows import MILLISECOND, timers_until
@@ -48,7 +47,7 @@ class TaskClock:
         replica: Replica,
         tasks: Tasks,
         knows_time: Callable[[], bool] = lambda: True,
-        has_room: Callable[[Counter[str]], bool] = lambda _: True,
+        has_room: Callable[[str, int, int], bool] = lambda *_: True,
     ) -> None:
         self._has_room = has_room
         self._replica = replica
@@ -89,10 +88,10 @@ class TaskClock:
         ledger, timers, rows = self._tasks.ledger, self._timers(now), TaskRows(self._replica.store)
         due = TasksDue(tokens=self._timed_out(now), queues=ledger.opened(now))
         deadline = self._replica.now() + CALENDAR_SECONDS
-        scheduled: Counter[str] = Counter()
+        sizes: list[int] = []
         for timer, value in timers:
             if value.startswith(schedules.TIMER):
-                is_full = self._must_skip(value[1:].decode(), scheduled)
+                is_full = self._must_skip(value[1:].decode(), sizes)
                 if due.next and is_full != due.is_full:
                     break  # a proposal either runs or skips all of its schedules
                 due.is_full = is_full
@@ -108,16 +107,16 @@ class TaskClock:
         self._has_more = len(timers) == TIMERS_MAX or len(due.timers) < len(timers)
         return due
 
-    def _must_skip(self, name: str, scheduled: Counter[str]) -> bool:
-        """Whether the store has no room for a schedule's task. If it has, the task's size is added to `scheduled`."""
+    def _must_skip(self, name: str, sizes: list[int]) -> bool:
+        """Whether the store has no room for a schedule's task. If it has, the task's size is appended to `sizes`."""
         store = self._replica.store
         schedule = read_schedule(TaskRows(store), name)
         if schedule is None or store.feature_level < schema.LEVEL_DELIVERY:
             return False
-        added = Counter({schedule.task.queue: TASK_BYTES + schedule.task.ByteSize()})
-        if AlarmType.NOSPACE in raised(store) or not self._has_room(scheduled + added):
+        size = task_bytes(schedule.task)
+        if AlarmType.NOSPACE in raised(store) or not self._has_room(schedule.task.queue, size, sum(sizes)):
             return True
-        scheduled.update(added)
+        sizes.append(size)
         return False
 
     def _timed_out(self, now: int) -> list[int]:

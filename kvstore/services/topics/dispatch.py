@@ -38,6 +38,7 @@ from kvstore.server.space.unread import queued
 from kvstore.services.history.follow import new_spans
 from kvstore.state.command import Op
 from kvstore.state.tasks.consumer_groups import OFFSET_ADVANCED, next_revision
+from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.topics.gaps import row_after
 from kvstore.state.topics.quotas import exceeded, limits_of
@@ -47,6 +48,7 @@ log = structlog.get_logger(__name__)
 
 WINDOW: Final = 1000  # maximum number of messages in a group's queue; it is refilled when half empty
 FED_MAX: Final = 500  # messages in one log entry
+CROWDED_FED_MAX: Final = 10  # the same in a nearly full store
 DEFERRED_MAX: Final = 64  # maximum deferred keys per group; each queue change rewrites their offsets
 KEY_BYTES_MAX: Final = 1024  # message keys are truncated to this length in tasks, to bound the entry size
 PASSED_MAX: Final = 10_000  # the offset is advanced after this many revisions, even if none had a message
@@ -128,7 +130,7 @@ class Dispatcher:
                     if row_after(found[0].place) <= row_after(self._source.place):
                         raise OFFSET_ADVANCED.fresh()
                     deferred = {key.order for key in self._source.deferred}
-                    room = max(min(self._room(), FED_MAX), 1)
+                    room = max(min(self._room(), self._batch_size()), 1)
                     taken = [at for at, one in enumerate(found) if one.order not in deferred]
                     count = taken[room] if len(taken) > room else len(found)
                     await self._propose(found[count - 1].place, [found[at] for at in taken[:room]])
@@ -189,7 +191,21 @@ class Dispatcher:
             exempt = max(exempt, min(self._overflow, self._behind()))
         return WINDOW + min(exempt, DEFERRED_MAX * WINDOW) - fed(self._ledger, self._queue)
 
+    def _is_crowded(self) -> bool:
+        return self._server.reserve.is_crowded(FED_MAX * (TASK_BYTES + KEY_BYTES_MAX))
+
+    def _batch_size(self) -> int:
+        return min(CROWDED_FED_MAX, FED_MAX) if self._is_crowded() else FED_MAX
+
     def _is_held_back(self) -> bool:
+        """Whether messages stay in their topic. A nearly full store queues only what consumers are about to take."""
+        queue = self._ledger.queues.get(self._queue)
+        is_wanted_now = queue is not None and queue.listeners and not queue.row.waiting
+        if not is_wanted_now and self._is_crowded():
+            return True
+        return self._is_stopped_by_quota()
+
+    def _is_stopped_by_quota(self) -> bool:
         """Whether a quota keeps messages in their topic, for too many dead letters, or for lack of consumers."""
         store, queue = self._server.store, self._ledger.queues.get(self._queue)
         if not store.quotas.prefixes or queue is None or store.feature_level < schema.LEVEL_TASK_INDEX:
@@ -295,7 +311,8 @@ class Dispatcher:
                 # keeps the offset from moving again.
                 if len(found) < FED_MAX:
                     found += (await self._find_of_key(order, bounds, reached))[0]
-                is_behind, found = len(found) >= FED_MAX, found[:FED_MAX]
+                is_behind = len(found) >= self._batch_size()
+                del found[self._batch_size() :]
                 others = [key for key in source.deferred if key.order != order]
                 own = [DeferredKey(order=order, place=found[-1].place)] if is_behind else []
                 await self._propose(source.place, found, [*others, *own])

@@ -42,7 +42,7 @@ from kvstore.state.tasks.index import PRUNABLE, TASK_BYTES, is_run, listing_of, 
 from kvstore.state.tasks.journals import RECORD_BYTES_MAX, Journals, journal_bytes
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.limits import has_room_later
-from kvstore.state.tasks.options import keep_ms
+from kvstore.state.tasks.options import failure_bytes, keep_ms
 from kvstore.state.tasks.reads import (
     ENDS,
     TASKS,
@@ -206,6 +206,9 @@ class Lifecycle:
         if task.deadline_ms and self.has_transactions:
             deadline = max(now, at) + task.deadline_ms * MILLISECOND
             delivery.task.deadline = timer_row(deadline, self.set_timer(deadline, DEADLINE, task.id))
+        if self.has_finished_limit and (reserved := failure_bytes(task)):
+            delivery.task.reserved_bytes = reserved
+            self.ledger.totals.reserved_bytes += reserved
         delivery.at = at
         self.enter(delivery, now)
 
@@ -261,10 +264,8 @@ class Lifecycle:
         keep = KEEP_MESSAGE_MS if state != FAILED and is_subscription(queue) else keep_ms(note, state)
         if delivery.order:
             self.gone.append(delivery)
-        if has_note and note.unique_key:
-            self.rows.put(unique_row(queue, note.unique_key), None)
-        if has_note and note.deadline:
-            self.rows.drop(note.deadline)
+        if has_note:
+            self._release(queue, note)
         timer = self.set_timer(now + keep * MILLISECOND, DELETE, id_)
         end = TaskEnd(
             state=state, token=delivery.number, attempt=delivery.attempt, worker=delivery.holder, time=now, timer=timer
@@ -293,6 +294,14 @@ class Lifecycle:
         if state == FAILED and self.has_transactions and not is_subscription(queue):
             self._submit_handler(read_options(self.rows, id_), end)
         return state
+
+    def _release(self, queue: str, note: TaskDelivery) -> None:
+        """Give up what a task has only while it is unfinished."""
+        if note.unique_key:
+            self.rows.put(unique_row(queue, note.unique_key), None)
+        if note.deadline:
+            self.rows.drop(note.deadline)
+        self.ledger.totals.reserved_bytes -= note.reserved_bytes
 
     def _set_listing(self, queue: str, id_: str, delivery: Delivery, end: TaskEnd) -> None:
         """Pass a finished task's listing from its delivery to `end`."""

@@ -4,9 +4,11 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvstore.pb.tasks_pb2 import FAILED, Task, TaskDelivery, TaskState
+from kvstore.state.tasks.index import TASK_BYTES
 
 KEEP_MS: Final = 24 * 3_600_000
 KEEP_DEAD_LETTER_MS: Final = 7 * KEEP_MS
+_NOTE_BYTES: Final = 100  # room for an error or an id that the cluster writes itself
 
 
 def with_handlers(tasks: Iterable[Task]) -> list[Task]:
@@ -21,6 +23,15 @@ def with_handlers(tasks: Iterable[Task]) -> list[Task]:
 def queues_of(tasks: Iterable[Task]) -> list[str]:
     """Return the queues of the tasks and of their failure handlers."""
     return [task.queue for task in with_handlers(tasks)]
+
+
+def failure_bytes(task: Task) -> int:
+    """Return what the cluster may add when the task fails. Nobody can refuse that, so its room is reserved."""
+    if task.HasField("on_failure"):
+        handler = task.on_failure
+        failure = len(task.id) + len(task.queue) + len(task.name) + 2 * _NOTE_BYTES
+        return TASK_BYTES + handler.ByteSize() + failure + failure_bytes(handler)
+    return _NOTE_BYTES if task.start_timeout_ms or task.deadline_ms else 0
 
 
 def keep_ms(task: Task | TaskDelivery, state: "TaskState.ValueType") -> int:

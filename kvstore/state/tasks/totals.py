@@ -26,11 +26,16 @@ def count_totals(rows: TaskRows) -> LedgerTotals:
     size += sum(len(task) + TASK_BYTES for task in _values(rows, TASKS))
     size += sum(len(part) + TASK_BYTES * len(TaskSubmitRequest.FromString(part).tasks) for part in _values(rows, PARTS))
     size += sum(len(end.result) + end.error_size for end in map(TaskEnd.FromString, _values(rows, ENDS)))
-    size += sum(Delivery.FromString(delivery).error_bytes for _, delivery in all_rows(rows, DELIVERIES))
+    reserved = 0
+    for _, value in all_rows(rows, DELIVERIES):
+        delivery = Delivery.FromString(value)
+        size += delivery.error_bytes
+        reserved += delivery.task.reserved_bytes
     size += sum(len(entry) + ENTRY_BYTES for entry in _values(rows, ENTRIES))
     size += sum(len(row + value) for row, value in all_rows(rows, REDIRECTS))
     totals = LedgerTotals.FromString(rows.get(TOTALS) or b"")
     totals.bytes, totals.schedules = size, len(schedules)
+    totals.reserved_bytes = reserved
     return totals
 
 

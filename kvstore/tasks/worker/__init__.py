@@ -240,7 +240,8 @@ class Worker:
             if self._jobs:
                 self._beat(stream)
             if registered != self._registration() and not self.is_stopping:
-                queues, capacity = registered = self._registration()
+                registered = self._registration()
+                queues, capacity = registered
                 stream.set_capacity(capacity, queues)
                 if not self._capacity():
                     log.error("too many task functions hang; taking no tasks until some return", count=self.abandoned)

@@ -232,6 +232,13 @@ def test_team_set_warns_of_a_teammate_with_other_limits(alone: Cluster, users: C
     assert kvctl(alone, ROOT, "team", "set", "shop", "bob", "--max-rate=100").error == ""
 
 
+def test_the_limit_of_finished_tasks_follows_max_bytes_until_it_is_set_apart(alone: Cluster, users: Clients) -> None:
+    for flag, expected in [("bytes=1MB", 1), ("bytes=2MB", 2), ("finished-bytes=9MB", 9), ("bytes=3MB", 9)]:
+        kvctl(alone, ROOT, "team", "set", "ops", f"--max-{flag}").ok()
+        limits = {quota.prefix: quota.max_finished_bytes for quota in users["root"].quotas().prefixes}
+        assert limits[b"kvstore/tasks/ops."] == expected * 10**6
+
+
 def test_an_id_can_be_derived_from_a_qualified_id() -> None:
     derived = qualified("b.q", "order-7") + "-mail"
     assert make_task("f", [], {}, {"id": derived}).id == derived.removeprefix("kvstore/id/")

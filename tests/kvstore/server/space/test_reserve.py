@@ -5,7 +5,7 @@ from contextlib import aclosing
 
 import pytest
 
-from kvstore.client import Client, errors
+from kvstore.client import Client, errors, txn
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App
 from kvstore.tasks.workflows import step
@@ -138,3 +138,40 @@ async def test_a_run_that_is_held_back_says_so_and_goes_on_when_there_is_room(me
         await client.tasks.cancel("ballast")
         await client.tasks.dismiss("ballast")
         assert await handle.result() == 60_000
+
+
+async def test_the_handlers_of_tasks_that_time_out_have_room(member, client):
+    task = Task(queue="q", start_timeout_ms=1000, on_failure=Task(queue="failures", payload=bytes(4000)))
+    with pytest.raises(errors.NoSpace):  # noqa: PT012
+        for _ in range(100):
+            await client.tasks.submit([Task.FromString(task.SerializeToString()) for _ in range(5)])
+    member.server.clock += 2
+    await until(lambda: not member.server.tasks.ledger.totals.reserved_bytes)
+    assert 0.8 * QUOTA < member.server.quota.used_bytes < 0.9 * QUOTA
+
+
+async def test_a_large_message_does_not_pass_behind_a_small_one_with_its_key(client):
+    await submit(client, "q", 89)
+    calls = [client.publish("orders", bytes(size), key="k") for size in (1, 150_000)]
+    assert isinstance((await asyncio.gather(*calls, return_exceptions=True))[1], errors.NoSpace)
+
+
+async def test_consumer_groups_drain_a_topic_without_filling_the_store(client):
+    await asyncio.gather(*[client.publish("orders", "") for _ in range(100)])
+    await submit(client, "q", 86)
+    for number in range(10):
+        await client.set_subscription(f"idle {number}", topic="orders")
+    async with client.consume("mail", topic="orders") as consumer:
+        messages = aiter(consumer)
+        for _ in range(100):
+            assert await consumer.done(await anext(messages))
+    assert not (await client.alarms()).alarms
+
+
+async def test_a_refused_done_costs_its_message_no_attempt(client):
+    await client.publish("orders", "1")
+    await submit(client, "q", 89)
+    with pytest.raises(errors.NoSpace):
+        async with client.consume("mail", topic="orders", retries=0) as consumer:
+            await consumer.done(await anext(aiter(consumer)), [txn.submit(Task(queue="q", payload=bytes(60_000)))])
+    assert not [letter async for letter in client.dead_letters("mail")]

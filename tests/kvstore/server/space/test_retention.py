@@ -19,12 +19,17 @@ def queue(name, prunable_bytes, *prefixes):
         pytest.param(1000, 400, 900, (150, {}, 0), id="a compaction is enough"),
         pytest.param(1300, 0, 900, (None, {"q": 180}, 340), id="tasks down to 70 %"),
         pytest.param(1300, 0, 130, (None, {"q": 30}, 340), id="tasks keep their slack"),
-        pytest.param(1468, 0, 90, (None, {"q": 60}, 508), id="but not in a crowded store"),
+        pytest.param(1468, 0, 90, (None, {}, 508), id="also in a crowded store"),
     ],
 )
 def test_a_nearly_full_store_gives_up_the_least_valuable_data_first(live, old, prunable, expected):
     deletions = plan(Usage(live_bytes=live, old_bytes=old, queues=[queue("q", prunable)]), DEFAULT)
     assert (deletions.old_bytes_kept, deletions.task_bytes, deletions.topic_key_bytes) == expected
+
+
+def test_only_a_large_tenant_gives_up_its_slack():
+    queues = [queue("small", 50), queue("large", 40)._replace(is_large=True)]
+    assert plan(Usage(live_bytes=1468, queues=queues), DEFAULT).task_bytes == {"large": 40}
 
 
 def test_nothing_is_deleted_without_a_policy():

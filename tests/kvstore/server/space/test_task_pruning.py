@@ -1,4 +1,4 @@
-"""When space is short, the largest holder gives up results. At level 7, a quota also holds back work under way."""
+"""When space is short, the largest tenant gives up results. At level 7, a quota also holds back work under way."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -19,11 +19,11 @@ from tests.support.waiting import until
     ("needed", "expected"),
     [(-5, {}), (0, {}), (30, {"a": 30}), (80, {"a": 70, "b": 10}), (1000, {"a": 100, "b": 40, "c": 5})],
 )
-def test_the_largest_holders_are_cut_down_to_a_common_size(needed, expected):
+def test_the_largest_tenants_are_cut_down_to_a_common_size(needed, expected):
     assert shares({"a": 100, "b": 40, "c": 5}, needed) == expected
 
 
-async def test_a_full_store_prunes_the_largest_holder_and_remembers_its_ids(monkeypatch):
+async def test_a_full_store_prunes_the_largest_tenant_and_remembers_its_ids(monkeypatch):
     monkeypatch.setattr(task_pruning, "TASK_AGE_MS_MIN", 0)
 
     async def finish(id_, queue, size):
@@ -36,7 +36,7 @@ async def test_a_full_store_prunes_the_largest_holder_and_remembers_its_ids(monk
     with Member(quota_backend_bytes=1_000_000) as member:
         async with Client(member.address) as client, client.session(600) as session:
             await client.set_prefix_quota("kvstore/tasks/b.")
-            queues = [f"b.{number}" for number in range(20)]  # each is smaller than a's queue, but they are one holder
+            queues = [f"b.{number}" for number in range(20)]  # each is smaller than a's queue, but they are one tenant
             stream = client.tasks.work(session.lease, ["a", *queues], 1)
             attempts = (one async for response in stream for one in response.attempts)
             await finish("order", "a", 100_000)

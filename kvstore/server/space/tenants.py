@@ -1,8 +1,9 @@
-"""The store is divided fairly among *holders*: a team's queues together, or any other queue alone."""
+"""The store is divided fairly among *tenants*: a team's queues together, or any other queue alone."""
 
 from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.mvcc.quotas import QuotaTable
 from kvstore.pb.quota_pb2 import PrefixQuota
+from kvstore.server.replica import Replica
 from kvstore.state.tasks.permissions import permission_key
 
 
@@ -21,6 +22,21 @@ def team_quota(table: QuotaTable, queue: str) -> PrefixQuota | None:
     return None
 
 
-def holder_of(table: QuotaTable, queue: str) -> bytes:
+def tenant_of(table: QuotaTable, queue: str) -> bytes:
     quota = team_quota(table, queue)
     return permission_key(queue) if quota is None else quota.prefix
+
+
+def own_limits(table: QuotaTable, queue: str) -> int:
+    """Return the bytes that the limits of the queue's tenant allow, or 0 if it has none."""
+    quota = team_quota(table, queue)
+    return 0 if quota is None else quota.max_bytes + quota.max_finished_bytes
+
+
+def is_large(replica: Replica, store_bytes: int, queue: str, added: int = 0) -> bool:
+    """Whether the queue's tenant has more than a tenth of the store's quota, and more than its own limits."""
+    table = replica.store.quotas
+    usage = replica.tasks.ledger.usage
+    quota = team_quota(table, queue)
+    stored = usage.stored.get(queue, 0) if quota is None else usage.under(quota.prefix.removeprefix(QUEUE_KEYS))
+    return stored + added > max(store_bytes // 10, own_limits(table, queue))
