@@ -41,8 +41,9 @@ def exceptions(release: str) -> list[Result]:
 def begin(tree: Path, release: str) -> None:
     """Leave a result only for the tests that need not run: those that have passed, and the exceptions."""
     passed = [result for result in load(tree).values() if result.outcome == "passed"]
+    excepted = exceptions(release)
     (tree / FILE).unlink(missing_ok=True)
-    for result in passed + exceptions(release):
+    for result in passed + excepted:
         save(tree, result)
 
 

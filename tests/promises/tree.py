@@ -10,6 +10,8 @@ import tarfile
 import venv
 from pathlib import Path
 
+from tests.promises.renames import renamed
+
 ROOT = Path(__file__).parents[2]
 CODE = ("kvstore/", "raft/", "proto/")
 # These helpers assemble a member from its internals, so they must be those of the package under test.
@@ -44,6 +46,8 @@ def is_of_package(path: str) -> bool:
 
 def combine(release: Files, package: Files) -> Files:
     files = {path: data for path, data in release.items() if not is_of_package(path)}
+    added_paths = package.keys() - release.keys()
+    files |= {path: renamed(data, added_paths) for path, data in files.items() if path.startswith("tests/kvstore/")}
     return files | {path: data for path, data in package.items() if is_of_package(path)}
 
 

@@ -1,0 +1,24 @@
+"""Edits that let released tests drive a member's jobs by today's names. No edit may change what a test expects."""
+
+# The replacements under a path apply if the package under test has that file and the release does not.
+RENAMES = {
+    "kvstore/server/space/jobs.py": {
+        "server.topics import retention": "server.space import subscription_holds as retention",
+        "server.topics import message_keys as": "server.space import topic_keys as",
+        "server.maintenance import quota_backlog": "server.space import old_levels as quota_backlog",
+        "kvstore.server.maintenance.quota_backlog import": "kvstore.server.space.meter import",
+        "BacklogMeter(member.server)": "member.server.space.meter",
+        "        await meter.count_tasks()\n": "",
+        "TopicLimiter(member.server, member.server.history)": "member.server.space",
+        ".enforce()": ".drop_messages()",
+        ".server.history.prune()": ".server.space.prune_history()",
+    },
+}
+
+
+def renamed(source: bytes, added_paths: set[str]) -> bytes:
+    for path, replacements in RENAMES.items():
+        if path in added_paths:
+            for old, new in replacements.items():
+                source = source.replace(old.encode(), new.encode())
+    return source
