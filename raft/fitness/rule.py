@@ -182,7 +182,7 @@ class FitnessRule:
         if voters := _quorum_among(ahead, own.configuration):
             return Fitness(Condition.STALLED, self._why_behind(own), voters)
         elections = LEADERLESS_ELECTIONS if self._peers else ISOLATED_ELECTIONS
-        if self._leaderless_ms > elections * self._election_ms:
+        if self._leaderless_ms > max(elections * self._election_ms, PERIOD_MS_MIN):
             return Fitness(Condition.LEADERLESS, "it reaches no leader")
         if voters := _quorum_among(faster_saves, own.configuration):
             return Fitness(Condition.SLOW, f"fsync takes {own.save_ms} ms", voters)

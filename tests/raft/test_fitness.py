@@ -72,6 +72,7 @@ def test_recovery_does_not_wait_for_a_poll(leader_id: int) -> None:
 
 def test_short_election_timeout_does_not_make_a_pause_a_stall() -> None:
     assert judge([AHEAD, AHEAD], 1.8, FitnessRule(100)) == Fitness()
+    assert judge([], 0.8, FitnessRule(100), leader_id=NO_NODE) == Fitness()
 
 
 def test_election_is_no_sickness() -> None:
