@@ -12,7 +12,7 @@ import grpc.aio
 
 from kvstore.client.calls.attempts import Begun, Call, Headers, Method, Q, R, SmallRead, Write, trace_headers
 from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.calls.hedge import slow_seconds
+from kvstore.client.calls.hedge import LEADER_WANTED, avoids_leaderless, slow_seconds
 from kvstore.client.calls.idempotency import KeySource, Limits, check_key, takes_key
 from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.client.calls.put_batches import PUT_BYTES_MAX, PUT_OVERHEAD_BYTES, PutBatch
@@ -189,6 +189,7 @@ class Calls:
             cluster_id, has_user = keys.cluster_id, pool.credentials is not None and pool.credentials.token != ""
             seconds = wake_seconds = timeout
             is_hedged = key != "" or kind is SmallRead
+            headers = trace_headers()
             if len(pool.endpoints) > 1:
                 if is_hedged:
                     wake_seconds = slow_seconds(timeout)
@@ -196,7 +197,9 @@ class Calls:
                     seconds = wake_seconds = timeout / 2
             elif is_hedged and endpoint.is_balanced:
                 wake_seconds = slow_seconds(timeout)
-            stream = rpc.begin(request, seconds, wake_seconds, trace_headers(), key)
+                if avoids_leaderless(endpoint, request):
+                    headers = [*(headers or ()), LEADER_WANTED]
+            stream = rpc.begin(request, seconds, wake_seconds, headers, key)
             since = stream.deadline - seconds
             if stream.code is None:
                 try:

@@ -20,7 +20,7 @@ import grpc.aio
 from kvstore import errors as table
 from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
-from kvstore.client.calls.hedge import BALANCED_HEDGES_MAX, HEDGES_MAX, Hedge, slow_seconds
+from kvstore.client.calls.hedge import BALANCED_HEDGES_MAX, HEDGES_MAX, LEADER_WANTED, Hedge, slow_seconds
 from kvstore.client.errors import (
     CLIENT_CLOSED,
     ClientError,
@@ -228,7 +228,7 @@ class Call(Generic[Q, R]):
         headers = trace_headers()
         if self._hedges and len(self._pool.endpoints) == 1:
             # The load balancer may choose a cut-off member again. The first attempt is waiting there already.
-            return [*(headers or ()), ("hasleader", "true")]
+            return [*(headers or ()), LEADER_WANTED]
         return headers
 
     def _convert(self, failure: grpc.aio.AioRpcError, endpoint: Endpoint) -> ClientError:

@@ -65,6 +65,7 @@ class Endpoint:
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
         self.batches_from = 0.0  # the event loop's time until which puts are sent alone, after a batch was refused
         self.is_balanced = False  # different members have responded here, so this is a load balancer
+        self.hedge_won_at = float("-inf")  # the loop's time when a hedge last overtook an attempt at this endpoint
         self.samples_left = SAMPLES
         self._member_id = 0  # the member of the last sampled response
         self._make_channel = make_channel

@@ -46,6 +46,7 @@ class Member(FakeMember, PeersServicer, AuthServicer, ClusterServicer):
         self.queries = 0
         self.open_calls = 0
         self.keys: list[str | None] = []
+        self.wants_leader: list[bool] = []
         self.tokens: list[str | None] = []
         self.logins: list[Script] = []  # scripts for the next logins, which otherwise succeed
         add_PeersServicer_to_server(self, self.server)
@@ -55,6 +56,7 @@ class Member(FakeMember, PeersServicer, AuthServicer, ClusterServicer):
     async def _next(self, member: FakeMember, request: Any, context: Any) -> Any:
         metadata = dict(context.invocation_metadata())
         self.keys.append(metadata.get(IDEMPOTENCY_KEY))
+        self.wants_leader.append("hasleader" in metadata)
         self.tokens.append(metadata.get("token"))
         script = self._scripts.pop(0) if len(self._scripts) > 1 else self._scripts[0]
         self.open_calls += 1
@@ -135,13 +137,16 @@ def answer_as(member_id: int) -> Script:
 
 
 async def test_write_is_hedged_through_a_load_balancer(monkeypatch: pytest.MonkeyPatch) -> None:
-    scripts = (answer_as(1), answer_as(2), hang, fail(table.NO_LEADER), answer_as(1))
+    scripts = (answer_as(1), answer_as(2), hang, answer_as(1))
     async with Member(*scripts) as balancer, connect(balancer) as client:
         for _ in range(2):
             await client.put("k", "v")
         monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
         await client.put("k", "v")
         assert len(set(balancer.keys[2:])) == 1
+        monkeypatch.setattr(hedge, "SUSPECT_SECONDS", 3600.0)
+        await client.put("k", "v")
+        assert (balancer.wants_leader[0], balancer.wants_leader[-1]) == (False, True)
 
 
 @pytest.mark.usefixtures("quick_hedges")
