@@ -225,7 +225,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The prefix {{ $labels.prefix }} of {{ $labels.job }} has used {{ $value | humanizePercentage }} of its quota of {{ $labels.resource }}; at the limit, writes that add to it are refused"
-          action: "Delete keys under the prefix, or raise the limit with `kvctl quota set`."
+          action: "Delete keys or tasks under the prefix, drain its backlog, or raise the limit with `kvctl quota set`."
           runbook: docs/operations/quotas.md#when-an-alert-fires
 
       - alert: KvstoreClientRateLimited
