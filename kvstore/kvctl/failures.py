@@ -56,7 +56,8 @@ _NEXT_STEPS: Final[dict[type[errors.ClientError], str]] = {
     errors.RequestTooLarge: "the limit is the server's --max-request-bytes (1.5 MiB by default)",
     errors.FutureRevision: "that revision does not exist yet; `kvctl get KEY -w json` prints the current revision",
     errors.NoSpace: (
-        "delete keys or tasks, free space with `kvctl compact` and `kvctl defrag`, then `kvctl alarm disarm`"
+        "if `kvctl alarm list` is empty, delete tasks; `kvctl task queue -w table` shows their sizes. "
+        "Otherwise free space with `kvctl compact` and `kvctl defrag`, then `kvctl alarm disarm`"
     ),
     errors.RateLimited: "raise --command-timeout to wait longer, or see `kvctl quota list`",
     errors.QuotaExceeded: "`kvctl quota list` prints the quotas and their usage",

@@ -3425,6 +3425,7 @@ class StagedGroup(_message.Message):
     IS_DISCARDED_FIELD_NUMBER: _builtins.int
     TIMER_FIELD_NUMBER: _builtins.int
     IS_COUNTED_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_FIELD_NUMBER: _builtins.int
     size: _builtins.int
     """Number of tasks, including the final task."""
     stored: _builtins.int
@@ -3440,6 +3441,8 @@ class StagedGroup(_message.Message):
     """Row key of the group's timer."""
     is_counted: _builtins.bool
     """The stored tasks count in the usage of their queues."""
+    stored_bytes: _builtins.int
+    """Size of the tasks that have arrived. From feature level 8 on."""
     def __init__(
         self,
         *,
@@ -3451,10 +3454,11 @@ class StagedGroup(_message.Message):
         is_discarded: _builtins.bool = ...,
         timer: _builtins.bytes = ...,
         is_counted: _builtins.bool = ...,
+        stored_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_counted", b"is_counted", "is_discarded", b"is_discarded", "queue", b"queue", "size", b"size", "stored", b"stored", "taken", b"taken", "timer", b"timer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_counted", b"is_counted", "is_discarded", b"is_discarded", "queue", b"queue", "size", b"size", "stored", b"stored", "stored_bytes", b"stored_bytes", "taken", b"taken", "timer", b"timer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,6 +1,7 @@
 """`kvctl quota`: limits for prefixes and users."""
 
 import os
+import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
@@ -158,7 +159,9 @@ async def _client(session: Session) -> "AsyncIterator[Client]":
 
 
 def _write(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence[UserQuota]") -> None:
-    prefix_rows, user_rows = list(map(_prefix_row, prefixes)), list(map(_user_row, users))
+    is_for_people = session.write_out is WriteOut.TABLE or sys.stdout.isatty()
+    prefix_rows = [_prefix_row(quota, is_for_people) for quota in prefixes]
+    user_rows = list(map(_user_row, users))
     if session.is_json:
         encoded = [asdict(quota) | {"prefix": base64_text(quota.prefix)} for quota in prefixes]
         write_json({"prefixes": encoded, "users": list(map(asdict, users))})
@@ -173,11 +176,12 @@ def _write(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence
             write(f"user {user}: requests a second {rate}, watches {watches}, rate limited {limited}")
 
 
-def _prefix_row(quota: "PrefixQuota") -> tuple[str, str, str]:
+def _prefix_row(quota: "PrefixQuota", is_for_people: bool) -> tuple[str, str, str]:
     keys = _share(quota.used_keys, quota.max_keys, str) + (" (still counting)" if quota.counting else "")
     backlog = f", backlog {_share(quota.backlog_bytes, quota.max_bytes, size)}" if quota.backlog_bytes else ""
     sizes = _share(quota.used_bytes, quota.max_bytes, size) + backlog
-    if quota.max_finished_bytes:
+    # For a quota without this limit, scripts get the line that earlier releases print.
+    if quota.max_finished_bytes or (is_for_people and quota.finished_bytes):
         sizes += f", finished tasks {_share(quota.finished_bytes, quota.max_finished_bytes, size)}"
     return quote(quota.prefix), sizes, keys
 

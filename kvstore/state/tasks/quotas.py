@@ -34,31 +34,38 @@ def kept_bytes(ledger: Ledger, quota: PrefixQuota) -> int:
     return finished_bytes(ledger, quota) - ledger.usage.prunable_under(quota.prefix.removeprefix(QUEUE_KEYS))
 
 
-def exceeded_limit(tasks: Lifecycle, quotas: QuotaChanges, new: Sequence[Task]) -> Limit | None:
+def exceeded_limit(tasks: Lifecycle, quotas: QuotaChanges, new: Sequence[Task], own_bytes: int = 0) -> Limit | None:
     """Return a limit that leaves no room for these tasks or for their failure handlers."""
     for queue in sorted(set(queues_of(new))):
         for prefix in quotas.covering(QUEUE_KEYS + queue.encode()):
-            limit = _exceeded_by_usage(tasks.ledger, quotas.quota(prefix))
+            limit = _exceeded_by_usage(tasks.ledger, quotas.quota(prefix), own_bytes)
             if limit is not None:
                 return limit
     return level7_quotas.exceeded_twice(tasks, quotas, new)
 
 
-def _exceeded_by_usage(ledger: Ledger, quota: PrefixQuota) -> Limit | None:
+def _exceeded_by_usage(ledger: Ledger, quota: PrefixQuota, own_bytes: int) -> Limit | None:
     if not quota.prefix.startswith(QUEUE_KEYS):
         return None
-    if quota.max_bytes and backlog_bytes(ledger, quota) > quota.max_bytes:
+    if quota.max_bytes and backlog_bytes(ledger, quota) - own_bytes > quota.max_bytes:
         return backlog_limit(quota)
     if quota.max_finished_bytes and kept_bytes(ledger, quota) > quota.max_finished_bytes:
-        return Limit(quota.prefix, f"{quota.max_finished_bytes} bytes of finished tasks", "delete finished tasks")
+        return Limit(
+            quota.prefix,
+            f"{quota.max_finished_bytes} bytes of finished tasks",
+            "delete finished tasks, which frees their ids",
+        )
     return None
 
 
-def check_new(tasks: Lifecycle, group: WriteGroup, new: Sequence[Task]) -> None:
-    """Check the tasks that a submission would create. Raises KvError."""
+def check_new(tasks: Lifecycle, group: WriteGroup, new: Sequence[Task], own_bytes: int = 0) -> None:
+    """Check the tasks that a submission would create. Raises KvError.
+
+    own_bytes: the size of its earlier parts. They do not count, so that a group in parts is treated like one request.
+    """
     if group.quotas is None:
         return
-    limit = exceeded_limit(tasks, group.quotas, new)
+    limit = exceeded_limit(tasks, group.quotas, new, own_bytes)
     if limit is not None:
         raise refusal(group.quotas, limit)
 

@@ -59,7 +59,7 @@ def submit_part(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, 
         raise PART_LOST.fresh()
     is_repeated, isolates, now = offset < staged.stored, tasks.isolates(group), group.entry_time
     if wanted.tasks and not is_repeated:
-        check_new(tasks, group, wanted.tasks)
+        check_new(tasks, group, wanted.tasks, staged.stored_bytes)
         _check_ids(tasks, key, wanted, isolates)
         part = TaskSubmitRequest(tasks=wanted.tasks).SerializeToString()
         tasks.rows.put_large(_part_row(key, offset), part)
@@ -67,6 +67,8 @@ def submit_part(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, 
         _count(tasks, staged, wanted.tasks, 1)
         tasks.ledger.totals.bytes += len(part) + TASK_BYTES * len(wanted.tasks)
         staged.stored += len(wanted.tasks)
+        if tasks.has_finished_limit:
+            staged.stored_bytes += sum([task.ByteSize() + TASK_BYTES for task in wanted.tasks])
     has_advanced = staged.stored == staged.size and _take_part(tasks, key, staged, isolates, now)
     _write(tasks, key, staged, has_advanced, now)
     if staged.is_discarded and not staged.id:

@@ -61,3 +61,10 @@ async def test_an_upgraded_cluster_counts_its_finished_tasks_while_they_change(t
         [quota] = (await client.quotas()).prefixes
         assert quota.backlog_bytes == 0
         assert quota.finished_bytes == member.server.store.task_bytes
+
+
+async def test_the_first_parts_of_a_group_do_not_keep_out_its_last(tmp_path):
+    async with RunningMember(tmp_path) as member, Client(member.url) as client:
+        await client.set_prefix_quota(PREFIX, max_bytes=50_000)
+        await client.tasks.submit_group([Task(queue="q", payload=bytes(400_000)) for _ in range(5)], Task(queue="q"))
+        assert (await client.tasks.queues("q"))[0].waiting == 5
