@@ -1,4 +1,4 @@
-"""Lets a release's tests run although the internals that they use have moved, and recognizes those that are gone.
+"""Lets a release's tests run although the internals that they use have moved.
 
 A public name gets no such help, so a test fails if that has moved.
 """
@@ -13,15 +13,12 @@ from typing import Any, NoReturn
 TREE = Path(__file__).parents[2]
 PACKAGES = ("kvstore", "raft")
 PUBLIC_MODULE = re.compile(r"raft\b|kvstore\.(client|contrib|discovery|embedded|pb|tasks|testing)\b|kvstore(\.rpc)?$")
-# How Python, monkeypatch and mock report a missing attribute, and how Python reports a changed signature.
-MISSING_ATTRIBUTE = re.compile(r"(?:has no|does not have the) attribute '(\w+)'")
-WRONG_ARGUMENTS = re.compile(r"(\w+)[\w.]*\(\) (?:takes|missing|got) ")
 
 _import = builtins.__import__
 
 
 class RemovedInternal:
-    """Stands in for an imported name, so that only the tests that use it are lost, and not their whole file."""
+    """Stands in for an imported name, so that only the tests that use it fail, and not their whole file."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -96,27 +93,3 @@ def follow_moves() -> None:
         return _import(name, globals, locals, fromlist, level)
 
     builtins.__import__ = importing
-
-
-def needs_removed_internal(error: BaseException, raised_in: Path) -> bool:
-    """Whether a test failed because its own code used an internal that is gone or takes other arguments."""
-    if not isinstance(error, AttributeError | TypeError):
-        return False
-    if RemovedInternal.__name__ in str(error):
-        return True
-    if any(raised_in.is_relative_to(TREE / package) for package in PACKAGES):
-        return False
-    if call := WRONG_ARGUMENTS.match(str(error)):
-        modules = _modules_defining(call[1])
-        return bool(modules) and not any(is_public(module, call[1]) for module in modules)
-    return _lacks_internal_attribute(error)
-
-
-def _lacks_internal_attribute(error: Exception) -> bool:
-    attribute = MISSING_ATTRIBUTE.search(str(error))
-    if attribute is None or "NoneType" in str(error):
-        return False
-    owner = type(getattr(error, "obj", None)).__module__
-    if owner.startswith(("tests.", *PACKAGES)):
-        return not is_public(owner, attribute[1])
-    return attribute[1] not in _documented_words()

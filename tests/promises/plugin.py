@@ -3,7 +3,6 @@
 import os
 import threading
 from collections.abc import Generator
-from pathlib import Path
 
 import pytest
 
@@ -49,8 +48,6 @@ def pytest_runtest_logstart(nodeid: str) -> None:
 
 def _failure(test: str, raised: pytest.ExceptionInfo[BaseException]) -> Result:
     detail = " ".join(raised.exconly().split())[:DETAIL_MAX]
-    if internals.needs_removed_internal(raised.value, Path(raised.traceback[-1].path)):
-        return Result(test, "needs a removed internal", detail)
     return Result(test, "failed", detail)
 
 

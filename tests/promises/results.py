@@ -12,7 +12,7 @@ EXCEPTIONS = Path(__file__).with_name("exceptions.toml")
 
 class Result(NamedTuple):
     test: str
-    outcome: Literal["unfinished", "passed", "failed", "skipped", "excepted", "needs a removed internal"]
+    outcome: Literal["unfinished", "passed", "failed", "skipped", "excepted"]
     detail: str = ""
 
 

@@ -1,14 +1,12 @@
-"""The check of releases forgives changes of internals, and nothing else."""
+"""The check of releases forgives moves of internals, and nothing else."""
 
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from kvstore.client import Client, Watch
 from kvstore.state.applier import Applier
 from tests.promises import results
-from tests.promises.internals import TREE, find, needs_removed_internal
+from tests.promises.internals import TREE, find
 from tests.promises.results import Result
 from tests.promises.selection import INTERFACES
 from tests.promises.tree import MEMBER_HELPERS, combine
@@ -20,27 +18,10 @@ def test_a_moved_name_is_followed_only_if_it_is_internal() -> None:
         find("kvstore.client.former_module", "Watch")
 
 
-@pytest.mark.parametrize(
-    ("use", "is_internal"),
-    [
-        (lambda: find("kvstore.server.former_module", "FormerClass").start(), True),
-        (lambda: Applier(former_argument=1), True),
-        (lambda: Watch._former_attribute, True),
-        (lambda: Client(former_argument=1), False),
-        (lambda: Watch.publish, False),
-        (lambda: None.former_attribute, False),
-        (lambda: find("kvstore.tasks", "Watch"), False),
-    ],
-)
-def test_only_a_missing_internal_is_forgiven(use: Callable[[], object], is_internal: bool) -> None:
-    with pytest.raises((AttributeError, TypeError)) as raised:
-        use()
-    assert needs_removed_internal(raised.value, Path(__file__)) is is_internal
-
-
-def test_a_mistake_in_the_package_is_not_forgiven() -> None:
-    error = AttributeError("'Watch' object has no attribute '_former_attribute'")
-    assert not needs_removed_internal(error, TREE / "kvstore/client/watch.py")
+def test_a_removed_internal_fails_only_where_it_is_used() -> None:
+    removed = find("kvstore.server.former_module", "FormerClass")
+    with pytest.raises(AttributeError, match="FormerClass"):
+        removed()
 
 
 def test_the_code_is_new_and_the_programs_are_old() -> None:

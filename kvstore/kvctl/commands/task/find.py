@@ -59,9 +59,11 @@ async def task_list(
 
     kvctl task list --order newest --limit 0 -w json
     """
-    # Scripts override these two flags by repeating them.
-    queue = queue and queue[-1:]
-    state = state and state[-1:]
+    # Scripts override these two flags by repeating them, so the last one counts.
+    if queue:
+        queue = [queue[-1]]
+    if state:
+        state = [state[-1]]
     filters = arguments.parse_filters(
         "task list", workflows, queue=queue, state=state, name=name, parent=parent, since=since, until=until, text=text
     )
