@@ -165,6 +165,7 @@ def judge(world, outcome):
     if not (world.is_strict or world.is_patched):
         if world.change in ("removal", "other_order"):
             return "KNOWN LIMIT: a branch ends earlier than it did"
-        if world.change in ("sleep_before", "wait_before") and world.run.journal.cancel_requests:
+        is_cancelled = any(entry.kind == entry.CANCEL for entry in world.entries)
+        if world.change in ("sleep_before", "wait_before") and is_cancelled:
             return "KNOWN LIMIT: cancelled during the added wait"
     raise Violation(f"another past: {changed}")
