@@ -1,6 +1,7 @@
 """Runs the program of one seed in each way, and raises `Violation` if a property does not hold."""
 
 import asyncio
+import gc
 import logging
 import random
 from contextlib import contextmanager
@@ -26,6 +27,7 @@ def quiet_engine():
         with patch("kvstore.tasks.workflows.run.POLL_SECONDS", 1e9):
             yield
     finally:
+        gc.collect()  # a failed task that nobody has awaited is logged when it is freed
         logging.disable(logging.NOTSET)
 
 
