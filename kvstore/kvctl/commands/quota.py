@@ -1,7 +1,6 @@
 """`kvctl quota`: limits for prefixes and users."""
 
 import os
-import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
@@ -159,8 +158,7 @@ async def _client(session: Session) -> "AsyncIterator[Client]":
 
 
 def _write(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence[UserQuota]") -> None:
-    is_for_people = session.write_out is WriteOut.TABLE or sys.stdout.isatty()
-    prefix_rows = [_prefix_row(quota, is_for_people) for quota in prefixes]
+    prefix_rows = [_prefix_row(quota, session.is_for_people) for quota in prefixes]
     user_rows = list(map(_user_row, users))
     if session.is_json:
         encoded = [asdict(quota) | {"prefix": base64_text(quota.prefix)} for quota in prefixes]
