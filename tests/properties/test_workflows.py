@@ -40,3 +40,8 @@ def test_run_keeps_its_past_or_stops_when_its_code_changes(strict):
 def test_strict_run_with_unchanged_code_can_be_resumed_and_rerun():
     with quiet_engine():
         assert {check_resume(seed, strict=True)[0] for seed in range(PROGRAMS)} == {"resumed", "rerun"}
+
+
+def test_wait_that_is_added_to_a_branch_left_behind_does_not_hold_the_run():
+    with quiet_engine():
+        check_change(1280, strict=False)

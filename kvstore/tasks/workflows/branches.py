@@ -72,6 +72,7 @@ class Branch(asyncio.Task[Any]):
         parent = None if branches.root is None else branches.current()
         self._serial = next(branches.serials)
         self._coroutine = coroutine
+        self._parent: Branch | None = parent
         self.branches = branches
         self.counts: dict[object, int] = {}  # of its equal operations, and of its equal children
         self.id: int = 0 if parent is None else parent.next_id(*_identity(coroutine))
@@ -101,6 +102,7 @@ class Branch(asyncio.Task[Any]):
     def release(self) -> None:
         """Break the cycles of a branch that has ended, so that it is freed without the garbage collector."""
         self.awaited = None
+        self._parent = None
         del self._watched._branch
 
     def get_coro(self) -> Any:
@@ -115,8 +117,11 @@ class Branch(asyncio.Task[Any]):
 
     @property
     def is_exiting(self) -> bool:
-        """Whether the branch is blocked at the end of an `async with` block."""
-        return any(coroutine.__name__ == "__aexit__" for coroutine in self._coroutines())
+        """Whether the branch or an ancestor is blocked at the end of an `async with` block, other than a group's."""
+        names = [coroutine.__qualname__ for coroutine in self._coroutines()]
+        if any(name.endswith("__aexit__") and name != "TaskGroup.__aexit__" for name in names):
+            return True
+        return self._parent is not None and self._parent.is_exiting
 
     # For messages
 

@@ -158,7 +158,8 @@ def judge(world, outcome):
     changed = {
         label: (old, decisions.get(label))
         for label, old in past.items()
-        if decisions.get(label, "CancelledError") != old  # a loser may lose before it begins
+        if decisions.get(label) != old
+        and (label in decisions or not old.startswith("Cancelled"))  # a node may be cancelled before it begins
     }
     if not changed:
         return "went on"

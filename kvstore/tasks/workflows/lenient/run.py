@@ -197,7 +197,9 @@ class LenientRun(Run):
             return False
         insertions = self._insertions
         before = min(rank, self.deliveries.limit)
-        return insertions.holds(insertions.missed_record(before) if insertions.is_passing_record(before) else None)
+        # A branch that the function has left behind gets no signal, so its wait would hold the run for ever.
+        may_be_stuck = not self.root.done() and insertions.is_passing_record(before)
+        return insertions.holds(insertions.missed_record(before) if may_be_stuck else None)
 
     def _start_actions(self) -> None:
         actions = self._actions
