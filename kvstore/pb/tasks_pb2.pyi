@@ -3315,7 +3315,7 @@ class TaskDelivery(_message.Message):
     is_suspended: _builtins.bool
     """The task is a workflow run that a new entry in its journal makes due."""
     reserved_bytes: _builtins.int
-    """This task's part of LedgerTotals.reserved_bytes."""
+    """Room for the task's failure, which counts in LedgerTotals.bytes."""
     @_builtins.property
     def parent(self) -> Global___TaskParent: ...
     def __init__(
@@ -3426,6 +3426,7 @@ class StagedGroup(_message.Message):
     TIMER_FIELD_NUMBER: _builtins.int
     IS_COUNTED_FIELD_NUMBER: _builtins.int
     STORED_BYTES_FIELD_NUMBER: _builtins.int
+    RESERVED_BYTES_FIELD_NUMBER: _builtins.int
     size: _builtins.int
     """Number of tasks, including the final task."""
     stored: _builtins.int
@@ -3443,6 +3444,8 @@ class StagedGroup(_message.Message):
     """The stored tasks count in the usage of their queues."""
     stored_bytes: _builtins.int
     """Size of the tasks that have arrived. From feature level 8 on."""
+    reserved_bytes: _builtins.int
+    """As in TaskDelivery, for the stored tasks that have not been created."""
     def __init__(
         self,
         *,
@@ -3455,10 +3458,11 @@ class StagedGroup(_message.Message):
         timer: _builtins.bytes = ...,
         is_counted: _builtins.bool = ...,
         stored_bytes: _builtins.int = ...,
+        reserved_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_counted", b"is_counted", "is_discarded", b"is_discarded", "queue", b"queue", "size", b"size", "stored", b"stored", "stored_bytes", b"stored_bytes", "taken", b"taken", "timer", b"timer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_counted", b"is_counted", "is_discarded", b"is_discarded", "queue", b"queue", "reserved_bytes", b"reserved_bytes", "size", b"size", "stored", b"stored", "stored_bytes", b"stored_bytes", "taken", b"taken", "timer", b"timer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3575,7 +3579,6 @@ class LedgerTotals(_message.Message):
     INDEXED_UNTIL_FIELD_NUMBER: _builtins.int
     SUBMITTED_FIELD_NUMBER: _builtins.int
     COUNTED_UNTIL_FIELD_NUMBER: _builtins.int
-    RESERVED_BYTES_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The last value of the counter for queue positions, fencing tokens and timers."""
     bytes: _builtins.int
@@ -3589,8 +3592,6 @@ class LedgerTotals(_message.Message):
     """The newest Task.submitted."""
     counted_until: _builtins.bytes
     """The rows before this one are counted in the size of finished tasks."""
-    reserved_bytes: _builtins.int
-    """What the cluster would add if all unfinished tasks failed: their failure handlers, and the errors of timeouts."""
     def __init__(
         self,
         *,
@@ -3601,11 +3602,10 @@ class LedgerTotals(_message.Message):
         indexed_until: _builtins.bytes = ...,
         submitted: _builtins.int = ...,
         counted_until: _builtins.bytes = ...,
-        reserved_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "counted_until", b"counted_until", "indexed_until", b"indexed_until", "is_indexed", b"is_indexed", "number", b"number", "reserved_bytes", b"reserved_bytes", "schedules", b"schedules", "submitted", b"submitted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "counted_until", b"counted_until", "indexed_until", b"indexed_until", "is_indexed", b"is_indexed", "number", b"number", "schedules", b"schedules", "submitted", b"submitted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

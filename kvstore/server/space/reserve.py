@@ -129,8 +129,7 @@ class Reserve:
     def _fits(self, size: int, share: float) -> bool:
         if self._quota.flag <= 0:
             return True  # the store has no quota
-        taken = self._quota.used_bytes + self._replica.tasks.ledger.totals.reserved_bytes + self._in_flight_bytes
-        return taken + size <= share * self._quota.flag
+        return self._quota.used_bytes + self._in_flight_bytes + size <= share * self._quota.flag
 
     def _count(self, demand: Demand, sign: int) -> None:
         self._in_flight_bytes += sign * demand.size
@@ -149,7 +148,6 @@ class Reserve:
         log.warning(
             "refusing tasks or messages because the store is nearly full",
             used_bytes=self._quota.used_bytes,
-            reserved_bytes=self._replica.tasks.ledger.totals.reserved_bytes,
             quota_bytes=self._quota.flag,
             largest_queues=dict(Counter(self._replica.tasks.ledger.usage.stored).most_common(3)),
             what_to_do=_REMEDY,

@@ -49,6 +49,7 @@ log = structlog.get_logger(__name__)
 WINDOW: Final = 1000  # maximum number of messages in a group's queue; it is refilled when half empty
 FED_MAX: Final = 500  # messages in one log entry
 CROWDED_FED_MAX: Final = 10  # the same in a nearly full store
+CROWDED_WINDOW: Final = 50  # there, how many messages may wait for a retry, or for an earlier one with their key
 DEFERRED_MAX: Final = 64  # maximum deferred keys per group; each queue change rewrites their offsets
 KEY_BYTES_MAX: Final = 1024  # message keys are truncated to this length in tasks, to bound the entry size
 PASSED_MAX: Final = 10_000  # the offset is advanced after this many revisions, even if none had a message
@@ -199,11 +200,15 @@ class Dispatcher:
 
     def _is_held_back(self) -> bool:
         """Whether messages stay in their topic. A nearly full store queues only what consumers are about to take."""
-        queue = self._ledger.queues.get(self._queue)
-        is_wanted_now = queue is not None and queue.listeners and not queue.row.waiting
-        if not is_wanted_now and self._is_crowded():
+        if self._is_crowded() and not self._needs_messages():
             return True
         return self._is_stopped_by_quota()
+
+    def _needs_messages(self) -> bool:
+        queue = self._ledger.queues.get(self._queue)
+        if queue is None or not queue.listeners or queue.row.waiting:
+            return False
+        return queue.row.behind + queue.row.delayed < CROWDED_WINDOW
 
     def _is_stopped_by_quota(self) -> bool:
         """Whether a quota keeps messages in their topic, for too many dead letters, or for lack of consumers."""

@@ -4,6 +4,7 @@
     e ID                  -> TaskEnd           the task has finished, and the ledger no longer has it
     x ID                                       the task has finished without success: it is dead-lettered or cancelled
     u QUEUE KEY           -> ID                the unfinished task that has this unique key
+    R ID                  -> BYTES             the room for the failure of a final task that waits for its group
 
 submission.py, attempts.py and timers.py build their commands from these steps.
 """
@@ -13,6 +14,7 @@ from typing import Final, final
 
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import backoff_ms, retries
+from kvstore.mvcc.schema import pack_u64, unpack_u64
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import (
     BLOCKED,
@@ -57,6 +59,7 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.schedules import Schedules
 from kvstore.state.tasks.timer_rows import DEADLINE, DELETE, GROUP_FAILED, JOURNAL, LATE, MILLISECOND, timer_row
 
+RESERVATIONS: Final = b"R"
 _UNIQUE: Final = b"u"
 
 
@@ -178,7 +181,7 @@ class Lifecycle:
         if task.is_workflow:
             self.journals.open(id_, queue if is_indexed else "")
         if task.waits_for:
-            self.index_blocked(task, b"")
+            self.block(task)
             self.groups.open(task, f"\0{self.ledger.next_number()}" if self.has_transactions else "")
         elif not (self.has_transactions and task.HasField("failure") and self._cancel_if_no_room(task, now)):
             self._begin(task, now)
@@ -186,9 +189,20 @@ class Lifecycle:
             self.ledger.queues[queue].submitted += 1
         return id_
 
-    def index_blocked(self, task: Task, value: bytes | None) -> None:
-        """Add the index rows of a final task that waits for its group, or remove them if `value` is None."""
-        write_rows(self.rows, new_delivery(task).listing, task.queue, task.id, BLOCKED, value)
+    def block(self, task: Task) -> None:
+        """Index a final task that waits for its group, and reserve the room for its failure."""
+        listing = new_delivery(task).listing
+        write_rows(self.rows, listing, task.queue, task.id, BLOCKED, b"")
+        if listing and self.has_finished_limit and (reserved := failure_bytes(task)):
+            self.rows.put(RESERVATIONS + task.id.encode(), pack_u64(reserved))
+            self.ledger.totals.bytes += reserved
+
+    def _unblock(self, delivery: Delivery) -> None:
+        write_rows(self.rows, delivery.listing, delivery.queue, delivery.item, BLOCKED, None)
+        row = RESERVATIONS + delivery.item.encode()
+        if (reserved := self.rows.get(row)) is not None:
+            self.rows.put(row, None)
+            self.ledger.totals.bytes -= unpack_u64(reserved)
 
     def _begin(self, task: Task, now: int) -> None:
         start = task.start_time_ms and task.start_time_ms * MILLISECOND + cluster_time.time_offset(self.rows)
@@ -199,7 +213,7 @@ class Lifecycle:
         if not task.payload and delivery.listing:  # `read_options` may have left out a large one
             delivery.listing = listing_of(task, definition_bytes(self.rows, task.id), task.submitted)
         if task.waits_for:
-            self.index_blocked(task, None)
+            self._unblock(new_delivery(task))
         if task.start_timeout_ms:
             latest = max(now, at) + task.start_timeout_ms * MILLISECOND
             delivery.task.late = self.set_timer(latest, LATE, task.id)
@@ -208,7 +222,7 @@ class Lifecycle:
             delivery.task.deadline = timer_row(deadline, self.set_timer(deadline, DEADLINE, task.id))
         if self.has_finished_limit and (reserved := failure_bytes(task)):
             delivery.task.reserved_bytes = reserved
-            self.ledger.totals.reserved_bytes += reserved
+            self.ledger.totals.bytes += reserved
         delivery.at = at
         self.enter(delivery, now)
 
@@ -301,13 +315,13 @@ class Lifecycle:
             self.rows.put(unique_row(queue, note.unique_key), None)
         if note.deadline:
             self.rows.drop(note.deadline)
-        self.ledger.totals.reserved_bytes -= note.reserved_bytes
+        self.ledger.totals.bytes -= note.reserved_bytes
 
     def _set_listing(self, queue: str, id_: str, delivery: Delivery, end: TaskEnd) -> None:
         """Pass a finished task's listing from its delivery to `end`."""
         if listing := delivery.listing:
             if not delivery.number:  # the task was never enqueued
-                write_rows(self.rows, listing, queue, id_, BLOCKED, None)
+                self._unblock(delivery)
             if delivery.holder or is_run(listing):
                 end.started = delivery.started
             if delivery.error_bytes:

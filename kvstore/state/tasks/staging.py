@@ -21,6 +21,7 @@ from kvstore.state.tasks.ids import id_in_queue
 from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.lifecycle import Lifecycle, new_delivery
 from kvstore.state.tasks.limits import has_room_later
+from kvstore.state.tasks.options import failure_bytes
 from kvstore.state.tasks.quotas import check_new
 from kvstore.state.tasks.reads import read_end, read_options
 from kvstore.state.tasks.timer_rows import SECOND, STAGED, STEP_BYTES, timer_row
@@ -34,7 +35,7 @@ PART_LOST: Final = KvError(
 )
 NO_ROOM: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: the group was not submitted: there are too many queues")
 
-_GROUP: Final = b"a"
+STAGED_GROUPS: Final = b"a"
 PARTS: Final = b"c"
 _OFFSET: Final = Struct(">I")
 
@@ -69,6 +70,7 @@ def submit_part(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, 
         staged.stored += len(wanted.tasks)
         if tasks.has_finished_limit:
             staged.stored_bytes += sum([task.ByteSize() + TASK_BYTES for task in wanted.tasks])
+            _reserve(tasks, staged, sum(map(failure_bytes, wanted.tasks)))
     has_advanced = staged.stored == staged.size and _take_part(tasks, key, staged, isolates, now)
     _write(tasks, key, staged, has_advanced, now)
     if staged.is_discarded and not staged.id:
@@ -96,7 +98,7 @@ def timer_fired(tasks: Lifecycle, key: str, now: int) -> None:
     assert staged is not None, f"the timer of the staged group {key} has outlived it"
     staged.timer = b""
     if staged.taken == staged.stored:
-        tasks.rows.put(_GROUP + key.encode(), None)
+        tasks.rows.put(STAGED_GROUPS + key.encode(), None)
         return
     staged.is_discarded = staged.is_discarded or staged.stored < staged.size
     _write(tasks, key, staged, _take_part(tasks, key, staged, True, now), now)
@@ -117,12 +119,19 @@ def _take_part(tasks: Lifecycle, key: str, staged: StagedGroup, isolates: bool, 
             return False
         staged.is_discarded = True
     _count(tasks, staged, part, -1)
+    # The parts that arrived at an earlier feature level have reserved nothing.
+    _reserve(tasks, staged, -min(sum(map(failure_bytes, part)), staged.reserved_bytes))
     if not staged.is_discarded:
         _create(tasks, staged, part, isolates, now)
     tasks.rows.delete_large(row, len(encoded))
     tasks.ledger.totals.bytes -= len(encoded) + TASK_BYTES * len(part)
     staged.taken += len(part)
     return True
+
+
+def _reserve(tasks: Lifecycle, staged: StagedGroup, size: int) -> None:
+    staged.reserved_bytes += size
+    tasks.ledger.totals.bytes += size
 
 
 def _count(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], sign: int) -> None:
@@ -151,7 +160,7 @@ def _create(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], isolate
 
 
 def _read(tasks: Lifecycle, key: str) -> StagedGroup | None:
-    found = tasks.rows.get(_GROUP + key.encode())
+    found = tasks.rows.get(STAGED_GROUPS + key.encode())
     return None if found is None else StagedGroup.FromString(found)
 
 
@@ -161,7 +170,7 @@ def _write(tasks: Lifecycle, key: str, staged: StagedGroup, has_advanced: bool, 
         tasks.rows.drop(staged.timer)
     time = now if has_advanced and staged.taken < staged.stored else now + IDLE_SECONDS * SECOND
     staged.timer = timer_row(time, tasks.set_timer(time, STAGED, key))
-    tasks.rows.put(_GROUP + key.encode(), staged.SerializeToString())
+    tasks.rows.put(STAGED_GROUPS + key.encode(), staged.SerializeToString())
 
 
 def _part_row(key: str, offset: int) -> bytes:

@@ -249,7 +249,7 @@ def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int, user: str) -> by
     if tasks.groups.left(id_) is None:
         tasks.offer(task, now, now)
     else:
-        tasks.index_blocked(task, b"")
+        tasks.block(task)
     return response.SerializeToString()
 
 

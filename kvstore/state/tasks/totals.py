@@ -4,16 +4,17 @@ from collections.abc import Iterator
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
-from kvstore.pb.tasks_pb2 import Delivery, LedgerTotals, TaskEnd, TaskSubmitRequest
+from kvstore.pb.tasks_pb2 import Delivery, LedgerTotals, StagedGroup, TaskEnd, TaskSubmitRequest
 from kvstore.state.tasks.index import TASK_BYTES
 from kvstore.state.tasks.journals import ENTRIES, ENTRY_BYTES
 from kvstore.state.tasks.ledger.assignment import DELIVERIES, TOTALS
 from kvstore.state.tasks.ledger.storage import all_rows
+from kvstore.state.tasks.lifecycle import RESERVATIONS
 from kvstore.state.tasks.reads import ENDS, TASKS
 from kvstore.state.tasks.redirects import REDIRECTS
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.state.tasks.schedules import SCHEDULES
-from kvstore.state.tasks.staging import PARTS
+from kvstore.state.tasks.staging import PARTS, STAGED_GROUPS
 
 
 def count_totals(rows: TaskRows) -> LedgerTotals:
@@ -26,16 +27,15 @@ def count_totals(rows: TaskRows) -> LedgerTotals:
     size += sum(len(task) + TASK_BYTES for task in _values(rows, TASKS))
     size += sum(len(part) + TASK_BYTES * len(TaskSubmitRequest.FromString(part).tasks) for part in _values(rows, PARTS))
     size += sum(len(end.result) + end.error_size for end in map(TaskEnd.FromString, _values(rows, ENDS)))
-    reserved = 0
     for _, value in all_rows(rows, DELIVERIES):
         delivery = Delivery.FromString(value)
-        size += delivery.error_bytes
-        reserved += delivery.task.reserved_bytes
+        size += delivery.error_bytes + delivery.task.reserved_bytes
+    size += sum(schema.unpack_u64(reserved) for _, reserved in all_rows(rows, RESERVATIONS))
+    size += sum(StagedGroup.FromString(staged).reserved_bytes for _, staged in all_rows(rows, STAGED_GROUPS))
     size += sum(len(entry) + ENTRY_BYTES for entry in _values(rows, ENTRIES))
     size += sum(len(row + value) for row, value in all_rows(rows, REDIRECTS))
     totals = LedgerTotals.FromString(rows.get(TOTALS) or b"")
     totals.bytes, totals.schedules = size, len(schedules)
-    totals.reserved_bytes = reserved
     return totals
 
 

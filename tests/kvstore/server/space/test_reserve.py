@@ -7,6 +7,8 @@ import pytest
 
 from kvstore.client import Client, errors, txn
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.totals import count_totals
 from kvstore.tasks import App
 from kvstore.tasks.workflows import step
 from tests.kvstore.services.member import RunningMember
@@ -140,14 +142,39 @@ async def test_a_run_that_is_held_back_says_so_and_goes_on_when_there_is_room(me
         assert await handle.result() == 60_000
 
 
-async def test_the_handlers_of_tasks_that_time_out_have_room(member, client):
-    task = Task(queue="q", start_timeout_ms=1000, on_failure=Task(queue="failures", payload=bytes(4000)))
+@pytest.mark.parametrize("is_group", [False, True])
+async def test_the_handlers_of_tasks_that_time_out_have_room(member, client, is_group):
+    handler = Task(queue="failures", payload=bytes(8000))
+    accepted = 0
     with pytest.raises(errors.NoSpace):  # noqa: PT012
-        for _ in range(100):
-            await client.tasks.submit([Task.FromString(task.SerializeToString()) for _ in range(5)])
-    member.server.clock += 2
-    await until(lambda: not member.server.tasks.ledger.totals.reserved_bytes)
-    assert 0.8 * QUOTA < member.server.quota.used_bytes < 0.9 * QUOTA
+        while True:
+            if is_group:
+                await client.tasks.submit_group([Task(start_timeout_ms=1000)], Task(on_failure=handler))
+            else:
+                await client.tasks.submit([Task(start_timeout_ms=1000, on_failure=handler)])
+            accepted += 1
+
+    async def have_failed():
+        member.server.clock += 2
+        return sum(queue.waiting for queue in await client.tasks.queues("failures")) == accepted
+
+    await until(have_failed)
+    assert 0.8 * QUOTA < member.server.quota.used_bytes < 0.91 * QUOTA
+    assert count_totals(TaskRows(member.server.store)).bytes == member.server.store.task_bytes
+
+
+async def test_the_handlers_of_a_group_in_parts_count_from_its_first_part(member, client):
+    store = member.server.store
+    member.server.quota.flag = 3 * QUOTA
+    with pytest.raises(errors.NoSpace):
+        await client.tasks.submit_group([Task(on_failure=Task(payload=bytes(8000))) for _ in range(200)], Task())
+    assert count_totals(TaskRows(store)).bytes == store.task_bytes > 0
+
+    def is_discarded():
+        member.server.clock += 1
+        return not store.task_bytes
+
+    await until(is_discarded)
 
 
 async def test_a_large_message_does_not_pass_behind_a_small_one_with_its_key(client):
@@ -156,8 +183,9 @@ async def test_a_large_message_does_not_pass_behind_a_small_one_with_its_key(cli
     assert isinstance((await asyncio.gather(*calls, return_exceptions=True))[1], errors.NoSpace)
 
 
-async def test_consumer_groups_drain_a_topic_without_filling_the_store(client):
-    await asyncio.gather(*[client.publish("orders", "") for _ in range(100)])
+@pytest.mark.parametrize("key", ["", "ann"])
+async def test_consumer_groups_drain_a_topic_without_filling_the_store(client, key):
+    await asyncio.gather(*[client.publish("orders", "", key=key) for _ in range(100)])
     await submit(client, "q", 86)
     for number in range(10):
         await client.set_subscription(f"idle {number}", topic="orders")
@@ -165,6 +193,7 @@ async def test_consumer_groups_drain_a_topic_without_filling_the_store(client):
         messages = aiter(consumer)
         for _ in range(100):
             assert await consumer.done(await anext(messages))
+            assert (await client.tasks.queues("kvstore/subscription/mail"))[0].waiting <= 60
     assert not (await client.alarms()).alarms
 
 
