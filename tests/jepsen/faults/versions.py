@@ -15,7 +15,7 @@ OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older
 USUAL = "HEAD~40"
 # The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
 # cluster is raised as soon as tasks are used.
-OLDEST = "a1ea0095db32f5c1fce1715b19c7958544f6909d"
+OLDEST = "290cdf7b89e729333f39333e5754c3d8d3bfa288"
 
 
 def older_commit() -> str:
