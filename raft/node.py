@@ -280,7 +280,8 @@ class Node(Copyable):
         return True
 
     def _request_transfer(self, to: NodeId) -> None:
-        self._transfers.append(to)
+        if self._transfers[-1:] != [to]:
+            self._transfers.append(to)
         self.wake()
 
     async def change_configuration(self, change: ConfigurationChange) -> None:

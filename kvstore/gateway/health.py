@@ -134,9 +134,11 @@ class Health:
         return ""
 
     async def _fitness(self) -> str:
-        """Fail only if a quorum of the other members is doing better, so that a load balancer always has those."""
+        """A slow member passes: it serves its clients, and must not hold up a rolling update."""
         fitness = self._server.node.fitness
-        return f"member {self._server.config.name} is {fitness.problem}" if fitness.successors else ""
+        return (
+            f"member {self._server.config.name} is {fitness.problem}" if fitness.condition is Condition.STALLED else ""
+        )
 
     async def _audit_log(self) -> str:
         return "the audit log cannot be written" if self._audit is not None and self._audit.is_failing else ""

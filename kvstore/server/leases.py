@@ -126,6 +126,7 @@ class Leases:
         self.ttl_min = ttl_min(replica.config)
         self._asked: list[_KeepAlive] = []
         self._asked_ids = 0
+        self._renewing: list[_KeepAlive] = []  # the keep-alives of the round in progress
         self._wakeup = asyncio.Event()
         self._linger = BatchLinger(asyncio.get_running_loop().call_later, self._wakeup.set)
         self._leads = asyncio.Event()
@@ -210,12 +211,14 @@ class Leases:
 
     async def run_keep_alives(self) -> None:
         while True:
+            self._renewing = []
             await self._wakeup.wait()
             self._wakeup.clear()
             count = self._asked_ids
             if not count or self._linger.should_wait(count):
                 continue
             asked, self._asked, self._asked_ids = self._asked, [], 0
+            self._renewing = asked
             try:
                 if self.lessor.term:
                     await fail_async("leaseBeforeRenew")
@@ -359,9 +362,14 @@ class Leases:
                 self._replica.now(),
                 revoke=Op.LEASE_REVOKE not in self._proposing,
                 checkpoint=Op.LEASE_CHECKPOINT not in self._proposing,
+                spared=self._awaiting_renewal,
             )
             self._propose_due(due)
             await asyncio.sleep(0 if due.more else SLOT_SECONDS)
+
+    def _awaiting_renewal(self) -> set[int]:
+        """Return the leases whose keep-alives are waiting here. That this member is slow must not make them expire."""
+        return {id_ for keep_alive in self._renewing + self._asked for id_ in keep_alive.ids}
 
     def _propose_due(self, due: Due) -> None:
         if due.revokes:

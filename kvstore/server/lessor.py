@@ -226,11 +226,13 @@ class Lessor:
         # Cap the result at the granted TTL, to hide the extra time that a new leader adds.
         return max(0, int(min(self._expiry(lease) - now, lease.ttl))), lease.ttl
 
-    def tick(self, now: float, *, revoke: bool = True, checkpoint: bool = True) -> Due:
+    def tick(
+        self, now: float, *, revoke: bool = True, checkpoint: bool = True, spared: Callable[[], set[int]] = set
+    ) -> Due:
         """Return the revocations and checkpoints that are due; none if this member is not the leader.
 
         Call it every SLOT_SECONDS, and again at once while `more` is true. `revoke` and `checkpoint` say whether a
-        proposal of that kind may be made now.
+        proposal of that kind may be made now. `spared` returns the leases that must not be revoked yet.
         """
         if not self.term:
             return Due([], [], False)
@@ -244,7 +246,8 @@ class Lessor:
                 self._turns.append(turn)
             self._next_slot += 1
         more = self._visit(now)
-        return Due(self._to_revoke(now) if revoke else [], self._to_checkpoint(now) if checkpoint else [], more)
+        revokes = self._to_revoke(now, spared()) if revoke and self._expired else []
+        return Due(revokes, self._to_checkpoint(now) if checkpoint else [], more)
 
     def _place(self, lease: Lease, now: float, earliest: float = 0.0) -> None:
         """Put the lease into the timer wheel, in the slot for its next check."""
@@ -287,7 +290,7 @@ class Lessor:
                 self._place(lease, now)
         return True
 
-    def _to_revoke(self, now: float) -> list[int]:
+    def _to_revoke(self, now: float, spared: set[int]) -> list[int]:
         found: list[int] = []
         while self._expired and self._allowance >= 1 and now >= self._not_before:
             lease = self._expired.popleft()
@@ -295,6 +298,9 @@ class Lessor:
                 continue
             if self._expiry(lease) > now:  # the lease was renewed while it waited for revocation
                 self._place(lease, now)
+                continue
+            if lease.id in spared:
+                self._place(lease, now, now + SLOT_SECONDS)
                 continue
             self._revoking.setdefault(lease.id, [])
             self._allowance -= 1

@@ -45,7 +45,9 @@ class FitnessMonitor:
         self._transfer = transfer
         self._timer: asyncio.TimerHandle | None = None
         self._polls = 0
-        self._handovers: list[int] = []  # the polls at which this node has recently begun a handover
+        self._handovers: list[int] = []  # the polls at which this node has recently handed over because it was slow
+        self._handover_term = 0  # the term of the last of those; further attempts in it do not count
+        self._attempted_at = -RETRY_POLLS  # the poll of the last attempt, for whatever reason
         # The longest duration in each of the last polls
         self._save_ms: deque[int] = deque(maxlen=STALLED_PERIODS * POLLS_PER_PERIOD)
         self._apply_ms: deque[int] = deque(maxlen=STALLED_PERIODS * POLLS_PER_PERIOD)
@@ -108,19 +110,26 @@ class FitnessMonitor:
             self._transport.send(messages)
 
     def _hand_over(self, raw: RawNode) -> None:
-        if raw.raft.transfer_target != NO_NODE or self._is_backing_off():
+        if raw.raft.transfer_target != NO_NODE or self._polls < self._attempted_at + RETRY_POLLS:
             return
+        if self.saves.running_ms() >= self.rule.period_ms:
+            return  # the driver is waiting for the disk and sends no heartbeats, so the others elect a leader anyway
+        if self.fitness.condition is Condition.SLOW:
+            if self._is_backing_off():
+                return
+            if raw.term == self._handover_term:
+                del self._handovers[-1:]
+            self._handovers.append(self._polls)
+            self._handover_term = raw.term
         progress = raw.status().progress
         successor = max(self.fitness.successors, key=lambda voter: progress[voter].match_index)
         logger.warning("member %x transfers leadership to %x: %s", self._core.node_id, successor, self.fitness.reason)
-        self._handovers.append(self._polls)
+        self._attempted_at = self._polls
         self._transfer(successor)
 
     def _is_backing_off(self) -> bool:
         self._handovers = [poll for poll in self._handovers if self._polls - poll < RECENT_POLLS]
         if not self._handovers:
             return False
-        wait = RETRY_POLLS
-        if self.fitness.condition is Condition.SLOW:
-            wait *= BACKOFF ** len(self._handovers)
+        wait: int = RETRY_POLLS * BACKOFF ** len(self._handovers)
         return self._polls < self._handovers[-1] + wait

@@ -91,6 +91,7 @@ class FitnessRule:
         self.poll_ms = self.period_ms // POLLS_PER_PERIOD
         self._election_ms = election_ms
         self._peers: dict[NodeId, _Peer] = {}  # those that have reported within a period
+        self._reporters: set[NodeId] = set()  # those that have ever reported, which older releases do not
         self._leader_id = NO_NODE
         self._leaderless_ms = 0
         self._position = (0, 0)  # the applied index and the apply slices at the last poll
@@ -109,6 +110,7 @@ class FitnessRule:
 
     def receive(self, sender: NodeId, vitals: Vitals) -> None:
         peer = self._peers.setdefault(sender, _Peer(vitals))
+        self._reporters.add(sender)
         peer.vitals = vitals
         peer.silent_polls = 0
         if vitals.is_fit:
@@ -181,7 +183,8 @@ class FitnessRule:
             return Fitness(Condition.STALLED, "it does not reach the leader that the other members have", voters)
         if voters := _quorum_among(ahead, own.configuration):
             return Fitness(Condition.STALLED, self._why_behind(own), voters)
-        elections = LEADERLESS_ELECTIONS if self._peers else ISOLATED_ELECTIONS
+        is_isolated = not self._peers and _quorum_among(sorted(self._reporters), own.configuration)
+        elections = ISOLATED_ELECTIONS if is_isolated else LEADERLESS_ELECTIONS
         if self._leaderless_ms > max(elections * self._election_ms, PERIOD_MS_MIN):
             return Fitness(Condition.LEADERLESS, "it reaches no leader")
         if voters := _quorum_among(faster_saves, own.configuration):

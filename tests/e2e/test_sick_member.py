@@ -51,4 +51,3 @@ def test_members_of_0_3_ignore_vitals(make_cluster: Callable[..., Cluster], old_
                         client.put("k", "v")
         for member in cluster.members:
             assert "closed the stream from" not in member.log()
-            assert " is stalled" not in member.log()

@@ -80,6 +80,10 @@ def test_election_is_no_sickness() -> None:
     assert judge([campaigning], 2.8, leader_id=NO_NODE).condition is Condition.FIT
 
 
+def test_member_among_older_releases_is_not_isolated() -> None:
+    assert judge([], 2.8, leader_id=NO_NODE) == Fitness()
+
+
 def test_stopwatch_ignores_hiccups_and_forgets_when_idle() -> None:
     clock = HandClock()
     stopwatch = Stopwatch(clock)

@@ -11,7 +11,13 @@ from tests.sim.member.world import World
 from tests.sim.sick.scenarios import MARKS, run
 from tests.sim.test_leader_priority import simulate, until
 
-QUICK = ("hung_apply_at_leader", "slow_fsync_at_leader", "all_disks_are_slow", "leader_computes_a_large_entry")
+QUICK = (
+    "hung_apply_at_leader",
+    "slow_fsync_at_leader",
+    "all_disks_are_slow",
+    "only_member_has_a_hung_fsync",
+    "leader_computes_a_large_entry",
+)
 
 
 @pytest.mark.parametrize(

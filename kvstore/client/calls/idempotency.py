@@ -80,7 +80,8 @@ class KeySource:
             features = await endpoint.peers.Features(FeaturesRequest(), timeout=timeout)
         except grpc.aio.AioRpcError as failure:
             error = to_client_error(failure, endpoint, mutation=False)
-            if isinstance(error, Unavailable | Overloaded) and not has_no_route(failure):
+            is_never_routed = has_no_route(failure) and not self.is_supported
+            if isinstance(error, Unavailable | Overloaded) and not is_never_routed:
                 raise error from None
             self.is_supported = False  # etcd, an older member, or a proxy that passes only etcd's API
         else:

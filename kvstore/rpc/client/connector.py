@@ -254,7 +254,9 @@ class Connector:
         self._succeeded(session)
 
     def _on_unresponsive(self, old: ClientSession) -> None:
-        if self._replacing is None and old is self._session:
+        if old is not self._session:
+            old.drain()  # no more calls may overflow to it
+        elif self._replacing is None:
             self._replacing = self._loop.create_task(self._replace(old))
 
     async def _replace(self, old: ClientSession) -> None:

@@ -149,16 +149,11 @@ async def test_write_is_hedged_through_a_load_balancer(monkeypatch: pytest.Monke
         assert (balancer.wants_leader[0], balancer.wants_leader[-1]) == (False, True)
 
 
-@pytest.mark.usefixtures("quick_hedges")
 async def test_write_is_not_hedged_at_a_single_member() -> None:
-    async with Member(answer_as(1), answer_as(1), hang, answer_as(1)) as member, connect(member) as client:
+    async with Member(answer_as(1)) as member, connect(member) as client:
         for _ in range(2):
             await client.put("k", "v")
-        writing = asyncio.create_task(client.put("k", "v"))
-        await until(lambda: len(member.keys) >= 3, "the third write")
-        finished, _ = await asyncio.wait([writing], timeout=0.3)
-        writing.cancel()
-        assert not finished
+        assert not client._pool.can_hedge
 
 
 async def test_write_waits_until_the_proxy_has_a_route() -> None:

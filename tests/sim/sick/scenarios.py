@@ -103,6 +103,7 @@ async def does_no_harm(trouble: Callable[[World, ExitStack], None], world: World
     # A follower gives up forwarding keep-alives to a leader that takes more than a second, whatever its fitness.
     failures = [failure for failure in clients.failures if not ("lease" in failure and "timed out" in failure)]
     assert not failures, failures[0]
+    assert not world.gone_at, "a lease was lost"
     assert leader_of(world).term == term, "the leader changed"
 
 
@@ -157,6 +158,17 @@ async def whoever_leads_is_slow(world: World) -> None:
     assert changes <= 3 * len(world.members), f"the leader changed {changes} times"
 
 
+async def only_member_has_a_hung_fsync(world: World) -> None:
+    """Nobody can take over, so the lease must survive because its keep-alives are waiting."""
+    await start(world, PATIENT_SECONDS)
+    [member] = world.members
+    for fsync_ms in (30, 12_000, 0):
+        member.fsync_ns = fsync_ms * MILLISECOND
+        await asyncio.sleep(1)
+    await asyncio.sleep(15)
+    assert not world.gone_at, "a lease was lost"
+
+
 _SICKNESSES: Final = {
     faults.hung_apply: Condition.STALLED,
     faults.slow_fsync: Condition.SLOW,
@@ -180,6 +192,7 @@ SCENARIOS: Final = {
     },
     **{trouble.__name__: partial(does_no_harm, trouble) for trouble in _TROUBLES},
     **{scenario.__name__: scenario for scenario in (preferred_member_is_slow, whoever_leads_is_slow)},
+    "only_member_has_a_hung_fsync": only_member_has_a_hung_fsync,
 }
 MARKS: Final = tuple(SCENARIOS)
 
@@ -197,13 +210,16 @@ def run(seed: int, trace: list[str] | None = None) -> Outcome:
     turn, position = divmod(seed - 1, len(MARKS))
     name = MARKS[position]
     outcome = Outcome(seed, marks=Counter([name]))
+    size = 5 if turn % 2 else 3
+    if SCENARIOS[name] is only_member_has_a_hung_fsync:
+        size = 1
     began = time.perf_counter()
     with (
         tempfile.TemporaryDirectory() as path,
         capture_logs(),
         mock.patch.object(logging.getLogger("raft.fitness"), "disabled", True),
     ):
-        world = make_world(seed, 5 if turn % 2 else 3, Path(path), trace)
+        world = make_world(seed, size, Path(path), trace)
         asyncio.set_event_loop(world.loop)
         try:
             world.loop.run_until_complete(SCENARIOS[name](world))
