@@ -8,12 +8,10 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context, ContextVar, copy_context
 from itertools import count
 from types import FrameType
-from typing import Any, Final, TypeAlias, cast, final
+from typing import Any, Final, cast, final
 
 from kvstore.tasks.workflows.identity import short_digest
 from kvstore.tasks.workflows.lines import shown_line, user_frames
-
-DelayedError: TypeAlias = tuple[asyncio.Future[None], Exception]
 
 _UNSET: Final = object()
 
@@ -164,8 +162,8 @@ class Branches:
         # The hashes of the branches. They differ between runs, because asyncio keeps all tasks in one set.
         self.serials = count(zlib.crc32(run_id.encode()) << 12)
         self.attempt_context = copy_context()  # a run that stays in memory gets a new one with each attempt
-        # Called with a branch that is about to raise. It may return a future to wait for, and what to raise then.
-        self.on_error: Callable[[Branch, BaseException], DelayedError | None] = lambda *_: None
+        # Called with a branch that is about to raise. It may return a future to wait for first.
+        self.on_error: Callable[[Branch, Exception], asyncio.Future[None] | None] = lambda *_: None
 
     def current(self) -> Branch:
         """Return the running branch. A plain callback counts as part of the root."""
@@ -239,10 +237,10 @@ class _Watched(Coroutine[Any, Any, Any]):
                 awaited = self._await_foreign(awaited)
         except StopIteration:
             raise
-        except BaseException as error:
-            if (delayed := branches.on_error(branch, error)) is None:
+        except Exception as error:
+            if (delay := branches.on_error(branch, error)) is None:
                 raise
-            delay, self._error = delayed
+            self._error = error
             awaited = next(delay.__await__())
         branch.awaited = awaited
         if type(awaited) is asyncio.Future:

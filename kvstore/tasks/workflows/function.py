@@ -194,7 +194,7 @@ async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> No
         if one.error and one.kind != Kind.FAILED
     }
     numbers += sorted(unseen.union(*map(run.causes.entries, run.loop.branches.late_errors)) - {*numbers})
-    entry = JournalEntry(kind=Kind.FAILED, key="failed", error=summary, numbers=numbers)
+    entry = JournalEntry(kind=Kind.FAILED, key="failed", error=summary, numbers=numbers, data=run.closing_note.encode())
     entry.compensated_from = run.causes.first_compensation(error)
     await journal.write(entry)
     if is_cancelled and (unread := journal.unread_signals()):

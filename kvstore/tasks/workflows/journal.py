@@ -49,6 +49,7 @@ class Journal:
         self.rewound = 0  # the newest RESUME entry that has made the run forget something
         # What followed a failure, with the entry at which that began. It counts, but a resumed run need not come to it.
         self.abandoned: dict[int, int] = {}
+        self.forgotten: set[int] = set()  # failures and cancellations that no longer count, after a RESUME entry
         self.serial = 0
         self.offset_ms = 0
         self.continued = JournalEntry()  # the newest CONTINUED entry; its number tells the run's generations apart
@@ -88,7 +89,6 @@ class Journal:
         self._clock_ms = float("-inf")
         entries = await self._read(0)
         obsolete: set[int] = set()  # what the run has left behind when it continued as new
-        forgotten: set[int] = set()  # failures and cancellations that no longer count, because the run was resumed
         failure: JournalEntry | None = None
         for at, entry in enumerate(entries):
             if entry.kind == Kind.CONTINUED:
@@ -100,16 +100,16 @@ class Journal:
                 if failure is not None:
                     since = _since_failure(entries[:at], failure)
                     self.abandoned.update({one.number: since[0].number for one in since})
-                    forgotten.update(failure.numbers, [one.number for one in since if one.state == CANCELLED])
+                    self.forgotten.update(failure.numbers, [one.number for one in since if one.state == CANCELLED])
                 if entry.numbers:
-                    forgotten.update(self._discard(entries[:at], entry.numbers[0]))
+                    self.forgotten.update(self._discard(entries[:at], entry.numbers[0]))
             if is_record(entry) or entry.kind == Kind.RESUME:
                 failure = entry if entry.kind == Kind.FAILED else None
         await self._drop([entry for entry in entries if entry.number in obsolete])
         self.loaded = entries[-1].number if entries and loaded is None else loaded or 0
         for entry in entries:
             if entry.number not in obsolete:
-                self._add(entry, is_forgotten=entry.number in forgotten)
+                self._add(entry)
 
     async def load_more(self, store: Store) -> bool:
         """Go on with this copy in a new attempt. Returns False if the run needs a replay from its start instead."""
@@ -196,7 +196,7 @@ class Journal:
                 await self.store.write(Checkpoint(drop=numbers), None, ())
                 numbers, size = [], 0
 
-    def _add(self, entry: JournalEntry, *, is_forgotten: bool = False) -> None:
+    def _add(self, entry: JournalEntry) -> None:
         if entry.number <= self.seen:
             return
         key, self.seen = entry.key, entry.number
@@ -214,7 +214,7 @@ class Journal:
         if entry.call:
             self.keys[entry.call] = key
             self.branches.setdefault(entry.branch, entry.number)
-        if is_forgotten:
+        if entry.number in self.forgotten:
             self.resumed.add(key)
             return
         self._index(entry)

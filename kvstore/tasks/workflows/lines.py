@@ -1,4 +1,4 @@
-"""Finds the line of the user's code that a message names. No behaviour depends on it."""
+"""Finds the line of the user's code that a message names."""
 
 from collections.abc import Iterable, Sequence
 from types import FrameType

@@ -29,7 +29,6 @@ class Operation:
     record: int = 0  # the number of its first entry, if an earlier attempt has written that
     called_after: int = 0  # the newest entry that had been delivered when it was called
     is_handling: bool = False  # it was called while an exception was being handled
-    is_asked_to_stop: bool = False  # for a step: `current().is_cancelled`
 
     @property
     def has_effect(self) -> bool:

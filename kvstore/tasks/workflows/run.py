@@ -26,7 +26,7 @@ from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Suspension
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.change import Attempt, current
 from kvstore.tasks.workflows.actions import ACTIONS_MAX, Actions
-from kvstore.tasks.workflows.branches import Branch, Branches, DelayedError, active, is_handling
+from kvstore.tasks.workflows.branches import Branch, Branches, active, is_handling
 from kvstore.tasks.workflows.deliveries import Deliveries, Want
 from kvstore.tasks.workflows.errors import UNDECIDED, Causes, RunStopped
 from kvstore.tasks.workflows.journal import Journal, Kind
@@ -83,6 +83,7 @@ class Run(ABC):
         self.step_functions: dict[str, object] = {}  # by the digest of a step's name and arguments
         self.step_failures: dict[str, Failure] = {}  # by key: the tries of this attempt that await a retry
         self.status = 0  # the number of the entry that holds the run's status
+        self.closing_note = ""  # for the timeline, in the FAILED entry
         self.causes = Causes()
         self.loop = RunLoop(self, self._branches_type(self.refuse_io, journal.store.id))  # type: ignore[abstract]
         self.is_closed = False
@@ -120,7 +121,7 @@ class Run(ABC):
         """Tell whether the function's code can go on with a run."""
 
     @abstractmethod
-    async def patched(self, name: str) -> bool: ...
+    async def patched(self, name: str, *, retired: bool) -> bool: ...
 
     @abstractmethod
     async def _deliver_next(self) -> bool:
@@ -231,7 +232,6 @@ class Run(ABC):
                 fields = {"state": CANCELLED, "error": "the step was interrupted", "wait_ms": 0}
                 await self.journal.write(self.entry(want.operation, Kind.RETRY, **fields))
 
-        want.operation.is_asked_to_stop = True
         self._actions.interrupt(want, record)
 
     async def cancel_children(self, note: str = "") -> None:
@@ -299,10 +299,9 @@ class Run(ABC):
             self.stop(error)
         self._changed.set()
 
-    def _branch_raises(self, branch: Branch, error: BaseException) -> DelayedError | None:
-        if isinstance(error, Exception):
-            branch.has_failed_before = self.is_replaying
-            self.causes.add_timeouts(error, branch.last_timer)
+    def _branch_raises(self, branch: Branch, error: Exception) -> asyncio.Future[None] | None:
+        branch.has_failed_before = self.is_replaying
+        self.causes.add_timeouts(error, branch.last_timer)
         return None
 
     # The attempt

@@ -17,7 +17,7 @@ from kvstore.client.logs import Logger, log_once
 from kvstore.common.task_rules import backoff_ms, retries
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry, Task
 from kvstore.tasks.attempt.outcome import CONDITION_FALSE, CONFLICTS_MAX, Failure
-from kvstore.tasks.change import running
+from kvstore.tasks.change import Attempt, running
 from kvstore.tasks.django import check_async_connections
 from kvstore.tasks.errors import NonRetryable
 from kvstore.tasks.function import TaskFunction
@@ -30,7 +30,6 @@ from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Kind
 from kvstore.tasks.workflows.replay import Operation
 from kvstore.tasks.workflows.run import Run, current_run
-from kvstore.tasks.workflows.store import StepAttempt
 from kvstore.tasks.workflows.threads import awaited, call_in_thread
 
 P = ParamSpec("P")
@@ -159,7 +158,6 @@ class _Step:
     signature: Signature
     template: Task
     options: StepOptions
-    attempt: StepAttempt | None = None  # of the latest try
 
     async def outcome(self) -> Any:
         run, operation = self.run, self.operation
@@ -199,7 +197,7 @@ class _Step:
             task = asyncio.current_task()
             if isinstance(error, RunStopped):
                 raise
-            if (task is not None and task.cancelling()) or (self.attempt is not None and self.attempt._has_given_up):
+            if task is not None and task.cancelling():
                 raise asyncio.CancelledError from error
             failure = Failure.of(error)
             entry = failed_entry(run, self.operation, error, failure.error)
@@ -233,8 +231,7 @@ class _Step:
         journal, loop, before = self.run.journal, asyncio.get_running_loop(), None
         for conflicts in range(1, CONFLICTS_MAX + 1):
             started = loop.time()
-            attempt = self.attempt = journal.store.new_attempt(self.operation.name, number)
-            attempt._is_asked_to_stop = partial(getattr, self.operation, "is_asked_to_stop")
+            attempt = journal.store.new_attempt(self.operation.name, number)
             attempt.idempotency_key = self._idempotency_key()
             entry = self.run.entry(self.operation, Kind.STEP, data=await self._call(attempt))
             entry.took_ms = round(1000 * (loop.time() - started))
@@ -248,7 +245,7 @@ class _Step:
             await asyncio.sleep(random.uniform(0, CONFLICT_SECONDS * conflicts))
         raise StepFailed(CONDITION_FALSE)
 
-    async def _call(self, attempt: StepAttempt) -> bytes:
+    async def _call(self, attempt: Attempt) -> bytes:
         running.set(attempt)
         seconds = self.template.run_timeout_ms / 1000
         limit = asyncio.timeout(seconds) if seconds else None
@@ -269,8 +266,6 @@ class _Step:
             if limit is not None and limit.expired():
                 raise TimeoutError(f"the step took longer than {seconds:g} s") from error
             raise
-        if attempt._has_given_up:  # its result may be that of half the work
-            raise asyncio.CancelledError
         try:
             return self.signature.encode_result(result)
         except ClientError as error:

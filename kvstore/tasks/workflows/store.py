@@ -24,23 +24,6 @@ REMINDER_SECONDS: Final = 60.0  # a wait for a quota may last until an operator 
 INVENTED_MAX: Final = 10_000
 
 
-@final
-class StepAttempt(Attempt):
-    """What `current()` is in one try of a step."""
-
-    _is_asked_to_stop: Callable[[], bool] = bool
-    _has_given_up = False  # the step has seen that it is asked to stop, so its outcome does not count
-
-    @property
-    def is_cancelled(self) -> bool:
-        self._has_given_up |= self._is_asked_to_stop()
-        return self._has_given_up or self._is_over
-
-    @is_cancelled.setter
-    def is_cancelled(self, value: bool) -> None:
-        self._is_over = value
-
-
 class Store:
     """Retries each call for as long as the worker lets the attempt run. Raises `RunStopped` or `ClientError`."""
 
@@ -56,11 +39,9 @@ class Store:
         self._tasks = attempt._app.client.tasks
         self.clock = getattr(self._tasks, "clock", asyncio.get_running_loop().time)  # InlineRun has a clock of its own
 
-    def new_attempt(self, name: str, number: int) -> StepAttempt:
+    def new_attempt(self, name: str, number: int) -> Attempt:
         run = self._attempt
-        made = StepAttempt(
-            run.id, number, run._report_progress, token=run.token, app=run._app, on_outage=run._on_outage
-        )
+        made = Attempt(run.id, number, run._report_progress, token=run.token, app=run._app, on_outage=run._on_outage)
         made.name, made.results, made.failure, made._limits = name, run.results, run.failure, run._limits
         made.headers = run.headers
         return made

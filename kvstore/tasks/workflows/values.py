@@ -40,15 +40,15 @@ async def uuid(name: str) -> UUID:
 async def patched(name: str, *, retired: bool = False) -> bool:
     """Return False in a run that had passed this point before the call was added to the code, and True in any other.
 
-    retired: the code for False is gone. The call records nothing, and can be deleted once the runs that have recorded
-        the patch have finished.
+    retired: the code for False is gone. The call can be deleted once the runs that have got True without this option
+        have finished.
     """
     run = current_run()
     if retired:
         run.replay.retire_patch(name)
-        return True
-    check_name("a value", name)
-    return await run.patched(name)
+    else:
+        check_name("a patch", name)
+    return await run.patched(name, retired=retired)
 
 
 async def _recorded(what: str, name: str, make: Callable[[], str]) -> JournalEntry:

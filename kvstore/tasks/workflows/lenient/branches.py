@@ -17,8 +17,8 @@ class LenientBranch(Branch):
     site = Site()  # where it was started
     position = 0  # the record of its last operation, in a replay
     has_seen_cancel = False  # `Cancelled` was raised in it
-    stops = 0  # how often it has come back to its work after that
-    late_parent: "LenientBranch | None" = None  # has started it after seeing `Cancelled`
+    is_persisting = False  # it has come back to its work after that
+    late_parent: "LenientBranch | None" = None  # has started it after the cancellation began
     left_running: tuple[Branch, ...] = ()  # the branches of the last `gather` that has raised in it
 
     def _inherit(self, parent: Branch) -> None:
@@ -27,8 +27,8 @@ class LenientBranch(Branch):
         self.site = parent.calling_site()
         self.position = parent.position
         self.has_seen_cancel = parent.has_seen_cancel
-        self.stops = parent.stops
-        self.late_parent = parent if parent.has_seen_cancel else None
+        self.is_persisting = parent.is_persisting
+        self.late_parent = parent if self.branches.is_cancelled else None
         self.left_running = parent.left_running
 
     def calling_site(self) -> Site:

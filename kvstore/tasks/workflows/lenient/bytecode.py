@@ -7,8 +7,6 @@ from itertools import pairwise
 from types import CodeType
 from typing import Any, Final, NamedTuple, cast
 
-from kvstore.tasks.workflows.identity import digest
-
 # A frame is at such an instruction while other code runs. The compiler gives some others the line of a neighbour.
 _CALLS: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX", "SEND", "FOR_ITER", "BEFORE_WITH", "LOAD_ATTR")
 _cached: Final = lru_cache(maxsize=4096)
@@ -29,17 +27,6 @@ class Line(NamedTuple):
         lines = _instructions(self.code)
         later = [number for number in self.handler or lines if number > self.number]
         return any(_is_work(instruction) for number in later for instruction in lines[number])
-
-
-@_cached
-def line_digest(line: Line) -> bytes:
-    """Return a digest of the names and numbers in a line, which stays the same when the line moves."""
-    words: set[str] = set()
-    for instruction in _instructions(line.code).get(line.number, ()):
-        if instruction.opname.startswith("LOAD_"):
-            values = instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval]
-            words.update(str(value) for value in values if isinstance(value, str | int | float))
-    return digest(sorted(words))[:8].encode()
 
 
 def _is_work(instruction: dis.Instruction) -> bool:

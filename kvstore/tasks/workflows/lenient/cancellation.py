@@ -8,29 +8,28 @@
    has not reached, whatever they wait for. Or else the innermost branches that have raised it pass it to their parents.
 
 Only in step 4 does a branch end with `Cancelled`. Earlier, a `TaskGroup` would interrupt its siblings' compensation.
-A branch that has caught `Cancelled` and comes back to its work is *stopped* with `asyncio.CancelledError`.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final, cast, final
 
 from kvstore.client.logs import Logger, log_once
 from kvstore.tasks.attempt.outcome import Failure
-from kvstore.tasks.workflows.branches import DelayedError
 from kvstore.tasks.workflows.deliveries import Want
 from kvstore.tasks.workflows.errors import Cancelled, Causes, has_cancelled
 from kvstore.tasks.workflows.journal import Journal
 from kvstore.tasks.workflows.lenient.branches import LenientBranch, LenientBranches
 from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
-from kvstore.tasks.workflows.lenient.replay import LenientOperation, LenientReplay, Stamp, operation_of
+from kvstore.tasks.workflows.lenient.replay import LenientOperation, LenientReplay, operation_of
 from kvstore.tasks.workflows.loop import RunLoop
 from kvstore.tasks.workflows.replay import Operation
 
 log = Logger(__name__)
 
-STOPS_MAX: Final = 10_000  # a loop with a bare `except` would otherwise block its worker for ever
+REFUSALS_MAX: Final = 10_000  # a branch that catches `Cancelled` this often would never stop
 NAMES_MAX: Final = 10
 
 
@@ -54,6 +53,9 @@ class Cancellation:
         self._branches = cast(LenientBranches, loop.branches)
         self._work: set[tuple[int, str]] = set()  # the sites and names of the operations that were no compensation
         self.refused: list[LenientOperation] = []  # those that it has raised an exception in before they began
+        self._refusals: Counter[LenientBranch] = Counter()
+        # By branch and site: the branch's refusals when a handler first paused there after the cancellation.
+        self._pauses: dict[tuple[int, int], int] = {}
         self._ending: dict[LenientBranch, asyncio.Future[None]] = {}  # the branches that have raised `Cancelled`
         self._has_begun = False
 
@@ -79,16 +81,9 @@ class Cancellation:
         if want.is_wait:
             return False
         operation = operation_of(want)
-        if operation.is_asked_to_stop and not want.is_interrupted:
-            return False
         is_behind = self._replay.is_behind(operation.branch, self._journal.cancelling or inf)
         is_added = not want.due_ms and (is_behind or self._replay.is_placed(operation))
         return operation.is_handling or operation.site.is_cleanup or want.is_interrupted or is_added
-
-    def tell_running_steps(self) -> None:
-        for want in self._deliveries.wants:
-            if want.task is not None and want.operation.kind == "step" and not self.goes_first(want):
-                want.operation.is_asked_to_stop = True
 
     @property
     def may_begin(self) -> bool:
@@ -144,48 +139,46 @@ class Cancellation:
             self.check_repetition(operation)
 
     def check_repetition(self, operation: LenientOperation) -> None:
-        """A branch that has caught the exception may clean up after the `except` block, but not resume its loop."""
-        work = operation.site.path, operation.name
+        """A branch that has caught the exception may clean up after the `except` block, but not resume its loop.
+
+        One that tries to is *persisting*. It can then only compensate and clean up, and not pause between its tries.
+        It gets `Cancelled` again, because an `except Exception` around the loop may have to compensate.
+        """
         operation.is_checked = self.is_raised
-        if operation.is_handling:
-            return
-        if not self.is_raised:
-            self._work.add(work)
-        elif (operation.branch.stops or work in self._work) and not (operation.record or operation.site.is_cleanup):
-            self.refused.append(operation)
-            raise self._stop_branch(operation)
+        if self.is_raised:
+            if self._is_repetition(operation) and not operation.record:
+                raise self._refuse(operation)
+        elif not operation.is_handling:
+            self._work.add((operation.site.path, operation.name))
 
-    def _stop_branch(self, operation: LenientOperation) -> BaseException:
+    def _is_repetition(self, operation: LenientOperation) -> bool:
         branch = operation.branch
-        if not branch.has_seen_cancel:
-            branch.has_seen_cancel = True
-            return self.error()
-        if branch.stops >= STOPS_MAX:
-            problem = f"the run was cancelled, but its function keeps catching that at {operation.site.line}"
-            return self._stop(Failure(problem, is_final=True))
-        # Version 0.3 raised `Cancelled` again, and a replay must come to the steps that have handled it.
-        is_recorded = any(
-            record.number > self._replay.passed and Stamp.of(record) is None
-            for record in self._replay.unclaimed.values()
-        )
-        branch.stops += 1
-        while branch.late_parent is not None:  # the loop may be in a parent, which starts a task for each round
-            branch = branch.late_parent
-            branch.stops += 1
-            if not (is_recorded or branch.cancelling()):
-                branch.cancel()
-        return self.error() if is_recorded else asyncio.CancelledError()
+        if not (operation.is_handling or operation.site.is_cleanup):
+            return branch.is_persisting or (operation.site.path, operation.name) in self._work
+        if operation.kind not in ("sleep", "timer"):
+            return False
+        refusals = self._refusals[branch]
+        return self._pauses.setdefault((branch.id, operation.site.path), refusals) != refusals
 
-    def delay_end(self, branch: LenientBranch, error: BaseException) -> DelayedError | None:
-        if not (self.is_raised and branch.depth):
-            return None
-        if branch.stops and branch.late_parent is None and isinstance(error, asyncio.CancelledError):
-            error = self.error()  # the parent has yet to compensate
-        if not (isinstance(error, Exception) and has_cancelled(error)):
+    def _refuse(self, operation: LenientOperation) -> BaseException:
+        self.refused.append(operation)
+        branch: LenientBranch | None = operation.branch
+        while branch is not None and branch.has_seen_cancel:
+            self._refusals[branch] += 1
+            branch.is_persisting = True
+            branch = branch.late_parent  # the loop may be in a parent, which starts a task for each round
+        operation.branch.has_seen_cancel = True
+        if self._refusals[operation.branch] > REFUSALS_MAX:
+            problem = f"the run was cancelled, but its function keeps catching Cancelled at {operation.site.line}"
+            return self._stop(Failure(problem, is_final=True))
+        return self.error()
+
+    def delay_end(self, branch: LenientBranch, error: Exception) -> asyncio.Future[None] | None:
+        if not (self.is_raised and branch.depth and has_cancelled(error)):
             return None
         branch.has_seen_cancel = True
         future = self._ending[branch] = self._loop.create_future()
-        return future, error
+        return future
 
     def spread(self) -> bool:
         """Take step 4, and return whether it has woken a branch."""

@@ -64,11 +64,11 @@ class Insertions:
         if point < self._replay.stamp.settled_until:
             return True
         is_exact = self._is_suspension_exact and journal.rewound < suspended < min(journal.cancel_requests, default=inf)
-        if not is_exact or operation.kind not in ("step", "patch"):  # others may lose a race and leave no entry
+        if not is_exact or operation.kind not in ("step", "patch"):
             return False
         if point == suspended:  # a run that waited for nothing has only been handed over
             return any(0 < want.operation.record <= suspended for want in self._deliveries.wants)
-        return point < suspended
+        return point < suspended and operation.kind == "step"  # others may lose a race and leave no entry
 
     def stamp(self, operation: LenientOperation) -> Stamp:
         replay = self._replay
@@ -158,14 +158,27 @@ class Insertions:
         return not self.is_holding or self._replay.is_placed(operation_of(want))
 
     def adopt_changed_sleep(self) -> bool:
-        """Give a sleep without a record the next record of its branch, if that is a sleep which the code has lost."""
+        """Give a sleep that the run has passed the record of the sleep which the code has lost in its place."""
         for want in self._deliveries.unmatched():
-            operation = operation_of(want)
-            if operation.wait_ms and (records := self._lost_sleeps(operation)):
-                nearest = min(records, key=lambda record: abs(record.wait_ms - operation.wait_ms))
-                self._deliveries.adopt(want, nearest.key)
-                return True
+            sleep = operation_of(want)
+            if not sleep.wait_ms:
+                continue
+            for record in self._lost_sleeps(sleep):
+                is_over = self._journal.undelivered[record.key][-1].kind == Kind.TIMEOUT
+                if is_over and self._leads_to_record(sleep, record.number):
+                    self._deliveries.adopt(want, record.key)
+                    return True
         return False
+
+    def _leads_to_record(self, sleep: LenientOperation, after: int) -> bool:
+        """Whether a recorded call follows the sleep. If none does, it may be a later sleep, which must last in full."""
+        assert self.probe is not None
+        is_alone = all(want.operation.branch is sleep.branch for want in self._deliveries.wants)
+        return any(
+            is_alone or record.branch == sleep.branch.id
+            for record in self._replay.unclaimed.values()
+            if record.number > after and record.key not in self.probe.missed
+        )
 
     def _lost_sleeps(self, sleep: LenientOperation) -> list[JournalEntry]:
         """Return the lost sleeps with which the branch's records go on, up to the next round of a loop."""

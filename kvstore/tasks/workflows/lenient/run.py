@@ -12,10 +12,10 @@ from typing import Any, Final, TypeVar, cast, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure, leaves
-from kvstore.tasks.workflows.branches import Branch, DelayedError, is_handling
+from kvstore.tasks.workflows.branches import Branch, is_handling
 from kvstore.tasks.workflows.deliveries import Want
 from kvstore.tasks.workflows.errors import UNDECIDED, ContinueAsNew, RunStopped
-from kvstore.tasks.workflows.journal import LENIENT_STAMP, NOTE, Kind
+from kvstore.tasks.workflows.journal import LENIENT_STAMP, Kind
 from kvstore.tasks.workflows.lenient import warnings
 from kvstore.tasks.workflows.lenient.branches import LenientBranch, LenientBranches
 from kvstore.tasks.workflows.lenient.cancellation import Cancellation
@@ -80,16 +80,16 @@ class LenientRun(Run):
             operation.is_handling = is_handling()
             self._cancellation.check_repetition(operation)
 
-    async def patched(self, name: str) -> bool:
+    async def patched(self, name: str, *, retired: bool) -> bool:
+        if retired:
+            return True
         operation = cast(LenientOperation, self.operation("patch", name, name))
         is_past = self._is_inserted(operation)
-        if self.replay.is_exhausted and not operation.is_matched:  # so that it cannot lose a race and leave no entry
-            self.replay.give_place(operation)
 
         def fields() -> dict[str, Any]:
             return {"data": json.dumps(not (is_past or self.replay.is_behind(operation.branch))).encode()}
 
-        return (await self.record(operation, Kind.PATCH, fields)).data == b"true"
+        return (await self.record(operation, Kind.PATCH, fields)).data != b"false"
 
     def _is_inserted(self, operation: LenientOperation) -> bool:
         is_candidate = self.is_repeatable and operation in self.replay.unrecorded
@@ -110,7 +110,7 @@ class LenientRun(Run):
             if operation.is_handling and not (operation.record or self.journal.store.is_dry):
                 warnings.warn_of_overtaking(operation, self.function.name)
 
-    def _branch_raises(self, branch: Branch, error: BaseException) -> DelayedError | None:
+    def _branch_raises(self, branch: Branch, error: Exception) -> asyncio.Future[None] | None:
         super()._branch_raises(branch, error)
         return None if self.is_closed else self._cancellation.delay_end(cast(LenientBranch, branch), error)
 
@@ -122,18 +122,13 @@ class LenientRun(Run):
             if failure := self.replay.verdict(is_complete=True):
                 raise RunStopped(failure)
             warnings.warn_of_unused(self.journal, self.replay, is_finished=suspension is None)
-        await self._report_refusals()
-        if suspension is not None:
+        if suspension is None:
+            self.closing_note = self._cancellation.report_skipped(self._cancellation.refused)
+        else:
             warnings.warn_of_new_wait(self.replay, self.function.name)
             if self._is_handing_over:
                 suspension.seen = self._insertions.seen_at_hand_over()
         return suspension
-
-    async def _report_refusals(self) -> None:
-        if refused := self._cancellation.refused:
-            reported = max([entry.number for entry in self.journal.entries if entry.key == NOTE], default=0)
-            if note := self._cancellation.report_skipped([call for call in refused if call.called_after > reported]):
-                await self.journal.write(JournalEntry(kind=Kind.VALUE, key=NOTE, name="cancelled", data=note.encode()))
 
     @property
     def _has_claimed_all(self) -> bool:
@@ -204,8 +199,6 @@ class LenientRun(Run):
     def _start_actions(self) -> None:
         actions = self._actions
         cancellation = self._cancellation
-        if cancellation.is_requested:
-            cancellation.tell_running_steps()
         if not actions.steps and cancellation.may_begin:
             if not actions.writes:
                 actions.start(partial(self.cancel_children, cancellation.begin()), actions.steps, copy_context())
@@ -231,7 +224,7 @@ class LenientRun(Run):
         error = asyncio.CancelledError() if self.root.cancelled() else self.root.exception()
         if error is not None:
             return all(isinstance(leaf, ContinueAsNew) for leaf in leaves(error))
-        return bool(self.root.stops) or not self.root.has_seen_cancel
+        return self.root.is_persisting or not self.root.has_seen_cancel
 
     # Dry runs
 

@@ -1,9 +1,11 @@
 """The places in the user's code from which operations are called."""
 
+import linecache
 from types import FrameType
 from typing import NamedTuple
 
-from kvstore.tasks.workflows.lenient.bytecode import Line, line_digest
+from kvstore.tasks.workflows.identity import digest
+from kvstore.tasks.workflows.lenient.bytecode import Line
 from kvstore.tasks.workflows.lines import shown_line, user_frames
 
 
@@ -20,9 +22,10 @@ class Site(NamedTuple):
 
     @property
     def digest(self) -> bytes:
-        """A digest of the code in `line`."""
-        calls = [call for call in self.calls if "site-packages" not in call.code.co_filename] or self.calls
-        return line_digest(calls[0]) if calls else b"unknown"
+        """A digest of the text of `line`. Workers of version 0.3 write and expect the same one."""
+        file, _, number = self.line.rpartition(":")
+        text = linecache.getline(file, int(number)) if number.isdigit() else ""
+        return digest(text.strip())[:8].encode()
 
     @property
     def is_cleanup(self) -> bool:

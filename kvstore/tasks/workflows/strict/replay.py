@@ -10,18 +10,22 @@ from typing import Final, NamedTuple, final
 
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.workflows.deliveries import Deliveries, Want
-from kvstore.tasks.workflows.journal import EFFECTS, STRICT_STAMP, Journal, Kind, stamp_of
+from kvstore.tasks.workflows.journal import BEGINNINGS, EFFECTS, STRICT_STAMP, Journal, Kind, stamp_of
 from kvstore.tasks.workflows.replay import Replay
 
 # Journals hold fingerprints, so the way to compute them must not change.
 _MODULUS: Final = 2**61 - 1
 _FACTOR: Final = 1_000_003
 
+_ROOT: Final = 0  # the id of the function's own branch
+_STAMPED: Final = {*BEGINNINGS, Kind.TIMEOUT} - {Kind.PATCH}  # a patch is written before the branches are blocked
+
 
 class Stamp(NamedTuple):
     seen: int = 0  # the newest entry when the fingerprint was taken
     fingerprint: int = 0  # 0: there is none
-    independent_from: int = 0  # the operation was called before this entry, and is no compensation; 0: it may be
+    called_after: int = 0  # this and the next are those of the entry's `Operation`
+    is_handling: int = 0
 
     @staticmethod
     def of(entry: JournalEntry) -> "Stamp":
@@ -33,27 +37,71 @@ class StrictReplay(Replay):
     def __init__(self, journal: Journal) -> None:
         super().__init__(journal)
         self._stamps: list[Stamp] = []  # a heap of those that the replay has not come to
+        self.unverified_until = 0  # the newest record, if it has no fingerprint that counts
+        self.is_switching = False  # lenient code has written the newest record
 
     def expect_more(self) -> None:
         journal = self._journal
+        compensation = self._compensation()
+        intact_until = self._intact_until(compensation)
         for entry in journal.unseen_records:
             stamp = Stamp.of(entry)
-            # A resumed run has forgotten its failure, so it does not come to the same states again.
-            if stamp.fingerprint and entry.number > journal.rewound:
+            is_binding = stamp.fingerprint and (entry.number > journal.rewound or stamp.seen < intact_until)
+            if is_binding:
                 heappush(self._stamps, stamp)
-            # But it must come to the steps that were running beside the failure, or it might repeat them.
-            is_first = entry.kind in EFFECTS and journal.first.get(entry.key) == entry.number
-            if is_first and 0 < stamp.independent_from <= journal.abandoned.get(entry.number, 0):
+            if entry.kind in _STAMPED:
+                self.unverified_until = 0 if is_binding else entry.number
+                self.is_switching = not stamp_of(entry, STRICT_STAMP)
+            if self._ran_beside_failure(entry):
                 journal.expected.append(entry)
+        journal.expected = [entry for entry in journal.expected if entry.number not in compensation]
         journal.expected.sort(key=lambda entry: entry.number)
         super().expect_more()
 
+    def _ran_beside_failure(self, entry: JournalEntry) -> bool:
+        """A resumed run must come to such a step or child, or it might repeat it."""
+        journal = self._journal
+        is_first = entry.kind in EFFECTS and journal.first.get(entry.key) == entry.number
+        if not (is_first and stamp_of(entry, STRICT_STAMP)):
+            return False
+        stamp = Stamp.of(entry)
+        return not stamp.is_handling and stamp.called_after < journal.abandoned.get(entry.number, 0)
+
+    def _compensation(self) -> set[int]:
+        """Return the records of the handlers in which a resumed run had ended.
+
+        The journal knows where a compensation began only from the end of its first step on.
+        """
+        journal = self._journal
+        records = [entry for entry in journal.unseen_records if entry.number < journal.rewound]
+        abandoned = {entry.key for entry in records if entry.number in journal.abandoned}
+        numbers = set()
+        working = {_ROOT}  # the branches with a call outside of handlers between an entry and the next failure
+        for entry in reversed(records):
+            if entry.kind == Kind.FAILED:
+                working.clear()
+            elif entry.kind in BEGINNINGS and entry.call:
+                may_repeat_effect = entry.kind in EFFECTS and entry.key not in abandoned
+                if not Stamp.of(entry).is_handling:
+                    working.add(entry.branch)
+                elif working.isdisjoint([_ROOT, entry.branch]) and not may_repeat_effect:
+                    numbers.add(entry.number)
+        return numbers
+
+    def _intact_until(self, compensation: set[int]) -> int:
+        """Return the entry before which a resumed run comes to the same states as before its failure."""
+        journal = self._journal
+        removed = compensation.union(journal.forgotten, journal.abandoned)
+        calls = [
+            Stamp.of(entry).called_after
+            for entry in journal.unseen_records
+            if entry.call and (entry.number in removed or entry.key in journal.discarded)
+        ]
+        return min([journal.rewound, *removed, *calls])
+
     def _expect(self, entry: JournalEntry) -> None:
-        if entry.kind == Kind.PATCH and entry.data == b"false":  # code without the patch does the same
-            return
-        # The journal knows where a compensation began only from its first step on.
-        is_compensation = stamp_of(entry, STRICT_STAMP) and not Stamp.of(entry).independent_from
-        if not (is_compensation and entry.number < self._journal.rewound and entry.kind != Kind.STEP):
+        # Code without the call does the same as a patch that is False or retired.
+        if entry.kind != Kind.PATCH or entry.data == b"true":
             super()._expect(entry)
 
     @property

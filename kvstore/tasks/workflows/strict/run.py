@@ -45,6 +45,8 @@ class StrictRun(Run):
         assert isinstance(run, StrictRun)
         try:
             await run._deliver_all()
+            if (call := run._unverified_call()) is not None:
+                return Verdict("undecided", f"the journal does not tell whether the {call.kind} {call.name} is new")
         except RunStopped as stopped:
             if stopped.failure is not UNDECIDED:
                 return Verdict.of(stopped.failure)
@@ -58,19 +60,20 @@ class StrictRun(Run):
 
     def entry(self, operation: Operation, kind: "JournalEntry.Kind.ValueType", **fields: Any) -> JournalEntry:
         entry = super().entry(operation, kind, **fields)
-        independent_from = 0 if operation.is_handling else operation.called_after + 1
-        entry.numbers.extend([STRICT_STAMP, self._stamp.seen, self._stamp.fingerprint, independent_from])
+        stamp = self._stamp._replace(called_after=operation.called_after, is_handling=int(operation.is_handling))
+        entry.numbers.extend([STRICT_STAMP, *stamp])
         return entry
 
-    async def patched(self, name: str) -> bool:
+    async def patched(self, name: str, *, retired: bool) -> bool:
         """This never blocks, so that adding or removing the call cannot change the order of the branches."""
         operation = self.operation("patch", name, name)
         if operation.record:
-            return self.journal.undelivered[operation.key].popleft().data == b"true"
+            return self.journal.undelivered[operation.key].popleft().data != b"false" or retired
         if self.replay.is_in_past:
-            return False
+            return retired
         operation.is_handling = is_handling()
-        self.loop.on_host(partial(self._write_patch, self.entry(operation, Kind.PATCH, data=b"true")))
+        answer = b'"retired"' if retired else b"true"  # during a deploy, other workers still ask
+        self.loop.on_host(partial(self._write_patch, self.entry(operation, Kind.PATCH, data=answer)))
         return True
 
     async def _write_patch(self, entry: JournalEntry) -> None:
@@ -117,11 +120,34 @@ class StrictRun(Run):
             return self._astray(f"the run had made other calls before entry {stamp.seen + 1} of the journal")
         if (entry := self.deliveries.missed_interruption(number)) is not None:
             return self._astray(f"the run had interrupted {describe(entry)} at entry {number} of the journal")
+        if number == inf and self.replay.is_switching and self._has_call_before_suspension():
+            return self._astray(f"the run had waited without it after entry {self.journal.suspended_at} of the journal")
         return None
 
-    def _astray(self, past: str, record: JournalEntry | None = None) -> Failure:
+    def _unrecorded_calls(self) -> list[Operation]:
         waiting = [want.operation for want in reversed(self.deliveries.wants)]
-        unrecorded = [operation for operation in waiting if operation.key not in self.journal.first]
+        return [operation for operation in waiting if operation.key not in self.journal.first]
+
+    def _has_call_before_suspension(self) -> bool:
+        """Lenient code leaves no fingerprints, but suspends a run only when each waiting call has a record."""
+        suspended = self.journal.suspended_at
+        if suspended <= self.journal.rewound:
+            return False
+        earliest = min([call.called_after for call in self._unrecorded_calls()], default=inf)
+        if earliest == suspended:  # a run that waited for nothing has only been handed over
+            return any(0 < want.operation.record <= suspended for want in self.deliveries.wants)
+        return earliest < suspended
+
+    def _unverified_call(self) -> Operation | None:
+        """Return a call in a past without fingerprints, which is either new or was interrupted by a crash."""
+        if not self.replay.unverified_until:
+            return None
+        end = max(self.replay.unverified_until, self.journal.suspended_at + 1)
+        calls = [call for call in self._unrecorded_calls() if call.key not in self.journal.resumed]
+        return next((call for call in calls if call.called_after < end), None)
+
+    def _astray(self, past: str, record: JournalEntry | None = None) -> Failure:
+        unrecorded = self._unrecorded_calls()
         if not unrecorded:
             return went_astray("", f"{self._activity()}, but {past}")
         operation = unrecorded[0]
@@ -144,6 +170,8 @@ class StrictRun(Run):
         while (suspension := await super().advance()) is not None and self._has_unstamped_progress():
             numbers = [STRICT_STAMP, *self._stamp]
             await self.journal.write(JournalEntry(kind=Kind.VALUE, key=NOTE, name="checkpoint", numbers=numbers))
+        if suspension is not None and self._is_handing_over and self.replay.is_switching:
+            suspension.seen = self.journal.suspended_at  # the steps that it leaves have no record
         return suspension
 
     def _has_unstamped_progress(self) -> bool:
@@ -163,15 +191,12 @@ class StrictRun(Run):
     def _pending_cancel(self) -> float:
         """The number of the CANCEL entry that has yet to be delivered, or infinity."""
         requests = self.journal.cancel_requests
-        return requests[0] if requests and not (self.is_cancelled or self.is_finished) else inf
+        return requests[0] if requests and not (self.is_cancelled or self.root.done()) else inf
 
     def _cancel(self) -> None:
         self.is_cancelled = True
         self.replay.delivered = max(self.replay.delivered, self.journal.cancel_requests[0])
         self.is_root_cancelled = self.root.cancel()
-        if not self.is_root_cancelled:  # only the branches that the function has left behind keep the run going
-            for branch in self.loop.branches.live:
-                branch.cancel()
 
     @property
     def open_cancel_requests(self) -> list[int]:

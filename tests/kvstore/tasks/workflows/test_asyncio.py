@@ -208,14 +208,14 @@ def test_loop_that_ignores_its_errors_does_not_go_on_after_a_cancellation(style)
     assert sorted(test.keys) == ["printed/0", "printed/1", "sent/0"]
 
 
-def test_function_that_keeps_catching_its_cancellation_is_cancelled():
+def test_function_that_keeps_catching_its_cancellation_is_dead_lettered():
     async def stubborn():
         while True:
             with suppress(Exception):
                 await wf.step(count, "round")
                 await wf.sleep(10)
 
-    inline(stubborn, cancel_after=5, error=TaskCancelled)
+    inline(stubborn, cancel_after=5, error=TaskFailed, match=r"keeps catching Cancelled at .*test_asyncio.py")
 
 
 async def test_cancellation_reaches_a_function_that_polls_or_awaits_a_bare_future(app):

@@ -164,7 +164,7 @@ async def test_run_that_sleeps_anew_says_so(member, app, sleep, caplog):
         await sleep(1000)
 
     async def after():
-        await wf.sleep(2000, name="another")
+        await sleep(2000)
 
     old, order = release(member, before)
     async with old, working(old):

@@ -221,14 +221,15 @@ async def test_a_loop_that_catches_errors_does_no_work_after_a_cancellation_in_i
 
 
 @in_virtual_time
-async def test_an_endless_loop_of_distinct_steps_ends_after_a_cancellation(history):
+async def test_an_endless_loop_of_distinct_steps_ends_after_a_cancellation(history, monkeypatch):
     async def main():
         for number in itertools.count():
             with suppress(Exception):
                 await wf.step(history.do, number, 1)
 
+    monkeypatch.setattr("kvstore.tasks.workflows.lenient.cancellation.REFUSALS_MAX", 200)
     history.cancel_at = 2.5
-    assert await history.finish(main) == "cancelled"
+    assert "keeps catching Cancelled" in await history.finish(main)
 
 
 @in_virtual_time
@@ -385,9 +386,11 @@ async def test_an_added_call_of_a_recorded_function_may_steer(history):
     assert (await history.upgrade(version), history.done) == ("finished", ["user", "flags"])
 
 
-@pytest.mark.parametrize("change", ["pause added", "pause removed", "in a task", "duration computed"])
+@pytest.mark.parametrize(
+    ("change", "days"), [("pause added", 30), ("pause removed", 40), ("in a task", 30), ("duration computed", 30)]
+)
 @in_virtual_time
-async def test_a_sleep_takes_only_its_own_record(history, change):
+async def test_a_sleep_takes_only_its_own_record(history, change, days):
     def version(is_new):
         async def main():
             if change == ("pause added" if is_new else "pause removed"):
@@ -405,7 +408,7 @@ async def test_a_sleep_takes_only_its_own_record(history, change):
     history.deploy(version(is_new=False))
     await history.until_waiting()
     await asyncio.sleep(0 if change == "pause removed" else 86400)
-    assert await history.finish(version(is_new=True)) == 30
+    assert await history.finish(version(is_new=True)) == days
 
 
 @pytest.mark.parametrize("shape", ["poller", "batch", "batches", "continuing"])

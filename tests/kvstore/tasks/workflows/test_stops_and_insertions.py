@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 
 from kvstore.tasks import TaskCancelled, current
 from kvstore.tasks import workflows as wf
+from kvstore.tasks.workflows.identity import digest
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.test_histories import in_virtual_time
 from tests.kvstore.tasks.workflows.test_runs import SECONDS, count, counted
@@ -18,8 +19,7 @@ from tests.support.waiting import until
 both_modes = pytest.mark.parametrize("strict", [True, False])
 
 
-@both_modes
-async def test_step_that_sees_the_cancellation_commits_nothing_and_the_run_cleans_up(app, strict, monkeypatch):
+async def test_strict_step_sees_the_cancellation_and_commits_nothing(app, monkeypatch):
     monkeypatch.setattr("kvstore.tasks.workflows.run.POLL_SECONDS", 0.01)
     begun = threading.Event()
 
@@ -33,7 +33,7 @@ async def test_step_that_sees_the_cancellation_commits_nothing_and_the_run_clean
         assert not current().is_cancelled
         count("released")
 
-    @app.workflow(strict=strict)
+    @app.workflow(strict=True)
     async def job():
         try:
             await wf.step(train)
@@ -68,7 +68,7 @@ async def test_timeout_abandons_a_hung_thread_after_the_grace_period(app, strict
 
 
 @both_modes
-@pytest.mark.parametrize("shape", ["continues", "continues in tasks", "polls", "polls with tasks", "catches"])
+@pytest.mark.parametrize("shape", ["continues", "continues in tasks", "polls", "polls with tasks"])
 async def test_no_internal_exception_is_logged(app, strict, shape, caplog, monkeypatch):
     monkeypatch.setattr("kvstore.tasks.workflows.run.BUSY_ROUNDS", 2)
     gc.collect()  # the failed tasks of earlier tests are logged when they are freed
@@ -89,11 +89,8 @@ async def test_no_internal_exception_is_logged(app, strict, shape, caplog, monke
         while True:
             if shape == "polls":
                 await asyncio.sleep(0)
-            elif shape == "polls with tasks":
-                await asyncio.gather(asyncio.sleep(0))
             else:
-                with suppress(Exception):
-                    await wf.sleep(1000)
+                await asyncio.gather(asyncio.sleep(0))
 
     async with working(app):
         handle = await app.submit(job, True)
@@ -153,7 +150,7 @@ async def test_removed_wait_does_not_hold_the_other_branches(history):
 
 @pytest.mark.parametrize("sleep", [wf.sleep, asyncio.sleep])
 @in_virtual_time
-async def test_changed_period_applies_from_the_next_sleep_on(history, sleep):
+async def test_changed_period_does_not_repeat_the_past_periods(history, sleep):
     async def bill(_period) -> bool:
         history.done.append(int(history.clock()))
         return True
@@ -170,7 +167,7 @@ async def test_changed_period_applies_from_the_next_sleep_on(history, sleep):
 
         return main
 
-    assert (await history.upgrade(version), history.done) == ("billed", [1, 401, 801, 1201, 2201, 3201])
+    assert (await history.upgrade(version), history.done) == ("billed", [1, 401, 801, 2001, 3001, 4001])
 
 
 @in_virtual_time
@@ -183,39 +180,70 @@ async def test_finally_block_is_found_without_a_source_file(history):
     assert history.done == ["use", "release"]
 
 
-@pytest.mark.parametrize("shape", ["plain", "task for each round", "loop in a task"])
 @in_virtual_time
-async def test_handler_of_a_loop_sees_one_cancellation(history, shape):
-    async def bill_all():
-        for customer in range(20):
-            try:
-                billing = wf.step(history.do, customer, 1)
-                await (asyncio.gather(billing) if shape == "task for each round" else billing)
-            except Exception:
-                await wf.step(history.do, f"suspend {customer}")
-
+async def test_handler_around_a_retry_loop_compensates_for_a_cancellation(history):
     async def main():
         try:
-            await (asyncio.gather(bill_all()) if shape == "loop in a task" else bill_all())
-        finally:
-            await wf.step(history.do, "close")
+            for _ in range(3):
+                with suppress(Exception):
+                    return await wf.wait_for("shipped")
+            raise OSError
+        except Exception:
+            await wf.step(history.do, "refund")
+            raise
 
-    history.cancel_at = 2.5
-    assert (await history.finish(main), history.done) == ("cancelled", [0, 1, "suspend 2", "close"])
+    history.cancel_at = 2
+    await history.finish(main)
+    assert history.done == ["refund"]
 
 
 @in_virtual_time
-async def test_loop_that_catches_everything_does_not_block_its_worker(history, monkeypatch):
-    async def main():
-        while True:
-            with suppress(BaseException):
-                await wf.sleep(10)
-            if wf.run.current_run().is_closed:
-                return
+async def test_lenient_step_that_polls_finishes_its_work_despite_a_cancellation(history):
+    async def copy_rows():
+        while len(history.done) < 5 and not current().is_cancelled:
+            await history.do("row", 1)
+        return len(history.done)
 
-    monkeypatch.setattr("kvstore.tasks.workflows.lenient.cancellation.STOPS_MAX", 20)
+    async def main():
+        return await wf.step(copy_rows)
+
     history.cancel_at = 2
-    assert "keeps catching" in await history.finish(main)
+    assert await history.finish(main) == 5
+
+
+@pytest.mark.parametrize("pause", [5, 3600])
+@in_virtual_time
+async def test_sleep_does_not_take_the_record_of_a_removed_one(history, pause):
+    def version(is_new):
+        async def main():
+            if not is_new:
+                await wf.sleep(pause)
+                await wf.wait_for("welcomed")
+            await wf.sleep(30 * 86400)
+            return round(history.clock() / 86400)
+
+        return main
+
+    assert await history.upgrade(version) == 30
+
+
+@in_virtual_time
+async def test_sleep_has_the_digest_by_which_version_0_3_finds_it(history):
+    async def main():
+        await asyncio.sleep(5)
+        return "finished"
+
+    await history.finish(main)
+    assert history.entries[1].data.decode() == digest("await asyncio.sleep(5)")[:8]
+
+
+@in_virtual_time
+async def test_patch_outside_the_past_keeps_the_order_in_which_version_0_3_replays(history):
+    async def main():
+        calls = asyncio.as_completed([wf.patched("new"), wf.wait_for("go")])
+        return [await call for call in calls]
+
+    assert await history.finish(main) == [None, True]
 
 
 @pytest.mark.parametrize("is_late", [True, False])
@@ -230,3 +258,4 @@ async def test_step_that_a_cancellation_keeps_from_starting_is_named(history, is
         assert await history.finish(main) == "cancelled"
     assert [line["steps"] for line in lines if "steps" in line] == [["refund"]]
     assert [entry.data for entry in history.entries].count(b"skipped: refund") == 1
+    assert all(entry.kind != entry.VALUE for entry in history.entries)  # version 0.3 would expect a call for it

@@ -3,16 +3,18 @@
 import asyncio
 import sys
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
 from kvstore.tasks import App, InvalidOption, NonRetryable, TaskCancelled, current
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows import sync
+from kvstore.tasks.workflows.check import _check
 from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows import test_deploys as deploys
-from tests.kvstore.tasks.workflows.test_histories import History
+from tests.kvstore.tasks.workflows.test_histories import History, in_virtual_time
 from tests.kvstore.tasks.workflows.test_runs import SECONDS, count, counted, suspended
 from tests.properties.workflows.worlds import Kind, run_virtually
 
@@ -52,7 +54,8 @@ def test_option_must_be_a_truth_value():
 async def test_step_that_commits_as_the_cancellation_arrives_is_compensated(app):
     async def charge():
         count("charged")
-        await app.handle(current().id).cancel()
+        with suppress(asyncio.CancelledError):  # on a busy machine, the worker may notice it before the response
+            await app.handle(current().id).cancel()
 
     @app.workflow(strict=True)
     async def order():
@@ -66,7 +69,7 @@ async def test_step_that_commits_as_the_cancellation_arrives_is_compensated(app)
     async with working(app):
         with pytest.raises(TaskCancelled):
             await (await app.submit(order)).result(SECONDS)
-    assert [await counted(app, "shipped"), await counted(app, "refunded")] == [0, 1]
+    assert [await counted(app, name) for name in ("charged", "shipped", "refunded")] == [1, 0, 1]
 
 
 async def test_cancellation_reaches_the_children_but_not_those_of_the_compensation(app):
@@ -230,3 +233,125 @@ async def test_replay_command_decides_each_change_and_the_switch_of_the_mode(mem
         await app.handle("run").signal("go")
         await app.handle("run").result(SECONDS)
         assert await deploys.counts(app) == {"charge": 1, "note": 1}
+
+
+async def verdict(history, function):
+    async def definition(_id):
+        return history.function.task()
+
+    history.deploy(function)
+    history._definition = definition
+    app = SimpleNamespace(functions=history.app.functions, client=history)
+    return (await _check(app, SimpleNamespace(id="run", name="workflow"))).verdict
+
+
+async def fail():
+    raise NonRetryable
+
+
+@pytest.mark.parametrize(("past", "word"), [("lenient", "astray"), ("resumed", "astray"), ("crashed", "undecided")])
+@in_virtual_time
+async def test_step_that_is_added_before_a_switch_or_a_resume_is_not_ok(history, past, word):
+    def version(is_new):
+        async def confirm():
+            async with asyncio.timeout(60):
+                await wf.wait_for("confirmed")
+                if is_new:
+                    await wf.step(history.do, "notify", 1)
+
+        async def ship():
+            await wf.sleep(200)
+            await (wf.step(fail) if past == "resumed" else wf.wait_for("go"))
+
+        async def main():
+            await asyncio.gather(confirm(), ship())
+
+        return main
+
+    history.signals = {"confirmed": 5}
+    history.is_strict = past == "resumed"
+    history.deploy(version(is_new=False))
+    if past == "resumed":
+        await history.outcome()
+        history.append(Kind(kind=Kind.RESUME))
+    else:
+        await history.until_waiting()
+    if past == "crashed":
+        history.seen = 0
+    history.is_strict = True
+    assert await verdict(history, version(is_new=False)) == "ok"
+    assert await verdict(history, version(is_new=True)) == word
+
+
+@pytest.mark.parametrize("call", ["child", "sleep"])
+@in_virtual_time
+async def test_handler_before_the_failure_stays_in_the_past_of_a_resumed_run(history, call):
+    @App().task
+    def pay(amount: int): ...
+
+    def version(amount):
+        async def main():
+            try:
+                await wf.wait_for("never", timeout=1)
+            except TimeoutError:
+                await (wf.child(pay, amount) if call == "child" else wf.sleep(amount))
+            await wf.step(fail)
+
+        return main
+
+    history.is_strict = True
+    await history.finish(version(1))
+    history.append(Kind(kind=Kind.RESUME))
+    assert [await verdict(history, version(amount)) for amount in (1, 2)] == ["ok", "astray"]
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+@in_virtual_time
+async def test_retired_patch_fits_the_code_before_it_and_after_it(history, is_deleted):
+    def version(is_new):
+        async def main():
+            is_patched = (is_new and is_deleted) or await wf.patched("provider", retired=not is_new)
+            await wf.step(history.do, is_patched)
+            await wf.wait_for("go")
+            return "finished"
+
+        return main
+
+    history.is_strict = True
+    assert (await history.upgrade(version), history.done) == ("finished", [True])
+
+
+@strictly
+async def test_cancellation_does_nothing_once_the_function_has_ended(history):
+    async def undo():
+        await wf.step(history.do, "release", 5)
+        await wf.step(history.do, "refund")
+
+    async def main():
+        await asyncio.wait([asyncio.shield(undo())], timeout=1)
+        return "late"
+
+    history.cancel_at = 4
+    assert (await history.finish(main), history.done) == ("late", ["release", "refund"])
+
+
+@pytest.mark.parametrize("outcome", ["cancelled", "NonRetryable"])
+@in_virtual_time
+async def test_compensation_of_the_guide_outlasts_a_cancellation_and_reports_its_failure(history, outcome):
+    async def undo():
+        await wf.sleep(5)
+        await wf.step(history.do, "refund")
+        if outcome != "cancelled":
+            await wf.step(fail)
+
+    async def main():
+        task = asyncio.create_task(undo())
+        try:
+            await asyncio.shield(task)
+        finally:
+            await task
+
+    history.is_strict = True
+    history.cancel_at = 3
+    assert outcome in await history.finish(main)
+    assert history.done == ["refund"]
