@@ -428,7 +428,9 @@ class JournalEntry(_message.Message):
     """For FAILED and STEP: the entry with which compensation has begun. 0: none has."""
     @_builtins.property
     def numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Other entries to which this one refers. For RESUME: the request's `from_entry`."""
+        """For CONTINUED and FAILED: other entries. For RESUME: the request's `from_entry`. For STEP to CHILD: evidence
+        with which a replay detects changed code, which only workers interpret.
+        """
 
     def __init__(
         self,

@@ -106,6 +106,13 @@ class Deploying(Durable):
         if not self.is_deployed:
             self.past = dict(self.interpreter.decisions)
 
+    def has_slept_anew(self):
+        """Whether a branch whose last record before the deploy was that of a sleep has begun another one."""
+        records = [entry for entry in self.entries if entry.kind < entry.SIGNAL]
+        last_kinds = {entry.branch: entry.kind for entry in records[: self.records_before]}
+        sleeps = [entry for entry in records[self.records_before :] if entry.kind == entry.SLEEP]
+        return any(last_kinds.get(entry.branch) in (entry.SLEEP, entry.TIMEOUT) for entry in sleeps)
+
     def records(self):
         return sum(entry.kind < entry.SIGNAL for entry in self.entries)
 
@@ -166,6 +173,8 @@ def judge(world, outcome):
     if not (world.is_strict or world.is_patched):
         if world.change in ("removal", "other_order"):
             return "KNOWN LIMIT: a branch ends earlier than it did"
+        if world.change == "other_duration" and world.has_slept_anew():
+            return "KNOWN LIMIT: a sleep that no record of its branch follows begins anew"
         is_cancelled = any(entry.kind == entry.CANCEL for entry in world.entries)
         if world.change in ("sleep_before", "wait_before") and is_cancelled:
             return "KNOWN LIMIT: cancelled during the added wait"
