@@ -84,10 +84,6 @@ class RevisionError(ClientError):
     code = Code.OUT_OF_RANGE
 
 
-class LeaseTtlTooLarge(InvalidRequest, RevisionError):
-    """A lease cannot have so long a TTL. It is also a `RevisionError`, which programs of version 0.2 catch."""
-
-
 class Compacted(RevisionError):
     """The revision was compacted. `compact_revision` is the oldest readable one, or 0 if the server did not say."""
 
@@ -264,7 +260,7 @@ _BY_ERROR: Final[dict[KvError, type[ClientError]]] = {
     table.REQUEST_TOO_LARGE: RequestTooLarge,
     table.TOO_MANY_OPS: TooManyOperations,
     table.DUPLICATE_KEY: DuplicateKey,
-    table.LEASE_TTL_TOO_LARGE: LeaseTtlTooLarge,
+    table.LEASE_TTL_TOO_LARGE: InvalidRequest,
     table.AUTH_FAILED: AuthenticationFailed,
     table.LEASE_NOT_FOUND: LeaseNotFound,
     KEY_REUSED: IdempotencyKeyReused,

@@ -39,7 +39,7 @@ member, client, limiter = test_topic_limits.member, test_topic_limits.client, te
 async def test_a_lease_ttl_that_is_too_long_is_an_invalid_request(client: Client) -> None:
     with pytest.raises(errors.InvalidRequest) as raised:
         await client.lease_grant(60 * 10**9)
-    assert isinstance(raised.value, errors.RevisionError)  # what programs of 0.2 catch
+    assert not isinstance(raised.value, errors.RevisionError)  # programs answer that by reading again
 
 
 async def test_a_wait_for_a_loss_may_begin_after_the_block(client: Client) -> None:
