@@ -93,7 +93,7 @@ async def test_runs_of_every_shape_survive_a_rolling_upgrade_of_members_and_work
                 return not (await client.leases()).ids
 
             await until(have_left)
-        assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMAT_TASK_INDEX
+        assert await asyncio.to_thread(check_all_alike, cluster) == schema.FORMATS[-1]
 
 
 @pytest.mark.long

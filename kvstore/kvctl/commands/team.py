@@ -3,12 +3,11 @@
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Annotated, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
 from kvstore.client.errors import ClientError
-from kvstore.client.quotas import PrefixQuota
 from kvstore.client.types import prefix_end
 from kvstore.common import levels
 from kvstore.common.reserved import QUEUE_KEYS, STREAM_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
@@ -16,6 +15,9 @@ from kvstore.kvctl.commands.quota import BYTES_MAX, COUNT_MAX, byte_limit, finis
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import escaped, quote, say
 from kvstore.kvctl.session import Session, SimpleOrJson
+
+if TYPE_CHECKING:
+    from kvstore.client import PrefixQuota
 
 _NAME: Final = re.compile(r"[\w-]{1,64}", re.ASCII)  # with a dot or a slash, one team's prefix could cover another's
 
@@ -28,7 +30,7 @@ class _Limits(NamedTuple):
     max_finished_bytes: int | None = None
 
     @staticmethod
-    def of(quota: PrefixQuota) -> "_Limits":
+    def of(quota: "PrefixQuota") -> "_Limits":
         return _Limits(quota.max_bytes, quota.max_keys, quota.max_finished_bytes)
 
 
@@ -105,7 +107,7 @@ async def team_set(
 
 
 async def _limit_prefixes(
-    session: Session, prefixes: list[bytes], given: _Limits, quotas: Sequence[PrefixQuota], changes: list[str]
+    session: Session, prefixes: list[bytes], given: _Limits, quotas: "Sequence[PrefixQuota]", changes: list[str]
 ) -> None:
     before = {quota.prefix: _Limits.of(quota) for quota in quotas}
     for prefix in prefixes:
