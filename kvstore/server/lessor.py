@@ -207,10 +207,12 @@ class Lessor:
             return UNKNOWN
         if id_ in self._revoking:
             return REVOKING
+        # The lease is extended at once, because a slow disk may take long to clear its checkpoint.
+        lease.expiry = now + lease.ttl
+        lease.term = self.term
         if lease.remaining or id_ in self._checkpointing:
             self._clearing.add(id_)
             return CHECKPOINTED
-        lease.expiry, lease.term = now + lease.ttl, self.term
         self.renewed += 1
         return lease.ttl
 

@@ -311,6 +311,16 @@ def test_keep_alive_must_clear_a_checkpoint_that_is_still_in_flight(leader: Lead
     assert leader.lessor.renew(1, leader.now) == CHECKPOINTED
 
 
+def test_a_keep_alive_that_waits_for_its_checkpoint_has_extended_the_lease(leader: Leader) -> None:
+    leader.grant(1, ttl=10)
+    leader.run(9)
+    assert leader.lessor.renew(1, leader.now) == CHECKPOINTED
+    leader.run(9)
+    assert not leader.revoked
+    leader.run(2)
+    assert 1 in leader.revoked
+
+
 def test_no_checkpoint_is_proposed_while_a_keep_alive_clears_the_previous_one(leader: Leader) -> None:
     """The new checkpoint would follow the clearing entry in the log, so a new leader would expire the lease early."""
     leader.grant(1, ttl=100)
