@@ -208,7 +208,8 @@ class Dispatcher:
         queue = self._ledger.queues.get(self._queue)
         if queue is None or not queue.listeners or queue.row.waiting:
             return False
-        return queue.row.behind + queue.row.delayed < CROWDED_WINDOW
+        deferred = min(sum(self._shares.values()), queue.row.behind)  # a stuck key must not stop the others
+        return queue.row.behind + queue.row.delayed - deferred < CROWDED_WINDOW
 
     def _is_stopped_by_quota(self) -> bool:
         """Whether a quota keeps messages in their topic, for too many dead letters, or for lack of consumers."""

@@ -204,3 +204,12 @@ async def test_a_refused_done_costs_its_message_no_attempt(client):
         async with client.consume("mail", topic="orders", retries=0) as consumer:
             await consumer.done(await anext(aiter(consumer)), [txn.submit(Task(queue="q", payload=bytes(60_000)))])
     assert not [letter async for letter in client.dead_letters("mail")]
+
+
+async def test_a_stuck_key_does_not_stop_its_group_in_a_nearly_full_store(client):
+    await asyncio.gather(*[client.publish("orders", "stuck", key="ann") for _ in range(100)])
+    await client.publish("orders", "healthy", key="bob")
+    await submit(client, "q", 86)
+    async with client.consume("mail", topic="orders") as consumer:
+        messages = aiter(consumer)
+        assert [(await anext(messages)).value for _ in range(2)] == [b"stuck", b"healthy"]
