@@ -358,9 +358,12 @@ class Lifecycle:
 
     def notify(self, id_: str, head: JournalHead, entry: JournalEntry, now: int) -> None:
         """Append an entry to the journal of a workflow run, and wake the run if it is suspended."""
+        size_before = journal_bytes(head)
         self.journals.append(id_, head, entry, now)
         delivery = self.ledger.find(id_)
-        if delivery is not None and delivery.task.is_suspended:
+        if delivery is None:
+            finished.count_journal_change(self.rows, self.ledger, head.queue, id_, journal_bytes(head) - size_before)
+        elif delivery.task.is_suspended:
             self.ledger.withdraw(delivery)
             delivery.at = 0
             self.ledger.offer(delivery, now)
@@ -376,9 +379,7 @@ class Lifecycle:
             entry.state, entry.error = FAILED, "the parent's journal has no room for the result of its child"
         if end.state != DONE and (own := self.journals.head(id_)) is not None:
             head.has_compensated |= own.has_compensated  # resuming the parent may resume this child
-        size_before = journal_bytes(head)
         self.notify(parent.id, head, entry, end.time)
-        finished.count_journal_change(self.rows, self.ledger, head.queue, parent.id, journal_bytes(head) - size_before)
 
     def _submit_handler(self, task: Task, end: TaskEnd) -> None:
         if task.HasField("on_failure"):
