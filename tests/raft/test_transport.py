@@ -316,9 +316,7 @@ async def test_grpc_reconnects_immediately_when_the_peer_connects_first() -> Non
         def below(self, bound: int) -> int:
             return bound - 1
 
-    with socket.socket() as reserved:  # find a port on which nothing listens yet
-        reserved.bind(("127.0.0.1", 0))
-        port = reserved.getsockname()[1]
+    [port] = free_ports(1)
     one = GrpcTransport(identity(1), ["http://127.0.0.1:0"], runtime=Runtime(rng=Slow()))
     await one.start(lambda messages: None)
     one.set_peers({2: [f"http://127.0.0.1:{port}"]})

@@ -15,7 +15,7 @@ OLDER = os.environ.get("JEPSEN_OLDER")  # if set, the commit to use as the older
 USUAL = "HEAD~40"
 # The oldest commit that can serve as the older build. It has the final rules of the newest feature level, to which a
 # cluster is raised as soon as tasks are used.
-OLDEST = "290cdf7b89e729333f39333e5754c3d8d3bfa288"
+OLDEST = "6941403ecbbfe702d85a1dca1246045a66039ade"
 
 
 def older_commit() -> str:

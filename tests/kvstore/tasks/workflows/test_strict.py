@@ -129,7 +129,7 @@ def test_cancellation_that_was_caught_does_not_come_again_after_continue_as_new(
 @strictly
 async def test_resumed_run_may_change_its_failed_step_but_not_one_that_ran_beside_it(history):
     async def charge(customer, currency):
-        if (customer, currency) == ("ann", "XXX"):
+        if (customer, currency) == ("ann", "ZZZ"):
             raise NonRetryable
         await history.do(customer, 5)
 
@@ -141,11 +141,11 @@ async def test_resumed_run_may_change_its_failed_step_but_not_one_that_ran_besid
 
         return main
 
-    assert "NonRetryable" in await history.finish(version("XXX", "XXX"))
+    assert "NonRetryable" in await history.finish(version("ZZZ", "ZZZ"))
     history.append(Kind(kind=Kind.RESUME))
     assert "went astray" in await history.finish(version("EUR", "EUR"))
     history.append(Kind(kind=Kind.RESUME))
-    assert (await history.finish(version("EUR", "XXX")), history.done) == ("charged", ["bob", "ann"])
+    assert (await history.finish(version("EUR", "ZZZ")), history.done) == ("charged", ["bob", "ann"])
 
 
 @strictly
