@@ -16,6 +16,7 @@ from raft.transport.grpc import METADATA_KEYS, METHOD, Arguments, GrpcTransport,
 from raft.types import NodeId
 from tests.raft.transports import CLUSTER, GrpcWorld, MemoryWorld, World, beat, until
 from tests.support.certificates import Certificates
+from tests.support.ports import free_ports
 
 
 @pytest.fixture(params=[MemoryWorld, GrpcWorld], ids=["memory", "grpc"])
