@@ -153,6 +153,7 @@ BANS = [
                 "kvstore/mvcc/slices.py",  # the clock decides only when to yield, never what is computed
                 "kvstore/mvcc/engine/disk_threads.py",  # its threads return the same rows in the same order
                 "kvstore/mvcc/engine/cold_reads.py",  # its threads only fill caches
+                "kvstore/mvcc/engine/tombstones.py",  # its threads change files, but no row
             ),
         )
         for folder in ("kvstore/mvcc/", "kvstore/state/")

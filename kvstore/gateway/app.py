@@ -88,7 +88,8 @@ class Pages:
         async with self._counting:  # a concurrent scrape waits here, and then reuses the cached key count
             keys = await count_keys(self._server.store)
             subscriptions = await self._lag.measure()
-        return Response(self.metrics.exposition(keys, subscriptions), headers={"content-type": CONTENT_TYPE})
+            text = await self.metrics.exposition(keys, subscriptions)
+        return Response(text, headers={"content-type": CONTENT_TYPE})
 
 
 def make_app(pages: Pages, *, metrics_only: bool = False, with_ui: bool = False) -> Starlette:

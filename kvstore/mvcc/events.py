@@ -4,15 +4,11 @@ Apply encodes an event once. The same bytes are stored, sent to watchers and rea
 events, since the history needs them; that a watch may not begin before the compact revision is a rule of watch/hub.py.
 """
 
-from typing import Final, final
+from typing import final
 
-from kvstore.common.key_ranges import contains, range_bounds
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import event_key, event_kv, is_delete
-from kvstore.mvcc.reads.meter import Meter
+from kvstore.mvcc.encoding import event_kv
 from kvstore.mvcc.store import Reader
-
-_CHUNK: Final = 256
 
 
 @final
@@ -48,7 +44,7 @@ class RevisionEvents:
     def __init__(self, revision: int, events: list[AppliedEvent], stored: bool = False) -> None:
         self.revision = revision
         self.events = events
-        # True after a big delete, whose events must be read from the store with `read_events`. `events` is then empty,
+        # True after a big delete, whose events must be read from the store. `events` is then empty,
         # because it would otherwise hold hundreds of thousands of objects.
         self.stored = stored
 
@@ -60,47 +56,6 @@ class RevisionEvents:
 
     def __repr__(self) -> str:
         return f"RevisionEvents({self.revision}, {self.events}{' stored' if self.stored else ''})"
-
-
-async def read_events(
-    reader: Reader,
-    low: int,
-    high: int,
-    *,
-    bytes_max: int | None = None,
-    key: bytes = b"\0",
-    range_end: bytes = b"\0",
-    meter: Meter | None = None,
-) -> list[RevisionEvents]:
-    """Return the events of revisions [low, high] on the keys of [key, range_end), oldest first.
-
-    Reading stops at the end of the revision in which the events reach `bytes_max`. To continue, call this again with
-    the revision after the last one returned. An empty result means that there are no more events up to `high`.
-    Revisions without matching events are left out. Events from before the compact revision are returned too.
-    """
-    high = min(high, reader.current_revision)  # rows of later revisions are not visible
-    first, end = range_bounds(key, range_end)
-    everything = first == b"\0" and end is None
-    found: list[RevisionEvents] = []
-    size = 0
-    budget = reader.budget()
-    scan = reader.scan(schema.event_from(max(low, 0)), schema.event_from(high + 1))
-    while rows := scan.rows(_CHUNK):
-        for row, event in rows:
-            event_on = event_key(event)
-            if not everything and not contains(first, end, event_on):
-                continue
-            revision, _ = schema.split_event(row)
-            if not found or found[-1].revision != revision:
-                if bytes_max is not None and size >= bytes_max:
-                    return found
-                found.append(RevisionEvents(revision, []))
-            if meter is not None:
-                meter.keep([event])
-            found[-1].events.append(AppliedEvent(event_on, event, is_delete(event), None))
-            size += len(event)
-        await budget.pause_if_spent()
-    return found
 
 
 def version_at(reader: Reader, key: bytes, revision: int) -> tuple[int, int, bool] | None:

@@ -6,10 +6,15 @@ from rocksdict import RdictIter
 
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_kv, is_erased
+from kvstore.mvcc.slices import MONOTONIC
 
 CHUNK_BYTES: Final = 256 << 10  # maximum bytes per step, since values may be large
 _KEYS_BYTES: Final = 2 << 20  # maximum bytes per step of `keys`; keys are rarely large
 LARGE: Final = schema.EVENT[0]  # first byte of a `latest` value that is a pointer to an event instead of a KeyValue
+SEEK_COST: Final = 8  # a seek or a lookup takes as long as scanning this many small rows
+_COST_BYTES: Final = 512  # reading this many bytes takes as long as scanning a small row
+_ROW_SECONDS: Final = 3e-6  # a step is slow if it takes longer than this for each row, plus _STEP_SECONDS
+_STEP_SECONDS: Final = 50e-6
 
 
 class Database(Protocol):
@@ -18,6 +23,17 @@ class Database(Protocol):
     def get(self, row: bytes) -> bytes | None: ...
     def check(self, iterator: RdictIter, row: bytes = b"") -> None: ...
     def unreadable(self, what: object) -> Exception: ...
+    def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None: ...
+
+
+def cost_of(rows: list[tuple[bytes, bytes]]) -> int:
+    """Return the cost of scanning these rows, as a number of small rows."""
+    return len(rows) + sum([len(value) for _, value in rows]) // _COST_BYTES
+
+
+def _lost_seconds(began: int, rows: int, size: int) -> float:
+    """Return by how much a step has taken longer than its rows explain, which may be due to tombstones."""
+    return (MONOTONIC() - began) / 1e9 - _STEP_SECONDS - _ROW_SECONDS * (rows + size // _COST_BYTES)
 
 
 def large_kv(engine: Database, event_row: bytes, iterator: RdictIter | None = None) -> bytes:
@@ -66,6 +82,7 @@ class Scan:
             return found
         iterator, high, of_latest = self._iterator, self._high, self._of_latest
         key_of, value_of, move = iterator.key, iterator.value, iterator.next
+        began = MONOTONIC()
         iterator.seek(self._at)
         size = 0
         while len(found) < count and size < CHUNK_BYTES:
@@ -77,7 +94,9 @@ class Scan:
                 value = large_kv(self._engine, value, iterator)
             found.append((key, value))
             size += len(value)
-            move()
+            if len(found) < count:  # a needless move could cross many tombstones
+                move()
+        self._report_if_slow(began, len(found), size)
         self._advance(found[-1][0] if found else None, len(found) == count or size >= CHUNK_BYTES)
         return found
 
@@ -95,6 +114,7 @@ class Scan:
             return found
         iterator, high = self._iterator, self._high
         key_of, move = iterator.key, iterator.next
+        began = MONOTONIC()
         iterator.seek(self._at)
         size = 0
         while len(found) < count and size < _KEYS_BYTES:
@@ -103,21 +123,26 @@ class Scan:
                 break
             found.append(key)
             size += len(key)
-            move()
+            if len(found) < count:
+                move()
+        self._report_if_slow(began, len(found), size)
         self._advance(found[-1] if found else None, len(found) == count or size >= _KEYS_BYTES)
         return found
 
     def first(self) -> bytes | None:
-        """Return the next key without moving past it, which would mean stepping over any deleted rows behind it."""
-        self._iterator.seek(self._at)
-        key: bytes | None = self._iterator.key()
-        if key is None:
-            self._engine.check(self._iterator, self._at)
-        return key if key is not None and key < self._high else None
+        """Return the next key, or None if the scan is done."""
+        keys = self.keys(1)
+        return keys[0] if keys else None
 
     def skip_to(self, row: bytes) -> None:
         """Skip ahead to `row`, which must come after the last row read."""
         self._at = row
+
+    def _report_if_slow(self, began: int, rows: int, size: int) -> None:
+        lost_seconds = _lost_seconds(began, rows, size)
+        if lost_seconds > 0:
+            # The iterator of a view has no bounds, so it may have moved beyond `_high`.
+            self._engine.note_slow_scan(self._at, self._iterator.key() or self._high, rows, lost_seconds)
 
     def _advance(self, last: bytes | None, more: bool) -> None:
         # The scans of a view share one iterator, so save the position for the next call to seek to.
@@ -130,28 +155,46 @@ class Scan:
 
 @final
 class ScanBack:
-    """Rows of [low, high) in reverse order, some at a time. Not for rows of `latest`."""
+    """Rows of [low, high) in reverse order, some at a time. Rows of `latest` come as they are stored."""
 
-    __slots__ = ("_engine", "_iterator", "_low")
+    __slots__ = ("_end", "_engine", "_high", "_iterator", "_low", "done")
 
     def __init__(self, engine: Database, iterator: RdictIter, low: bytes, high: bytes) -> None:
         self._engine = engine
         self._iterator = iterator
         self._low = low
-        iterator.seek_for_prev(high)
-        if iterator.key() == high:
-            iterator.prev()
+        self._high = high  # the iterator points into the memory of its bounds
+        self._end = high
+        self.done = low >= high
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
         """Return the next rows, at most `count` and about 256 KiB. An empty result means that the scan is done."""
-        found: list[tuple[bytes, bytes]] = []
-        iterator, size = self._iterator, 0
-        while len(found) < count and size < CHUNK_BYTES:
+        rows: list[tuple[bytes, bytes]] = []
+        if self.done:
+            return rows
+        began = MONOTONIC()
+        iterator = self._iterator
+        iterator.seek_for_prev(self._end)
+        if iterator.key() == self._end:
+            iterator.prev()
+        size = 0
+        while len(rows) < count and size < CHUNK_BYTES:
+            if rows:
+                iterator.prev()
             key = iterator.key()
             if key is None or key < self._low:
+                self.done = True
                 self._engine.check(iterator)
                 break
-            found.append((key, iterator.value()))
-            size += len(found[-1][1])
-            iterator.prev()
-        return found
+            value = iterator.value()
+            rows.append((key, value))
+            size += len(key) + len(value)
+        lost_seconds = _lost_seconds(began, len(rows), size)
+        if lost_seconds > 0:
+            self._engine.note_slow_scan(iterator.key() or self._low, self._end, len(rows) + 1, lost_seconds)
+        if rows:
+            self._end = rows[-1][0]
+        return rows
+
+    def keys(self, count: int) -> list[bytes]:
+        return [key for key, _ in self.rows(count)]

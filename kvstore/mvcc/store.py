@@ -250,7 +250,7 @@ class EngineReader(Reader):
         return self.engine.scan(low, high)
 
     def scan_back(self, low: bytes, high: bytes) -> ScanBack:
-        """Scan rows in reverse order. Use this only for kinds of row that never change."""
+        """Scan rows in reverse order."""
         return self.engine.scan_back(low, high)
 
     def budget(self) -> Budget:
@@ -336,6 +336,8 @@ class ReadView(EngineReader):
         return Scan(self.engine, self._iterator, low, high)
 
     def scan_back(self, low: bytes, high: bytes) -> ScanBack:
+        if self._store.writes == self._writes:
+            return super().scan_back(low, high)
         assert self._iterator is not None, "a closed view was read"
         return ScanBack(self.engine, self._iterator, low, high)
 

@@ -32,7 +32,6 @@ from typing import TypeAlias
 
 import pytest
 
-from kvstore.mvcc.events import read_events
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.kv_pb2 import Event, KeyValue
@@ -56,6 +55,7 @@ from tests.e2e.crash_points_child import (
 )
 from tests.kvstore.state.support import State
 from tests.support.cluster import clean_environment
+from tests.support.events import read_events
 from tests.support.seed import share
 
 SEED = 20261122

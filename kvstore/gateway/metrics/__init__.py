@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, final
 
 from prometheus_client import CollectorRegistry, ProcessCollector
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
+from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
@@ -30,11 +30,11 @@ from kvstore.gateway.metrics.families import (
     histograms,
     short_counter,
     short_counters,
-    with_short_counters,
 )
 from kvstore.gateway.metrics.quotas import space_metrics, user_quota_metrics
 from kvstore.gateway.metrics.rpcs import rpc_metrics
-from kvstore.gateway.metrics.tasks import subscription_metrics, task_metrics
+from kvstore.gateway.metrics.tasks import queue_metrics_in_parts
+from kvstore.gateway.metrics.text import render
 from kvstore.mvcc.history.records import first_known
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.rpc.server.counts import Counts
@@ -75,10 +75,10 @@ class Metrics(Collector):
         self._registry.register(self)
         ProcessCollector(registry=self._registry)
 
-    def exposition(self, keys: int, subscriptions: Sequence[Subscription] = ()) -> bytes:
+    async def exposition(self, keys: int, subscriptions: Sequence[Subscription] = ()) -> bytes:
         """Return the body of /metrics. The caller counts the keys and measures the lags, because that is slow."""
         self._keys, self._subscriptions = keys, subscriptions
-        return with_short_counters(generate_latest(self._registry))
+        return await render(self._registry.collect(), self._server.store.budget())
 
     def describe(self) -> Iterable[Metric]:
         return []  # Prometheus calls this at registration, when the member may have no state to collect yet
@@ -88,8 +88,7 @@ class Metrics(Collector):
         yield from self._sizes()
         yield from self._changes()
         yield from self._leases()
-        yield from task_metrics(self._server.tasks.ledger, self._server.log_time())
-        yield from subscription_metrics(self._subscriptions)
+        yield from queue_metrics_in_parts(self._server.tasks.ledger, self._server.log_time(), self._subscriptions)
         yield from space_metrics(self._server)
         yield from user_quota_metrics(self._server.user_quotas)
         yield from audit_metrics(self._audit)

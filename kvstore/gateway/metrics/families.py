@@ -39,8 +39,7 @@ def _filled(family: GaugeMetricFamily | CounterMetricFamily, samples: Mapping[La
 def short_counter(name: str, text: str, value: float) -> Metric:
     """Build a counter whose name does not end in _total.
 
-    prometheus_client appends _total to counters, so the metric is built as untyped. `with_short_counters` fixes the
-    type.
+    prometheus_client appends _total to counters, so the metric is built as untyped. text.py corrects the type.
     """
     return short_counters(name, text, (), {(): value})
 
@@ -50,11 +49,6 @@ def short_counters(name: str, text: str, labels: Sequence[str], samples: Mapping
     for values, value in sorted(samples.items()):
         family.add_sample(name, dict(zip(labels, values, strict=True)), value)
     return family
-
-
-def with_short_counters(text: bytes) -> bytes:
-    """Change the type of all untyped metrics in the text of /metrics to counter."""
-    return text.replace(b" untyped\n", b" counter\n")
 
 
 def histogram(name: str, text: str, measured: Histogram, unit: int = 1) -> Metric:

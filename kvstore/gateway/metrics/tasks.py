@@ -1,6 +1,7 @@
 """Metrics of task queues and subscriptions. The cost of collecting them does not depend on the number of tasks."""
 
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 from prometheus_client.metrics_core import Metric
 
@@ -9,10 +10,22 @@ from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.timer_rows import SECOND
 
+PART_QUEUES: Final = 128
 
-def task_metrics(ledger: Ledger, now: int) -> Iterable[Metric]:
+
+def queue_metrics_in_parts(ledger: Ledger, now: int, subscriptions: Sequence[Subscription]) -> Iterable[Metric]:
+    """Yield the metrics of a few queues or subscriptions at a time, so that the caller can pause in between."""
+    names = sorted(ledger.queues)
+    for at in range(0, max(len(names), 1), PART_QUEUES):
+        yield from list(task_metrics(ledger, now, names[at : at + PART_QUEUES]))  # a pause may change the ledger
+    for at in range(0, max(len(subscriptions), 1), PART_QUEUES):
+        yield from subscription_metrics(subscriptions[at : at + PART_QUEUES])
+
+
+def task_metrics(ledger: Ledger, now: int, names: Sequence[str] | None = None) -> Iterable[Metric]:
     """Yield the queue metrics. Gauges show replicated state, and counters count what this member has applied."""
-    queues = ledger.queues
+    queues = ledger.queues if names is None else {name: ledger.queues[name] for name in names if name in ledger.queues}
+    sources = [ledger.sources[name] for name in queues if name in ledger.sources]
     tasks: dict[tuple[str, str], float] = {}
     for name, queue in queues.items():
         tasks[name, "waiting"] = queue.row.waiting + queue.row.behind
@@ -34,7 +47,7 @@ def task_metrics(ledger: Ledger, now: int) -> Iterable[Metric]:
         "kvstore_subscription_gaps_total",
         "Times that unread messages of the subscription were pruned. All members report the same value.",
         ("subscription",),
-        {(source.name,): source.gaps for source in ledger.sources.values()},
+        {(source.name,): source.gaps for source in sources},
     )
     for metric, text, counted in (
         ("tasks_submitted", "Tasks submitted.", {(name,): queue.submitted for name, queue in queues.items()}),

@@ -11,10 +11,11 @@ Behaviour of rocksdict 0.3.29 that this module depends on:
   iterator of the database stays at the moment when it was made and can seek anywhere: this is our view.
 - An iterator that meets corrupt data just stops. Only `status` reports the error.
 - `items` has no `status` at all. Finishing and ingesting a table file hold the GIL, fsyncs included.
-- `compact_range` holds the GIL until everything is merged. `merging` does not.
+- `compact_range` releases the GIL, but cannot be interrupted, so it is used only for short ranges.
+- `set_options` holds the GIL through its fsyncs.
 - `freeze` holds the GIL until it is done, fsync included: 4 to 24 ms for 1 GB of 64 KiB values just after a flush.
   Without one it also takes the time to flush what is in memory.
-- With `set_iterate_lower_bound`, iterators find nothing.
+- An iterator does not copy its bounds or keep them alive, so its user must.
 - The type stub says that `WriteOptions.disable_wal` is a method; it is a property.
 - If no options for the column family are given, an existing database is opened with those of its OPTIONS file, which
   lacks the filters.
@@ -53,6 +54,7 @@ from kvstore.mvcc.engine.cache_size import CACHE_BYTES_MIN
 from kvstore.mvcc.engine.cold_reads import SLOW_READ_SECONDS, ColdReads
 from kvstore.mvcc.engine.disk_threads import DiskThreads, Rows
 from kvstore.mvcc.engine.table_file import TableFile, remove_table_file
+from kvstore.mvcc.engine.tombstones import Tombstones, compact_dense_files
 from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
 
@@ -64,6 +66,7 @@ _HOLD_SECONDS: Final = 5.0
 # Compactions are postponed only while level 0 has fewer files than this. RocksDB slows writes at twice as many.
 _LEVEL0_HELD_MAX: Final = 20
 _CACHED_READS: Final = 8  # only one in this many reads fills the block cache, so it holds mostly hot blocks
+_LOG_BYTES_MAX: Final = 4 << 20  # the size of each of the files LOG and LOG.old.*, in which RocksDB describes its work
 _READ_AHEAD_BYTES: Final = 64 << 10
 _PUSH_SECONDS: Final = 0.01  # how often growing files are written back to the disk
 # Maximum write rate in bytes per second. RocksDB's limiter starts at 1/20 of this, and can double its rate in 7 s.
@@ -167,6 +170,9 @@ def _options(cache_bytes: int) -> Options:
     # Limit the write rate: an unthrottled flush would fill the disk's queue and delay the Raft log's fsyncs
     # (disk_threads.py).
     options.set_auto_tuned_ratelimiter(_WRITE_RATE_MAX, 5000, 10)
+    compact_dense_files(options)
+    options.set_avoid_unnecessary_blocking_io(True)  # or the event loop deletes the files that its iterator used last
+    options.set_max_log_file_size(_LOG_BYTES_MAX)
     options.set_keep_log_file_num(4)
     options.set_max_open_files(store_files_max())
     options.set_max_file_opening_threads(1)  # opening reads at most 16 files, which is faster than starting 16 threads
@@ -182,8 +188,9 @@ def _past_cache(db: Rdict) -> Rdict:
     return handle
 
 
-def _close(cold: ColdReads, handle: Rdict, db: Rdict) -> None:
+def _close(cold: ColdReads, tombstones: Tombstones, handle: Rdict, db: Rdict) -> None:
     cold.close()
+    tombstones.close()
     try:
         handle.close()
     finally:
@@ -231,7 +238,8 @@ class Engine:
         self._reads = 0
         self._past_cache = _past_cache(self._db)
         self.cold = ColdReads(self._db)
-        self._close = partial(_close, self.cold, self._past_cache, self._db)
+        self.tombstones = Tombstones(self._db)
+        self._close = partial(_close, self.cold, self.tombstones, self._past_cache, self._db)
         self._property = self._db.property_int_value
         self._cleans_blobs = False
         self._must_clean_blobs = False  # forces blob garbage collection, during a defragmentation or an erasure
@@ -306,7 +314,14 @@ class Engine:
 
     def scan_back(self, low: bytes, high: bytes) -> ScanBack:
         """Scan the current rows of [low, high) in reverse order."""
-        return ScanBack(self, self._db.iter(), low, high)
+        options = ReadOptions()
+        options.set_iterate_lower_bound(low)
+        options.set_iterate_upper_bound(high)
+        return ScanBack(self, self._db.iter(options), low, high)
+
+    def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None:
+        if low < high and not self.read_only and not self._holds:
+            self.tombstones.note_slow_scan(low, high, rows, lost_seconds)
 
     def check(self, iterator: RdictIter, row: bytes = b"") -> None:
         """Raise StoreError if the iterator has failed. `row` is where it may have met corrupt data."""
@@ -332,6 +347,8 @@ class Engine:
             fail("storeAfterWrite")
             if began >= self._push_at:
                 self._push_at = began + _PUSH_SECONDS
+                if self.has_few_files():
+                    self.tombstones.flush_if_many()
                 if self._property("rocksdb.num-running-flushes") or self._property("rocksdb.num-running-compactions"):
                     self._threads.write_back()
         except Exception as error:

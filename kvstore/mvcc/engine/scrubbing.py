@@ -1,7 +1,7 @@
 """Rewrites RocksDB's files until none holds a row that had been overwritten or deleted before.
 
 An old row disappears only when a compaction merges it with its successor, and a large one only when its blob file is
-rewritten afterwards. `compact_range` would do both, but holds the GIL. So RocksDB's own threads are made to do it, and
+rewritten afterwards. `compact_range` would do both, but cannot be interrupted. So RocksDB's own threads do it, and
 its list of files tells when they have finished:
 
 1. The last level has one version of each row. So old rows are gone once no file above it has a row from before the

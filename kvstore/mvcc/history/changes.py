@@ -9,10 +9,11 @@ from typing import Final
 from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, is_delete
-from kvstore.mvcc.history.log import StoredEvent, events_of
+from kvstore.mvcc.history.log import events_of
 from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.history.ttl_records import dated_changes, event_fields, record_of
 from kvstore.mvcc.reads.meter import metered
+from kvstore.mvcc.reads.search import StoredEvent
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.history_pb2 import Change, Place, ReadHistoryRequest
 
@@ -45,13 +46,15 @@ async def read_history(
     # A client that tails the history reads a few revisions at a time, and must not be throttled like a long search.
     budget = reader.budget() if last - request.from_revision < _FEW else reader.background_budget()
     parts = [range_bounds(request.key, request.range_end)] if parts is None else parts
-    read = partial(events_of, reader, first=first, end=end, backwards=request.backwards)
+    read = partial(events_of, reader, first=first, end=end, backwards=request.backwards, enough=request.limit)
     found = read(*parts[0]) if len(parts) == 1 else _merged(read, parts, request.backwards)
     async with aclosing(metered(found, reader.responses, lambda event: len(event[1]))) as lists:
         async for events in lists:
             changes: list[Change] = []
             for at in range(0, len(events), _STEP):
                 changes += _chosen(records, request, events[at : at + _STEP])
+                if 0 < left <= len(changes):
+                    break
                 await budget.pause_if_spent()
             if 0 < left <= len(changes):
                 yield changes[:left]

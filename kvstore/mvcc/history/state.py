@@ -1,6 +1,6 @@
 """The keys of a range as they were at a revision, and how two revisions differ, also before the compact revision.
 
-The keys at a revision are read from `versions`, as for a Range at an old revision. For a difference, the events between
+The keys at a revision are read as for a Range at an old revision. For a difference, the events between
 the two revisions name the keys that changed, and `versions` gives their values before and after. To limit memory, one
 pass handles at most KEYS_MAX changed keys, the first ones in key order. The next pass reads the same events again.
 
@@ -18,7 +18,7 @@ from kvstore.mvcc.encoding import event_key, key_of
 from kvstore.mvcc.events import kv_at
 from kvstore.mvcc.history.log import LIST_BYTES, LIST_EVENTS, events_of
 from kvstore.mvcc.history.records import check_known
-from kvstore.mvcc.reads.range import source_of
+from kvstore.mvcc.reads.past import source_of
 from kvstore.mvcc.store import MvccStore, ReadView
 from kvstore.pb.kv_pb2 import KeyValue
 
@@ -58,7 +58,7 @@ async def _some_kvs(store: MvccStore, low: bytes, high: bytes | None, revision: 
         source, budget = source_of(view, low, high, revision), view.budget()
         is_partial = revision < view.pruned.highest(low, high)  # a topic's limits have pruned part of the range
         while not source.ended and size < LIST_BYTES and len(found) < LIST_EVENTS:
-            kvs = source.kvs(_STEP)
+            kvs = source.kvs(min(_STEP, LIST_EVENTS - len(found)))
             if is_partial:
                 kvs = [kv for kv in kvs if view.pruned.at(key_of(kv)) <= revision]
             found += kvs

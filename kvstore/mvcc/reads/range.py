@@ -8,7 +8,6 @@ has to count the rest, but without reading the values.
 a view.
 """
 
-from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from heapq import merge
 from itertools import islice
@@ -19,11 +18,11 @@ from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import key_of, range_response, without_value
-from kvstore.mvcc.events import stored_kv
 from kvstore.mvcc.reads.lookahead import Lookahead
 from kvstore.mvcc.reads.meter import Meter, unmetered
 from kvstore.mvcc.reads.page_counts import PageEnd
-from kvstore.mvcc.reads.versions import Version, Versions
+from kvstore.mvcc.reads.past import source_of
+from kvstore.mvcc.reads.sources import Latest, Source, Unexpired
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, Reader, ReadView
 from kvstore.pb.kv_pb2 import KeyValue
@@ -35,7 +34,6 @@ _CHUNK_BYTES: Final = 256 << 10  # the bytes of values that are read in one step
 _PART_BYTES: Final = 64 << 10
 _SORT_RUN: Final = 2048  # keys that are sorted in one step, which takes about 2 ms
 _PRUNE_BYTES: Final = 4 << 20  # after every this many bytes read, a range discards the keys beyond its limit
-_SEEK_ROWS: Final = 32  # extra rows charged per scan step when reading an old revision
 SMALL_ROWS: Final = 128
 
 
@@ -124,7 +122,7 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     strips_early = request.keys_only and request.sort_target != RangeRequest.VALUE
     kvs: list[bytes] = []
     count = unpruned_bytes = 0
-    lookahead = Lookahead(reader, request, fetch_max)
+    lookahead = Lookahead(reader, request, source, fetch_max)
     await lookahead.advance([])
     while not request.count_only and not source.ended and (not fetch_max or len(kvs) < fetch_max):
         chunk = source.kvs(min(_CHUNK, fetch_max - len(kvs)) if fetch_max else _CHUNK)
@@ -199,7 +197,7 @@ async def response_parts(header: bytes, result: RangeResult, budget: Budget) -> 
     return parts
 
 
-async def count_rest(source: "Source", meter: Meter, budget: Budget) -> int:
+async def count_rest(source: Source, meter: Meter, budget: Budget) -> int:
     """Count the keys that the source has not returned yet."""
     count = 0
     while not source.ended:
@@ -210,20 +208,40 @@ async def count_rest(source: "Source", meter: Meter, budget: Budget) -> int:
     return count
 
 
-async def _open(reader: Reader, request: RangeRequest, may_walk: bool, budget: Budget) -> tuple["Source", int | None]:
+async def _open(reader: Reader, request: RangeRequest, may_walk: bool, budget: Budget) -> tuple[Source, int | None]:
     """Return a Source for the range's keys, and the total count if it is known without reading them."""
     low, high = _interval(request)
     source = source_of(reader, low, high, request.revision)
     expired = 0 if request.revision > 0 else reader.count_expired(low, high)
     known: int | None = None
-    if isinstance(source, _Latest) and expired is not None:
+    if isinstance(source, Latest) and expired is not None:
+        needs_last_keys = _needs_only_last_keys(request)
         stored = reader.count_latest(low, high)
-        if stored is None and may_walk:
+        if stored is None and (may_walk or needs_last_keys):
             stored = await _walk(reader, request, budget)
         known = None if stored is None else stored - expired
+        if known is not None and needs_last_keys:
+            source = Latest(reader, await _start_of_last(reader, low, high, request.limit + 1 + expired, budget), high)
     elif isinstance(reader, ReadView):
         known = reader.page_counts.count(request.revision, low, high)
     return source if expired == 0 else Unexpired(source, reader), known
+
+
+def _needs_only_last_keys(request: RangeRequest) -> bool:
+    is_reversed = request.sort_order == RangeRequest.DESCEND and request.sort_target == RangeRequest.KEY
+    return is_reversed and request.limit > 0 and not has_filters(request)
+
+
+async def _start_of_last(reader: Reader, low: bytes, high: bytes | None, count: int, budget: Budget) -> bytes:
+    """Return a key from which on [low, high) has at least `count` live keys, or all of its keys."""
+    if not isinstance(reader, ReadView) or reader.may_hide(low, high):
+        return low
+    scan = reader.scan_back(*schema.latest_rows(low, high))
+    while count and (rows := scan.keys(min(count, _CHUNK))):
+        low = rows[-1][1:]
+        count -= len(rows)
+        await budget.pause_if_spent()
+    return low
 
 
 async def _walk(reader: Reader, request: RangeRequest, budget: Budget) -> int | None:
@@ -306,101 +324,3 @@ def _drain(run: list[tuple[Any, bytes]]) -> Iterator[tuple[Any, bytes]]:
     run.reverse()
     while run:
         yield run.pop()
-
-
-class Source(ABC):
-    """Reads the KeyValues of a range in key order, in short steps. A step may be empty before `ended` is set."""
-
-    ended = False
-    passed_over = 0  # how many rows the last step read and skipped
-    counted_bytes = 0  # the size of the values that the last `count` had to read
-
-    @abstractmethod
-    def kvs(self, count: int) -> list[bytes]:
-        """The next KeyValues, at most `count`."""
-
-    @abstractmethod
-    def count(self, count: int) -> int:
-        """Skip about `count` rows, and return how many keys they held."""
-
-
-@final
-class _Latest(Source):
-    def __init__(self, reader: Reader, low: bytes, high: bytes | None) -> None:
-        self._scan = reader.scan_latest(low, high)
-
-    def kvs(self, count: int) -> list[bytes]:
-        rows = self._scan.rows(count)
-        self.ended = self._scan.done
-        return [kv for _, kv in rows]
-
-    def count(self, count: int) -> int:
-        if self._scan.is_unfiltered:
-            passed = self._scan.count(count)
-        else:
-            kvs = self.kvs(count)
-            passed, self.counted_bytes = len(kvs), sum(map(len, kvs))
-        self.ended = self._scan.done
-        return passed
-
-
-@final
-class Unexpired(Source):
-    """Leaves out the keys that have expired but are not deleted yet."""
-
-    def __init__(self, source: Source, reader: Reader) -> None:
-        self._source = source
-        self._reader = reader
-        self._until = reader.expired_until()
-
-    def kvs(self, count: int) -> list[bytes]:
-        found = self._source.kvs(count)
-        kvs = [kv for kv in found if self._reader.deadline_of(key_of(kv), kv) > self._until]
-        self.ended, self.passed_over = self._source.ended, self._source.passed_over + len(found) - len(kvs)
-        return kvs
-
-    def count(self, count: int) -> int:
-        kvs = self.kvs(count)
-        self.counted_bytes = sum(map(len, kvs))
-        return len(kvs)
-
-
-def source_of(reader: Reader, low: bytes, high: bytes | None, revision: int) -> Source:
-    """The keys of [low, high) at `revision`, which must be readable; 0 is the newest."""
-    if revision <= 0 or revision == reader.latest_revision:
-        return _Latest(reader, low, high)
-    return _AtRevision(reader, low, high, revision)
-
-
-@final
-class _AtRevision(Source):
-    def __init__(self, reader: Reader, low: bytes, high: bytes | None, revision: int) -> None:
-        self._reader = reader
-        self._versions = Versions(reader, low, high, revision, revision)
-        self._live: list[Version] = []  # versions that were found but not yet returned
-
-    def _fill(self) -> None:
-        self.passed_over = 0
-        if not self._live:
-            versions = self._versions.next()
-            self._live = [version for version in versions if not version.gone]
-            self.passed_over = len(versions) + _SEEK_ROWS
-
-    def kvs(self, count: int) -> list[bytes]:
-        self._fill()
-        found: list[bytes] = []
-        size = 0
-        for version in self._live[:count]:
-            if size >= _CHUNK_BYTES:
-                break
-            found.append(stored_kv(self._reader, version.revision, version.sub))
-            size += len(found[-1])
-        self._live = self._live[len(found) :]
-        self.ended = not self._live and self._versions.done
-        return found
-
-    def count(self, count: int) -> int:
-        self._fill()
-        passed, self._live = len(self._live), []
-        self.ended = self._versions.done
-        return passed

@@ -15,7 +15,9 @@ from kvstore.common.memory_budget import SMALL_BYTES, Backlog
 from kvstore.errors import STREAM_DROPPED, Code, KvError
 from kvstore.mvcc.encoding import key_of, split_by_size, without_value
 from kvstore.mvcc.reads.meter import Meter, unmetered
-from kvstore.mvcc.reads.range import Source, Unexpired, check_revision, count_rest, has_filters, range_, source_of
+from kvstore.mvcc.reads.past import source_of
+from kvstore.mvcc.reads.range import check_revision, count_rest, has_filters, range_
+from kvstore.mvcc.reads.sources import Source, Unexpired
 from kvstore.mvcc.store import MvccStore, Reader
 from kvstore.pb.rpc_pb2 import RangeRequest
 

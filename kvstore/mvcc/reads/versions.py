@@ -7,9 +7,10 @@ returns, not on the length of their history.
 from typing import Final, final
 
 from kvstore.mvcc import schema
+from kvstore.mvcc.scans import SEEK_COST
 from kvstore.mvcc.store import Reader
 
-_ROWS_MIN: Final = 32
+_ROWS_MIN: Final = 8
 _ROWS_MAX: Final = 256
 
 
@@ -35,11 +36,12 @@ class Versions:
     """
 
     def __init__(self, reader: Reader, low: bytes, high: bytes | None, oldest: int, newest: int) -> None:
-        self._scan = reader.scan(*schema.version_rows(low, high))
+        self._scan = reader.scan(schema.version_from(low, newest), schema.version_rows(low, high)[1])
         self._oldest = oldest
         self._newest = newest
         self._settled = b"\xff"  # row prefix of the last completed key; that key's older versions are skipped
-        self._count = _ROWS_MAX
+        self._count = _ROWS_MIN
+        self.cost = 0
 
     @property
     def done(self) -> bool:
@@ -48,6 +50,7 @@ class Versions:
     def next(self) -> list[Version]:
         """Return the next versions, in one short step. An empty result does not mean `done`."""
         rows = self._scan.rows(self._count)
+        self.cost += SEEK_COST + len(rows)
         found: list[Version] = []
         settled, oldest, newest = self._settled, self._oldest, self._newest
         for row, mark in rows:
@@ -67,5 +70,5 @@ class Versions:
             elif revision > newest:
                 self._scan.skip_to(prefix + schema.pack_u64(schema.REVISION_MAX - newest))
         # Take smaller steps where most rows are skipped.
-        self._count = min(max(2 * len(found), _ROWS_MIN), _ROWS_MAX)
+        self._count = min(_ROWS_MIN * max(len(found), 1), _ROWS_MAX)
         return found

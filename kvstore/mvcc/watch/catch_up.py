@@ -5,10 +5,12 @@ from operator import attrgetter
 from typing import Final, Protocol, final
 
 from kvstore.common.key_ranges import contains
-from kvstore.mvcc.encoding import event_kv
-from kvstore.mvcc.events import AppliedEvent, RevisionEvents, prev_kv, read_events
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key, event_kv, is_delete
+from kvstore.mvcc.events import AppliedEvent, RevisionEvents, prev_kv
 from kvstore.mvcc.reads.meter import Meter
-from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.reads.search import EventSearch
+from kvstore.mvcc.store import MvccStore, ReadView
 from kvstore.mvcc.watch import encoding as wire
 from kvstore.mvcc.watch.encoding import PREV_KV
 from kvstore.mvcc.watch.limits import WatchLimits
@@ -16,6 +18,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 
 CHUNK: Final = 256  # events encoded at once
 SLICES_MAX: Final = 16  # how many slices of events are cached for other watchers; 16 MB at most
+SEARCHES_MAX: Final = 64  # how many watchers may continue their search in their next slice; each takes up to 1 MiB
 
 _revision = attrgetter("revision")
 
@@ -23,9 +26,8 @@ _revision = attrgetter("revision")
 class Position(Protocol):
     """The fields of a watcher that determine which events it still needs."""
 
-    key: bytes
-    range_end: bytes
     next_revision: int
+    removed: bool
     variant: int
 
     @property
@@ -76,6 +78,8 @@ class RecentEvents:
         for at in range(bisect_left(self._recent, watcher.next_revision, key=_revision), len(self._recent)):
             item = self._recent[at]
             mine = [e for e in item.events if contains(low, high, e.key)]
+            if not mine:
+                continue
             if item.revision <= self._store.compact_revision:  # prev_kv is compacted, so leave it out
                 mine = [AppliedEvent(e.key, e.event, e.is_delete, None) for e in mine]
             events = wire.encode_events(self._store, item.revision, mine, watcher.variant)
@@ -95,9 +99,14 @@ class StoredEvents:
         self._store = store
         self._limits = limits
         self._slices: dict[object, tuple[list[wire.Encoded], int]] = {}
+        self._searches: dict[Position, EventSearch] = {}
+
+    def drop_search(self, watcher: Position) -> None:
+        self._searches.pop(watcher, None)
 
     def clear(self) -> None:
         self._slices.clear()
+        self._searches.clear()
 
     async def read(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
         """Like RecentEvents.read. Slices are cached, so many clients that reconnect together cause only one read."""
@@ -115,16 +124,8 @@ class StoredEvents:
 
     async def _read_stored(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
         """Read and encode events in time slices, since a single revision may be large."""
-        high = min(revision, watcher.next_revision + self._limits.catch_up_revisions - 1)
-        found = await read_events(
-            self._store,
-            watcher.next_revision,
-            high,
-            bytes_max=self._limits.catch_up_bytes,
-            key=watcher.key,
-            range_end=watcher.range_end,
-            meter=meter,
-        )
+        with self._store.view() as view:  # so that pruning removes no event during the search
+            found, high = await self._find(view, watcher, revision, meter)
         budget = self._store.budget()
         encoded: list[wire.Encoded] = []
         # With prev_kv, encode one event at a time, because each previous value may be large.
@@ -142,8 +143,38 @@ class StoredEvents:
                 events += wire.encode_events(self._store, item.revision, chunk, watcher.variant)
                 await budget.pause_if_spent()
             if prev_bytes >= self._limits.catch_up_bytes:
+                return encoded, item.revision
+        return encoded, high
+
+    async def _find(
+        self, view: ReadView, watcher: Position, revision: int, meter: Meter
+    ) -> tuple[list[RevisionEvents], int]:
+        """Return a slice of whole revisions, and the last revision that it covers."""
+        search = self._searches.pop(watcher, None)
+        if search is None or search.first_revision != watcher.next_revision:
+            low, high = watcher.bounds
+            search = EventSearch(low, high, schema.event_from(watcher.next_revision), schema.event_from(revision + 1))
+        slice_end = watcher.next_revision + self._limits.catch_up_revisions
+        revisions: list[RevisionEvents] = []
+        size = 0
+        budget = view.budget()
+        while not search.done:
+            is_between_revisions = not revisions or revisions[-1].revision < search.first_revision
+            if is_between_revisions and search.first_revision >= slice_end and not search.uses_index:
+                if len(self._searches) < SEARCHES_MAX and not watcher.removed:
+                    self._searches[watcher] = search
                 break
-        return encoded, encoded[-1][0] if encoded else high
+            for row, event in search.step(view):
+                made_in = schema.split_event(row)[0]
+                if not revisions or revisions[-1].revision != made_in:
+                    if size >= self._limits.catch_up_bytes:
+                        return revisions, made_in - 1
+                    revisions.append(RevisionEvents(made_in, []))
+                meter.keep([event])
+                revisions[-1].events.append(AppliedEvent(event_key(event), event, is_delete(event), None))
+                size += len(event)
+            await budget.pause_if_spent()
+        return revisions, search.first_revision - 1
 
     def _with_prev(self, event: AppliedEvent, revision: int) -> AppliedEvent:
         # A create event has no previous value, even if the same txn deleted the key first (etcd's IsCreateEvent).

@@ -257,6 +257,7 @@ class WatchHub:
     def _leave_unsynced(self, watcher: Watcher) -> None:
         del self._unsynced[watcher]
         watcher.stream.unsynced_count -= 1
+        self._stored.drop_search(watcher)
         if not self._unsynced:
             self._stored.clear()
 

@@ -13,6 +13,6 @@ class WatchLimits:
     recent_bytes_max: int = 8 * 1024 * 1024  # maximum size of the recent events kept in memory for catching up
     recent_events_max: int = 5_000  # maximum events kept in memory; a watcher scans them in one go (about 2 ms)
     catch_up_bytes: int = 512 * 1024  # bytes of events sent to a watcher per catch-up slice
-    # Maximum revisions per catch-up slice, so that a long search on a rarely changed range cannot delay other watchers.
+    # A catch-up slice scans about this many revisions of the log, so that a long search cannot delay other watchers.
     catch_up_revisions: int = 10_000
     progress_seconds: float = 600.0  # --watch-progress-notify-interval

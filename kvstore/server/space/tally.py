@@ -1,4 +1,4 @@
-"""Running totals of the messages of topics, in the leader's memory. Each event of the log is read once."""
+"""Running totals of the messages of topics, in the leader's memory. Each message is read once."""
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
@@ -9,10 +9,9 @@ from kvstore.common.reserved import TOPIC_KEYS
 from kvstore.common.topics import topic_prefix
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, event_kv, is_delete
-from kvstore.mvcc.history.log import indexed_rows
 from kvstore.mvcc.quotas import stored_bytes
+from kvstore.mvcc.reads.search import EventSearch
 from kvstore.mvcc.store import MvccStore
-from kvstore.mvcc.walk import walk
 
 PRECISION: Final = 1024  # number of newest messages counted exactly; older counts are accurate to 1/PRECISION
 
@@ -84,38 +83,34 @@ class Tally:
         return {key[:length] for length in self._lengths} & self.prefixes
 
     async def catch_up(self, store: MvccStore) -> None:
-        await self._read(store, schema.event_from(store.current_revision + 1))
-
-    async def set_topics(self, store: MvccStore, prefixes: frozenset[bytes]) -> None:
-        """Change the prefixes, which must be those of topics.
-
-        All events are read again only if a newly added topic has many messages.
-        """
-        for prefix in self.prefixes - prefixes:
-            self.series.pop((prefix, prefix), None)
-        added, large, budget = prefixes - self.prefixes, set(), store.background_budget()
-        self.prefixes, self._lengths = prefixes, {len(prefix) for prefix in prefixes}
-        for prefix in sorted(added):
-            rows = await indexed_rows(store, prefix, schema.after(prefix), schema.event_from(0), self._next)
-            if rows is None or store.compacted_revision:
-                large.add(prefix)
-                continue
-            for row in rows:
-                self._add(store, row, store.get(row) or b"")
-                await budget.pause_if_spent()
-        rest = Tally(frozenset(large))
-        await rest._read(store, self._next)
-        self.series.update(rest.series)
-
-    async def _read(self, store: MvccStore, end: bytes) -> None:
+        end = schema.event_from(store.current_revision + 1)
         if self.prefixes:
-            async for rows in walk(store.scan, self._next, end, store.background_budget()):
-                for row, event in rows:
-                    self._add(store, row, event)
+            await self._read(store, TOPIC_KEYS, self._next, end)
         self._next = max(self._next, end)
 
+    async def set_topics(self, store: MvccStore, prefixes: frozenset[bytes]) -> None:
+        """Change the prefixes, which must be those of topics."""
+        for prefix in self.prefixes - prefixes:
+            self.series.pop((prefix, prefix), None)
+        added = prefixes - self.prefixes
+        self.prefixes = prefixes
+        self._lengths = {len(prefix) for prefix in prefixes}
+        budget = store.background_budget()
+        for prefix in sorted(added):
+            await self._read(store, prefix, schema.EVENT, self._next)
+            await budget.pause_if_spent()
+
+    async def _read(self, store: MvccStore, prefix: bytes, first: bytes, end: bytes) -> None:
+        search = EventSearch(prefix, schema.after(prefix), first, end)
+        budget = store.background_budget()
+        while not search.done:
+            for row, event in search.step(store):
+                self._add(store, row, event)
+            await budget.pause_if_spent()
+
     def _add(self, store: MvccStore, row: bytes, event: bytes) -> None:
-        if TOPIC_KEYS in event and (topic := topic_prefix(key := event_key(event))):
+        key = event_key(event)
+        if topic := topic_prefix(key):
             for prefix in self.covering(key):
                 if is_delete(event):
                     self.series[prefix, topic].last_deletion = schema.split_event(row)[0]

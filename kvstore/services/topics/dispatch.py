@@ -29,8 +29,9 @@ from kvstore.common.offsets import END_OF_REVISION
 from kvstore.common.topics import order_of
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
-from kvstore.mvcc.history.log import StoredEvent, events_of
+from kvstore.mvcc.history.log import events_of
 from kvstore.mvcc.quotas import QuotaChanges
+from kvstore.mvcc.reads.search import StoredEvent
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import DeferredKey, DeferredKeys, Fed, Subscription, TaskCommand, TasksFeed
 from kvstore.server.server import KvServer

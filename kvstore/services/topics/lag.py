@@ -16,8 +16,9 @@ from kvstore.common.topics import UNREAD_MAX
 from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
-from kvstore.mvcc.history.log import StoredEvent, events_of
+from kvstore.mvcc.history.log import events_of
 from kvstore.mvcc.history.records import Records
+from kvstore.mvcc.reads.search import StoredEvent
 from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.service import queue_info
@@ -52,14 +53,19 @@ class LagMeter:
         sources = {one.name: one for one in await unregistered(store, ledger)}
         sources.update({one.name: one for one in ledger.sources.values()})
         self._counts = {name: count for name, count in self._counts.items() if name in sources}
-        found = [self._copy(sources[name]) for name in sorted(filter(is_listed, sources))[:limit]]
+        found: list[Subscription] = []
+        lagging: list[Subscription] = []
         budget = store.budget()
-        for one in found:
-            if one.is_ordered:
-                await self._add_subscribers(one)
-                await budget.pause_if_spent()
+        for name in sorted(filter(is_listed, sources))[:limit]:
+            subscription = self._copy(sources[name])
+            found.append(subscription)
+            if subscription.is_ordered:
+                await self._add_subscribers(subscription)
+            if self._may_have_unread(subscription):
+                lagging.append(subscription)
+            await budget.pause_if_spent()
         async with self._measuring:
-            await self._add_unread([one for one in found if self._may_have_unread(one)])
+            await self._add_unread(lagging)
         return found
 
     def _copy(self, source: Subscription) -> Subscription:
@@ -90,6 +96,7 @@ class LagMeter:
     async def _add_unread(self, found: Sequence[Subscription]) -> None:
         now = asyncio.get_running_loop().time
         deadline = now() + MEASURE_SECONDS
+        budget = self._server.store.budget()
         for one in sorted(found, key=lambda one: self._counts[one.name].time if one.name in self._counts else 0):
             one.has_more_unread = True
             if now() < deadline:
@@ -97,6 +104,7 @@ class LagMeter:
                     one.has_more_unread = not await self._count(one, deadline)
             if count := self._counts.get(one.name):
                 one.unread = min(count.unread, UNREAD_MAX)
+            await budget.pause_if_spent()
 
     async def _count(self, source: Subscription, deadline: float) -> bool:
         """Continue the count, and return whether it is finished."""

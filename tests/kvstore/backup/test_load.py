@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
 from kvstore.backup.etcd.load import INDEX, TERM, Loaded, load
 from kvstore.mvcc import schema as rows
-from kvstore.mvcc.events import read_events
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.history.pruning import Compactor
@@ -30,6 +29,7 @@ from tests.kvstore.backup.bbolt.files import Buckets, decode, encode
 from tests.kvstore.backup.files import MEMBERS, save
 from tests.kvstore.state.support import State
 from tests.kvstore.state.workload import LEASES, a_write
+from tests.support.events import read_events
 from tests.support.seed import tiered, tries_all
 
 ALL = pb.RangeRequest(key=b"\0", range_end=b"\0")

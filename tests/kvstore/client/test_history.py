@@ -53,7 +53,7 @@ async def breaking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     """Yield a direct client, a client that connects through the stream-breaking proxy, and the proxy."""
     for module in (log, state):
         monkeypatch.setattr(module, "LIST_EVENTS", 2)
-    monkeypatch.setattr(log, "_CHUNK", 2)
+    monkeypatch.setattr("kvstore.mvcc.reads.search.ROWS_MAX", 2)
     monkeypatch.setattr(state, "_STEP", 2)
     async with RunningMember(tmp_path / "state") as member, make_channel(member.url) as channel:
         server = grpc.aio.server()

@@ -1,13 +1,14 @@
-"""Tests reading events, including across a compaction and in chunks."""
+"""Tests reading events, including across a compaction."""
 
 from pathlib import Path
 
-from kvstore.mvcc.events import prev_kv, read_events
+from kvstore.mvcc.events import prev_kv
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.reads.range import range_
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State
+from tests.support.events import read_events
 
 
 async def test_compaction_at_a_delete_keeps_its_event_and_hides_the_key(tmp_path: Path) -> None:
@@ -57,32 +58,6 @@ async def test_pruning_many_versions_keeps_the_readable_revisions_unchanged(tmp_
             for revision in (100, 150, 301)
         ]
         assert await hash_kv(view, 0) == hashed
-    state.close()
-
-
-async def test_events_are_read_in_chunks_that_never_split_a_revision(tmp_path: Path) -> None:
-    state = State(tmp_path / "s")
-    for n in range(20):
-        txn = pb.TxnRequest()
-        for key in (b"a", b"b", b"c"):
-            txn.success.add().request_put.CopyFrom(pb.PutRequest(key=key, value=b"%d" % n))
-        await state.apply(txn)
-    everything = await read_events(state.store, 0, 99)
-    assert everything == state.sinks.revisions
-    low, found = 0, []
-    while part := await read_events(state.store, low, 99, bytes_max=70):
-        assert len(part) < 20
-        assert all(len(one.events) == 3 for one in part)  # revisions are not split
-        found += part
-        low = part[-1].revision + 1
-    assert found == everything
-    some = await read_events(state.store, 5, 7, key=b"b", range_end=b"c")
-    assert [(one.revision, [event.key for event in one.events]) for one in some] == [
-        (5, [b"b"]),
-        (6, [b"b"]),
-        (7, [b"b"]),
-    ]
-    assert await read_events(state.store, 0, 99, key=b"x", range_end=b"") == []
     state.close()
 
 

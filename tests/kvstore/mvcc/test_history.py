@@ -29,7 +29,7 @@ async def test_history_returns_every_change_with_filters_and_paging(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log, "LIST_EVENTS", 2)
-    monkeypatch.setattr(log, "_CHUNK", 2)
+    monkeypatch.setattr("kvstore.mvcc.reads.search.ROWS_MAX", 2)
     state = State(tmp_path / "s")
     sequence = 0
     for index in range(1, 6):

@@ -61,16 +61,12 @@ def values(keys: Keys, low: bytes, high: bytes | None) -> dict[bytes, bytes]:
 
 
 @pytest.mark.parametrize("keys_max", [4, 50_000])
-@pytest.mark.parametrize("indexed_max", [0, 10_000])
-async def test_past_states_equal_a_model(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys_max: int, indexed_max: int
-) -> None:
+async def test_past_states_equal_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys_max: int) -> None:
     monkeypatch.setattr(history_state, "KEYS_MAX", keys_max)
     monkeypatch.setattr(history_state, "LIST_EVENTS", 5)
     monkeypatch.setattr(log, "LIST_EVENTS", 7)
-    monkeypatch.setattr(log, "INDEXED_MAX", indexed_max)
-    monkeypatch.setattr(log, "_CHUNK", 3)
-    state, rng = State(tmp_path / "s"), Random(f"{keys_max} {indexed_max}")
+    monkeypatch.setattr("kvstore.mvcc.reads.search.ROWS_MAX", 3)
+    state, rng = State(tmp_path / "s"), Random(keys_max)
     states = await written(state, rng, 150)
     newest = len(states) - 1
     compactor = Compactor(state.store)

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc.events import read_events
+from kvstore.mvcc import schema
 from kvstore.mvcc.hash import hash_kv
+from kvstore.mvcc.history.log import events_of
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.slices import Budget, in_thread
@@ -34,6 +35,10 @@ async def test_every_long_operation_yields_to_the_event_loop(tmp_path: Path, mon
     view = state.store.view()
     everything = {"key": b"\0", "range_end": b"\0"}
 
+    async def events() -> None:
+        async for _ in events_of(view, b"k", b"l", schema.event_from(0), schema.event_from(1 << 40)):
+            pass
+
     async def delete() -> None:
         await state.delete(b"k", b"l")
 
@@ -48,7 +53,7 @@ async def test_every_long_operation_yields_to_the_event_loop(tmp_path: Path, mon
         "limited": lambda: range_(view, pb.RangeRequest(**everything, limit=1)),  # type: ignore[arg-type]
         "sorted": lambda: range_(view, pb.RangeRequest(**everything, sort_target=pb.RangeRequest.MOD)),  # type: ignore[arg-type]
         "old": lambda: range_(view, pb.RangeRequest(**everything, revision=2000)),  # type: ignore[arg-type]
-        "events": lambda: read_events(view, 0, 1 << 40),
+        "events": events,
         "hash": lambda: hash_kv(view, 0),
         "compare": lambda: state.apply(compare),
         "delete": delete,

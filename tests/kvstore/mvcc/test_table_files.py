@@ -10,10 +10,10 @@ from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.engine import Engine, StoreError, table_file
 from kvstore.mvcc.engine.scrubbing import scrub
 from kvstore.mvcc.engine.table_file import TableFile
-from kvstore.mvcc.events import read_events
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.state.support import State, state_hash
+from tests.support.events import read_events
 
 KEYS = [b"k%03d%b" % (number // 3, [b"", b"\0", b"\0\1x"][number % 3]) for number in range(600)]
 DELETE = pb.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True)

@@ -2,13 +2,11 @@
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from kvstore.mvcc import events
-from kvstore.mvcc.events import RevisionEvents
 from kvstore.mvcc.history.pruning import Compactor
+from kvstore.mvcc.reads.search import EventSearch, StoredEvent
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import kv_pb2
@@ -274,11 +272,13 @@ async def test_many_resuming_watchers_share_one_read_of_the_store(
     await small.put(*[(b"k%02d" % (n % 3), b"x" * 50) for n in range(40)])
     reads: list[int] = []
 
-    async def read_events(store: MvccStore, low: int, *arguments: int, **options: Any) -> list[RevisionEvents]:
-        reads.append(low)
-        return await events.read_events(store, low, *arguments, **options)
+    real_step = EventSearch.step
 
-    monkeypatch.setattr("kvstore.mvcc.watch.catch_up.read_events", read_events)
+    def step(search: EventSearch, store: MvccStore) -> list[StoredEvent]:
+        reads.append(search.first_revision)
+        return real_step(search, store)
+
+    monkeypatch.setattr(EventSearch, "step", step)
     small.client().create(b"k", b"l", start_revision=2)
     await small.sync()
     alone, reads = reads, []

@@ -7,7 +7,6 @@ import pytest
 from kvstore import errors
 from kvstore.errors import KvError
 from kvstore.mvcc import deletes, transaction
-from kvstore.mvcc.events import read_events
 from kvstore.mvcc.reads.range import range_, range_small
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, StoreOptions
@@ -16,6 +15,7 @@ from kvstore.pb.command_pb2 import EntryRecord
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op, UnknownFormat, UnknownRequest, encode_batch, encode_request
 from tests.kvstore.state.support import Entry, State, entry, response, state_hash
+from tests.support.events import read_events
 
 
 async def test_a_request_seen_before_is_dropped(tmp_path: Path) -> None:

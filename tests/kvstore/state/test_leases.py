@@ -9,7 +9,6 @@ import pytest
 
 from kvstore import errors
 from kvstore.mvcc import deletes, schema
-from kvstore.mvcc.events import read_events
 from kvstore.mvcc.latest import load_ended
 from kvstore.mvcc.leases import LeaseChange, LeaseRow, LeaseSweeper, keys_of, read_leases
 from kvstore.mvcc.reads.range import range_, range_small
@@ -20,6 +19,7 @@ from kvstore.pb.command_pb2 import EntryRecord, LeaseCheckpoints, LeaseRevoke
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.state.applier import AppliedResult, Applier
 from tests.kvstore.state.support import MEMBER, Entry, Sinks, State, entry, response, state_hash
+from tests.support.events import read_events
 
 EVERYTHING = pb.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
 
@@ -212,7 +212,7 @@ async def test_a_large_revoke_hides_its_keys_at_once(state: State) -> None:
     assert state.store.get_latest(b"k00000") is None
     with old:
         assert (await range_(old, EVERYTHING)).count == COUNT + 1
-    events = (await read_events(state.store, before + 1, before + 1, bytes_max=1 << 20))[0]
+    events = (await read_events(state.store, before + 1, before + 1))[0]
     assert [event.key for event in events.events] == names()
     # Write to the same keys while their old rows have not been swept yet.
     await grant(state, 5)

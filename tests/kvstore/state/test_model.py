@@ -8,7 +8,7 @@ import pytest
 from kvstore.errors import KvError
 from kvstore.mvcc import deletes, schema
 from kvstore.mvcc.encoding import range_response
-from kvstore.mvcc.events import prev_kv, read_events
+from kvstore.mvcc.events import prev_kv
 from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.leases import LeaseSweeper, keys_of, read_leases
 from kvstore.mvcc.reads.range import range_, range_small
@@ -19,6 +19,7 @@ from kvstore.pb.command_pb2 import HistoryCommand
 from tests.kvstore.state import workload
 from tests.kvstore.state.model import Model
 from tests.kvstore.state.support import State, response
+from tests.support.events import read_events
 from tests.support.seed import tiered
 
 SEEDS = tiered(range(6), in_ci=2)

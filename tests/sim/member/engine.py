@@ -11,7 +11,7 @@ opened in a directory with only that file starts with those rows.
 
 import sys
 import weakref
-from bisect import bisect_left, insort
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -19,7 +19,7 @@ from struct import Struct
 from typing import Any, Final, TypeAlias, final
 
 from kvstore.mvcc.engine import StoreError, StoreInUse, corrupt_store
-from kvstore.mvcc.scans import LARGE, Scan, large_kv
+from kvstore.mvcc.scans import LARGE, Scan, ScanBack, large_kv
 from kvstore.mvcc.slices import Budget, in_thread
 from raft.testing.loop import Process
 from raft.testing.sim.rng import SimRng
@@ -179,9 +179,15 @@ class MemoryIterator:
     def seek(self, key: bytes) -> None:
         self._at = bisect_left(self._table.keys, key)
 
+    def seek_for_prev(self, key: bytes) -> None:
+        self._at = bisect_right(self._table.keys, key) - 1
+
+    def prev(self) -> None:
+        self._at -= 1
+
     def key(self) -> bytes | None:
         keys = self._table.keys
-        return keys[self._at] if self._at < len(keys) else None
+        return keys[self._at] if 0 <= self._at < len(keys) else None
 
     def value(self) -> bytes:
         return self._table.values[self._table.keys[self._at]]
@@ -231,6 +237,12 @@ class MemoryEngine:
 
     def scan(self, low: bytes, high: bytes) -> Scan:
         return Scan(self, self.iterator(), low, high)  # type: ignore[arg-type]
+
+    def scan_back(self, low: bytes, high: bytes) -> ScanBack:
+        return ScanBack(self, self.iterator(), low, high)  # type: ignore[arg-type]
+
+    def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None:
+        pass
 
     def check(self, iterator: object, row: bytes = b"") -> None:
         pass

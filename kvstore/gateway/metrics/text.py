@@ -1,0 +1,46 @@
+"""Writes Prometheus's text format in time slices. prometheus_client needs one step, which can take over a second."""
+
+from collections.abc import Iterable
+from typing import Final
+
+from prometheus_client.metrics_core import Metric
+from prometheus_client.samples import Sample
+from prometheus_client.utils import floatToGoString
+
+from kvstore.mvcc.slices import Budget
+
+_STEP_SAMPLES: Final = 256
+
+
+async def render(families: Iterable[Metric], budget: Budget) -> bytes:
+    """Return the text of the metrics. A family may come in several parts, which are joined."""
+    texts: dict[str, list[bytes]] = {}
+    for family in families:
+        head = _head(family)
+        parts = texts.setdefault(head, [head.encode()])
+        for at in range(0, len(family.samples), _STEP_SAMPLES):
+            parts.append("".join(map(_line, family.samples[at : at + _STEP_SAMPLES])).encode())
+            await budget.pause_if_spent()
+    return b"".join([part for parts in texts.values() for part in parts])
+
+
+def _head(family: Metric) -> str:
+    name = f"{family.name}_total" if family.type == "counter" else family.name
+    kind = "counter" if family.type == "unknown" else family.type  # see `short_counter` in families.py
+    return f"# HELP {name} {_escaped(family.documentation)}\n# TYPE {name} {kind}\n"
+
+
+def _line(sample: Sample) -> str:
+    value: str = floatToGoString(sample.value)  # type: ignore[no-untyped-call]
+    if not sample.labels:
+        return f"{sample.name} {value}\n"
+    labels = ",".join([f"{name}={_quoted(text)}" for name, text in sorted(sample.labels.items())])
+    return f"{sample.name}{{{labels}}} {value}\n"
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", "\\\\").replace("\n", "\\n")
+
+
+def _quoted(text: str) -> str:
+    return '"' + _escaped(text).replace('"', '\\"') + '"'

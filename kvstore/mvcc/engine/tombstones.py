@@ -1,0 +1,90 @@
+"""Has RocksDB remove its tombstones before they make scans slow. This affects only timing, never a result.
+
+A deleted row leaves a tombstone until a compaction reaches it. One move of an iterator crosses any number of them with
+the GIL held, so time slices do not help. They are removed for two reasons:
+
+- There are so many that one scan could stall the member. A memtable is flushed at MEMTABLE_MAX of them, and RocksDB
+  compacts each file in which they are dense.
+- Scans keep crossing the same ones, as those of a busy lock do. Their range is compacted once the scans have lost
+  enough time. Tombstones that nobody reads cost no extra work.
+"""
+
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from time import monotonic
+from typing import Final, final
+
+from rocksdict import BottommostLevelCompaction, CompactOptions, Options, Rdict, ReadOptions
+
+MEMTABLE_MAX: Final = 80_000  # crossing this many takes about 25 ms
+LOST_SECONDS_MAX: Final = 0.005
+_WINDOW_ROWS: Final = 32_768  # a file is compacted if half of this many adjacent rows are tombstones
+_RUN_MIN: Final = 16  # fewer tombstones between two rows cost about as much as reading a row
+_REST: Final = 4  # the pause after a compaction, as a multiple of its duration
+
+
+def compact_dense_files(options: Options) -> None:
+    options.add_compact_on_deletion_collector_factory(_WINDOW_ROWS, _WINDOW_ROWS // 2, 0.0)
+
+
+@final
+class Tombstones:
+    """Runs one flush and one compaction at a time, in threads. If one fails, RocksDB refuses the next write."""
+
+    def __init__(self, db: Rdict) -> None:
+        self._db = db
+        self._threads = ThreadPoolExecutor(2, "tombstones")
+        self._jobs: dict[str, Future[None]] = {}
+        self._lost_seconds = 0.0
+        self._rest_until = 0.0
+        self._is_closed = False
+
+    def flush_if_many(self) -> None:
+        deletes = self._db.property_int_value("rocksdb.num-deletes-active-mem-table") or 0
+        if deletes >= MEMTABLE_MAX and self._may_start("flush"):
+            self._start("flush", self._db.flush)
+
+    def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None:
+        """Record that reading the `rows` rows of [low, high) took `lost_seconds` longer than it should."""
+        self._lost_seconds += lost_seconds
+        if self._lost_seconds < LOST_SECONDS_MAX:
+            return
+        self._lost_seconds = 0.0
+        if self._may_start("compaction") and monotonic() >= self._rest_until and self.has_run(low, high, rows):
+            self._start("compaction", lambda: self._compact(low, high))
+
+    def has_run(self, low: bytes, high: bytes, rows: int) -> bool:
+        """Whether a run of tombstones lies among the first rows. A scan is also slow on a busy CPU or a cold disk."""
+        options = ReadOptions()
+        options.set_iterate_upper_bound(high)
+        options.set_max_skippable_internal_keys(_RUN_MIN)
+        iterator = self._db.iter(options)
+        iterator.seek(low)
+        for _ in range(rows):
+            if iterator.valid():
+                iterator.next()
+        try:
+            iterator.status()
+        except Exception as error:  # rocksdict raises plain Exceptions
+            return str(error).startswith("Result incomplete")
+        return False
+
+    def _may_start(self, name: str) -> bool:
+        return not self._is_closed and (name not in self._jobs or self._jobs[name].done())
+
+    def _start(self, name: str, work: Callable[[], None]) -> None:
+        self._jobs[name] = self._threads.submit(work)
+
+    def _compact(self, low: bytes, high: bytes) -> None:
+        began = monotonic()
+        options = CompactOptions()
+        options.set_exclusive_manual_compaction(False)
+        # RocksDB may move a file to the last level without rewriting it, tombstones included.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+        self._db.compact_range(low, high, options)
+        self._rest_until = monotonic() + _REST * (monotonic() - began)
+
+    def close(self) -> None:
+        """Wait for the threads. Call this before the database is closed."""
+        self._is_closed = True
+        self._threads.shutdown()

@@ -1,0 +1,227 @@
+"""The keys of a range at a past revision.
+
+There are two ways to read them. A scan of `versions` visits each key that the range has ever had. Rewinding reads the
+live keys, and undoes the changes since the revision, for which it must read all events since. A read scans `versions`,
+and spends as much on these events as it has wasted there. Once it has read them all, it rewinds the rest of its range.
+"""
+
+from bisect import bisect_left
+from typing import Final, final
+
+from kvstore.common.key_ranges import contains
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key, event_kv, is_delete
+from kvstore.mvcc.events import kv_at, stored_kv
+from kvstore.mvcc.reads.sources import Latest, Source
+from kvstore.mvcc.reads.versions import Version, Versions
+from kvstore.mvcc.scans import CHUNK_BYTES, SEEK_COST, cost_of
+from kvstore.mvcc.store import Reader
+from kvstore.pb.kv_pb2 import KeyValue
+
+HEAD_START: Final = 64  # events that are read before any row of `versions`
+CHANGED_BYTES_MAX: Final = 4 << 20  # a read does not rewind if the changed keys of its range need more memory
+_KEY_OVERHEAD_BYTES: Final = 128
+_EVENTS_MAX: Final = 256  # in one step
+_SEEK_ROWS: Final = 32  # extra rows that the meter is charged for each step through `versions`
+
+
+def source_of(reader: Reader, low: bytes, high: bytes | None, revision: int) -> Source:
+    """The keys of [low, high) at `revision`, which must be readable; 0 is the newest."""
+    if revision <= 0 or revision == reader.latest_revision:
+        return Latest(reader, low, high)
+    return _AtRevision(reader, low, high, revision)
+
+
+@final
+class _Changes:
+    """The keys of a range that have changed since a revision."""
+
+    def __init__(self, low: bytes, high: bytes | None, revision: int) -> None:
+        self._low = low
+        self._high = high
+        self._next_row = schema.event_from(revision + 1)
+        self.revision = revision
+        self.before: set[bytes] = set()  # those that existed at the revision
+        self.now: set[bytes] = set()  # those that are live
+        self.size = 0
+        self.cost = 0
+
+    def read(self, reader: Reader, count: int) -> bool:
+        """Read the next events, and return whether they were the last."""
+        scan = reader.scan(self._next_row, schema.event_from(reader.latest_revision + 1))
+        rows = scan.rows(count)
+        self.cost += cost_of(rows)
+        for _, event in rows:
+            key = event_key(event)
+            if contains(self._low, self._high, key):
+                self._add(key, event)
+        if rows:
+            self._next_row = rows[-1][0] + b"\0"
+        return scan.done
+
+    def _add(self, key: bytes, event: bytes) -> None:
+        if key not in self.before and key not in self.now:
+            self.size += len(key) + _KEY_OVERHEAD_BYTES
+            if is_delete(event) or KeyValue.FromString(event_kv(event)).create_revision <= self.revision:
+                self.before.add(key)
+        if not is_delete(event):
+            self.now.add(key)
+            return
+        self.now.discard(key)
+        if key not in self.before:
+            self.size -= len(key) + _KEY_OVERHEAD_BYTES
+
+
+@final
+class _Rewound(Source):
+    """The live keys, with the changes since a revision undone."""
+
+    def __init__(self, reader: Reader, low: bytes, high: bytes | None, changes: _Changes) -> None:
+        self._reader = reader
+        self._low = low  # the keys before this one have been merged into `_ahead`
+        self._high = high
+        self._changes = changes
+        self._scan = reader.scan_latest(low, high)
+        self._restored = sorted([key for key in changes.before if key >= low])
+        self._ahead: list[tuple[bytes, bytes]] = []  # keys and KeyValues, last first; b"" is yet to be looked up
+        self._is_counting = False
+
+    def _merge(self, count: int) -> None:
+        rows = self._scan.rows(count)
+        if rows:
+            self._low = rows[-1][0][1:] + b"\0"
+        changed = self._changes.now
+        self._ahead = [(row[1:], kv) for row, kv in rows if row[1:] not in changed]
+        self.passed_over = len(rows) - len(self._ahead)
+        due = len(self._restored) if self._scan.done else bisect_left(self._restored, self._low)
+        self._ahead += [(key, b"") for key in self._restored[:due]]
+        del self._restored[:due]
+        self._ahead.sort(reverse=True)
+
+    def kvs(self, count: int) -> list[bytes]:
+        assert not self._is_counting, "keys are counted last"
+        self.passed_over = 0
+        if not self._ahead:
+            self._merge(count)
+        kvs: list[bytes] = []
+        size = 0
+        for _ in range(min(count, len(self._ahead))):
+            key, unchanged = self._ahead.pop()
+            if unchanged:
+                kvs.append(unchanged)
+            elif kv := kv_at(self._reader, key, self._changes.revision):  # a topic's limits may have pruned it
+                kvs.append(kv)
+                size += len(kv)
+                if size >= CHUNK_BYTES:
+                    break
+        self.ended = self._scan.done and not self._ahead
+        return kvs
+
+    def count(self, count: int) -> int:
+        self.passed_over = 0
+        live = None if self._is_counting else self._reader.count_latest(self._low, self._high)
+        self._is_counting = True
+        if live is None:
+            live = self._scan.count(count)
+            if not self._scan.done:
+                return live
+        self.ended = True
+        changed = sum([key >= self._low for key in self._changes.now])
+        return live - changed + len(self._restored) + len(self._ahead)
+
+
+@final
+class _Versioned(Source):
+    """The keys at a revision, from `versions`."""
+
+    def __init__(self, reader: Reader, low: bytes, high: bytes | None, revision: int) -> None:
+        self._reader = reader
+        self._versions = Versions(reader, low, high, revision, revision)
+        self._live: list[Version] = []  # versions that were found but not yet returned
+        self._returned = 0
+        self.low = low  # the keys before this one have been returned or counted
+
+    @property
+    def wasted(self) -> int:
+        """The cost of the scan beyond a seek for each key that it has returned."""
+        return max(self._versions.cost - SEEK_COST * self._returned, 0)
+
+    def _fill(self) -> None:
+        self.passed_over = 0
+        if not self._live:
+            versions = self._versions.next()
+            self._live = [version for version in versions if not version.gone]
+            self.passed_over = len(versions) + _SEEK_ROWS
+
+    def _pass(self, count: int) -> None:
+        if count:
+            self.low = schema.version_user_key(self._live[count - 1].prefix) + b"\0"
+        del self._live[:count]
+        self.ended = not self._live and self._versions.done
+
+    def kvs(self, count: int) -> list[bytes]:
+        self._fill()
+        kvs: list[bytes] = []
+        size = 0
+        for version in self._live[:count]:
+            if size >= CHUNK_BYTES:
+                break
+            kvs.append(stored_kv(self._reader, version.revision, version.sub))
+            size += len(kvs[-1])
+        self._returned += len(kvs)
+        self._pass(len(kvs))
+        return kvs
+
+    def count(self, count: int) -> int:
+        self._fill()
+        passed = len(self._live)
+        self._pass(passed)
+        return passed
+
+
+@final
+class _AtRevision(Source):
+    def __init__(self, reader: Reader, low: bytes, high: bytes | None, revision: int) -> None:
+        self._reader = reader
+        self._high = high
+        self._versioned = _Versioned(reader, low, high, revision)
+        self._source: Source = self._versioned
+        self._changes = None if high == low + b"\0" else _Changes(low, high, revision)
+        self.reads_versions = True
+        self._read_changes()
+
+    def _read_changes(self) -> bool:
+        """Read some changes if it is their turn, and return whether it was."""
+        changes = self._changes
+        if changes is None:
+            return False
+        allowed = HEAD_START + self._versioned.wasted
+        least_cost = self._reader.latest_revision - changes.revision
+        if allowed <= max(changes.cost, least_cost):
+            return False
+        if changes.read(self._reader, min(allowed - changes.cost, _EVENTS_MAX)):
+            self._source = _Rewound(self._reader, self._versioned.low, self._high, changes)
+            self.reads_versions = False
+            self._changes = None
+        elif changes.size > CHANGED_BYTES_MAX:
+            self._changes = None
+        self.passed_over = 0
+        return True
+
+    def kvs(self, count: int) -> list[bytes]:
+        if self._read_changes():
+            return []
+        kvs = self._source.kvs(count)
+        self._note_step()
+        return kvs
+
+    def count(self, count: int) -> int:
+        if self._read_changes():
+            return 0
+        passed = self._source.count(count)
+        self._note_step()
+        return passed
+
+    def _note_step(self) -> None:
+        self.ended = self._source.ended
+        self.passed_over = self._source.passed_over

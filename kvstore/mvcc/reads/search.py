@@ -1,0 +1,243 @@
+"""EventSearch finds the events of a range of keys between two revisions, for watches, history and subscriptions.
+
+There are two ways to find them. The log (the rows of `events`) costs a row for each change of any key in these
+revisions. The index (the rows of `versions`) costs a few rows for each key that the range has ever had. Neither cost is
+known in advance. So a search reads the log, and spends as much on the index as it has wasted on other keys. Once
+it has visited all keys, it uses the index alone. It thus costs at most about twice as much as the better way.
+
+A *position* is an event's revision and sub-revision as one number.
+"""
+
+from heapq import heappop, heappush
+from typing import Final, final
+
+from kvstore.common.key_ranges import contains
+from kvstore.mvcc import schema
+from kvstore.mvcc.encoding import event_key
+from kvstore.mvcc.scans import SEEK_COST, cost_of
+from kvstore.mvcc.store import EngineReader
+
+StoredEvent = tuple[bytes, bytes]  # the event's row key (its revision and sub-revision), and the encoded event
+
+HEAP_BYTES_MAX: Final = 1 << 20  # beyond this, an index covers only the nearer half of its events
+ROWS_MIN: Final = 8
+ROWS_MAX: Final = 256
+_ENTRY_BYTES: Final = 100
+_FETCHED_MAX: Final = 16  # events that are looked up in one step
+_FETCHED_BYTES_MAX: Final = 256 << 10
+_POSITION_BYTES: Final = 12
+_SUB_BITS: Final = 32
+_POSITIONS: Final = (schema.REVISION_MAX + 1) << _SUB_BITS
+
+
+def _position_of(bound: bytes) -> int:
+    """Return the first position whose row of `events` is not before `bound`."""
+    position = int.from_bytes(bound[1 : 1 + _POSITION_BYTES].ljust(_POSITION_BYTES, b"\0"), "big")
+    if len(bound) > 1 + _POSITION_BYTES:
+        position += 1
+    return min(position, _POSITIONS)
+
+
+def _event_row(position: int) -> bytes:
+    return schema.EVENT + position.to_bytes(_POSITION_BYTES, "big")
+
+
+def _version_position(row: bytes) -> int:
+    return _POSITIONS - 1 - int.from_bytes(row[-_POSITION_BYTES:], "big")
+
+
+def _versions_before(prefix: bytes, position: int) -> bytes:
+    """Return the row at which a key's versions before `position` begin."""
+    return prefix + (_POSITIONS - position).to_bytes(_POSITION_BYTES, "big")
+
+
+@final
+class _Span:
+    """The positions [first, end) that remain to be read, in one direction."""
+
+    def __init__(self, first: int, end: int, backwards: bool) -> None:
+        self.first = first
+        self.end = end
+        self.backwards = backwards
+
+    def has(self, position: int) -> bool:
+        return self.first <= position < self.end
+
+    def before(self, position: int) -> "_Span":
+        """Return the part that is read before `position`."""
+        if self.backwards:
+            return _Span(max(self.first, position + 1), self.end, True)
+        return _Span(self.first, min(self.end, position), False)
+
+    def after(self, position: int) -> "_Span":
+        """Return the part that is read after `position`."""
+        if self.backwards:
+            return _Span(self.first, min(self.end, position), True)
+        return _Span(max(self.first, position + 1), self.end, False)
+
+    @property
+    def last(self) -> int:
+        return self.first if self.backwards else self.end - 1
+
+
+@final
+class _Index:
+    """Merges the versions of a range's keys into the order of the log. All keys must be visited first."""
+
+    def __init__(self, low: bytes, high: bytes | None, span: _Span) -> None:
+        self._next_row, self._end_row = schema.version_rows(low, high)
+        self.span = span
+        self.is_ready = False
+        self._count = ROWS_MIN
+        # Positions, negated if they are read backwards. The last one that was read of a key with further versions has
+        # the prefix of the key's rows beside it.
+        self._heap: list[tuple[int, bytes]] = []
+        self._heap_bytes = 0
+
+    def visit_keys(self, reader: EngineReader) -> int:
+        """Find the first versions of the next keys, and return the cost."""
+        scan = reader.scan(self._next_row, self._end_row)
+        rows = scan.keys(self._count)
+        cost = SEEK_COST + len(rows)
+        self.is_ready = scan.done
+        if not scan.done:
+            # The last key may have any number of further versions, so seek to the ones that are needed.
+            prefix = rows[-1][:-_POSITION_BYTES]
+            newest = rows.pop()
+            while rows and rows[-1].startswith(prefix):
+                newest = rows.pop()
+            if _version_position(newest) >= self.span.first:
+                self._read_key(reader, prefix, self.span, 1)
+                cost += SEEK_COST
+            self._next_row = schema.version_end(prefix)
+            keys = len({row[:-_POSITION_BYTES] for row in rows})
+            self._count = min(ROWS_MIN * (keys + 1), ROWS_MAX)
+        for row in rows:
+            position = _version_position(row)
+            if self.span.has(position):
+                self._push(position, b"")
+        if self._heap_bytes > HEAP_BYTES_MAX and len(self._heap) > 1:
+            self._drop_farther_half()
+        return cost
+
+    def _read_key(self, reader: EngineReader, prefix: bytes, span: _Span, count: int) -> None:
+        low = _versions_before(prefix, span.end)
+        high = _versions_before(prefix, span.first)
+        # A key's newest version is stored first.
+        scan = reader.scan(low, high) if span.backwards else reader.scan_back(low, high)
+        rows = scan.keys(count)
+        for row in rows:
+            has_more = not scan.done and row == rows[-1]
+            self._push(_version_position(row), prefix if has_more else b"")
+
+    def _push(self, position: int, prefix: bytes) -> None:
+        heappush(self._heap, (-position if self.span.backwards else position, prefix))
+        self._heap_bytes += _ENTRY_BYTES + len(prefix)
+
+    def _drop_farther_half(self) -> None:
+        self._heap.sort()
+        half = len(self._heap) // 2
+        self.span = self.span.before(abs(self._heap[half][0]))
+        del self._heap[half:]
+        self._heap_bytes = sum([_ENTRY_BYTES + len(prefix) for _, prefix in self._heap])
+
+    def pop(self, reader: EngineReader) -> int | None:
+        """Return the next position, or None at the end. It may be one that `span` has left behind."""
+        if not self._heap:
+            return None
+        order, prefix = heappop(self._heap)
+        if prefix:
+            self._read_key(reader, prefix, self.span.after(abs(order)), ROWS_MIN)
+        return abs(order)
+
+
+@final
+class EventSearch:
+    """The events on the keys [low, high) whose rows are in [first, end), in short steps.
+
+    No iterator stays open between two steps. The caller must check that pruning has not overtaken `first_revision`.
+    """
+
+    def __init__(self, low: bytes, high: bytes | None, first: bytes, end: bytes, backwards: bool = False) -> None:
+        self._low = low
+        self._high = high
+        self._common = _common_part(low, high)
+        self._span = _Span(_position_of(first), _position_of(end), backwards)
+        self._index: _Index | None = None
+        self._wasted = 0  # what the log has cost more than a ready index would have, less what the index has cost
+        self._count = min(4 * ROWS_MIN, ROWS_MAX)
+
+    @property
+    def done(self) -> bool:
+        return self._span.first >= self._span.end
+
+    @property
+    def first_revision(self) -> int:
+        """The oldest revision that is not completely searched."""
+        return self._span.first >> _SUB_BITS
+
+    @property
+    def uses_index(self) -> bool:
+        return self._index is not None and self._index.is_ready
+
+    def step(self, reader: EngineReader) -> list[StoredEvent]:
+        """Return the next events. An empty result does not mean `done`."""
+        if max(self.first_revision, reader.first_revision) < reader.indexed_revision:
+            self._index = None  # an earlier release has deleted these rows of `versions`
+            return self._read_log(reader)
+        if self._index is not None and self._index.is_ready:
+            return self._fetch(reader, self._index)
+        if self._wasted <= 0:
+            return self._read_log(reader)
+        if self._index is None:
+            self._index = _Index(self._low, self._high, self._span)
+        self._wasted -= self._index.visit_keys(reader)
+        return []
+
+    def _read_log(self, reader: EngineReader) -> list[StoredEvent]:
+        first = _event_row(self._span.first)
+        end = _event_row(self._span.end)
+        scan = reader.scan_back(first, end) if self._span.backwards else reader.scan(first, end)
+        rows = scan.rows(self._count)
+        self._count = min(2 * self._count, ROWS_MAX)
+        self._pass(self._span.last if scan.done else _position_of(rows[-1][0]))
+        if self._low <= b"\0" and self._high is None:
+            return rows
+        events = [row for row in rows if self._common in row[1] and contains(self._low, self._high, event_key(row[1]))]
+        self._wasted += cost_of(rows) - cost_of(events) - SEEK_COST * len(events)
+        return events
+
+    def _fetch(self, reader: EngineReader, index: _Index) -> list[StoredEvent]:
+        events: list[StoredEvent] = []
+        size = 0
+        for _ in range(_FETCHED_MAX):
+            position = index.pop(reader)
+            if position is None:
+                self._pass(index.span.last)
+                self._index = None
+                break
+            if not self._span.has(position):
+                continue  # the log has reached this event first
+            self._pass(position)
+            row = _event_row(position)
+            event = reader.get(row)
+            if event is None:
+                is_pruned = position >> _SUB_BITS < reader.pruned.highest(self._low, self._high)
+                assert is_pruned, f"a version lacks its event: {row!r}"
+                continue
+            events.append((row, event))
+            size += len(event)
+            if size >= _FETCHED_BYTES_MAX:
+                break
+        return events
+
+    def _pass(self, position: int) -> None:
+        self._span = self._span.after(position)
+        if self._index is not None:
+            self._index.span = self._index.span.after(position)
+
+
+def _common_part(low: bytes, high: bytes | None) -> bytes:
+    """Return a substring common to all keys of [low, high). Events without it can be skipped without parsing."""
+    is_prefix = low.strip(b"\xff") and high == schema.after(low)
+    return low if is_prefix or high == low + b"\0" else b""

@@ -1,0 +1,65 @@
+"""The sources from which a range reads its keys. past.py has the source for a past revision."""
+
+from abc import ABC, abstractmethod
+from typing import final
+
+from kvstore.mvcc.encoding import key_of
+from kvstore.mvcc.store import Reader
+
+
+class Source(ABC):
+    """Reads the KeyValues of a range in key order, in short steps. A step may be empty before `ended` is set."""
+
+    ended = False
+    reads_versions = False  # whether the next keys come from `versions` instead of `latest`
+    passed_over = 0  # how many rows the last step read and skipped
+    counted_bytes = 0  # the size of the values that the last `count` had to read
+
+    @abstractmethod
+    def kvs(self, count: int) -> list[bytes]:
+        """The next KeyValues, at most `count`."""
+
+    @abstractmethod
+    def count(self, count: int) -> int:
+        """Skip about `count` rows, and return a number. Once the source has ended, these add up to the keys skipped."""
+
+
+@final
+class Latest(Source):
+    def __init__(self, reader: Reader, low: bytes, high: bytes | None) -> None:
+        self._scan = reader.scan_latest(low, high)
+
+    def kvs(self, count: int) -> list[bytes]:
+        rows = self._scan.rows(count)
+        self.ended = self._scan.done
+        return [kv for _, kv in rows]
+
+    def count(self, count: int) -> int:
+        if self._scan.is_unfiltered:
+            passed = self._scan.count(count)
+        else:
+            kvs = self.kvs(count)
+            passed, self.counted_bytes = len(kvs), sum(map(len, kvs))
+        self.ended = self._scan.done
+        return passed
+
+
+@final
+class Unexpired(Source):
+    """Leaves out the keys that have expired but are not deleted yet."""
+
+    def __init__(self, source: Source, reader: Reader) -> None:
+        self._source = source
+        self._reader = reader
+        self._until = reader.expired_until()
+
+    def kvs(self, count: int) -> list[bytes]:
+        found = self._source.kvs(count)
+        kvs = [kv for kv in found if self._reader.deadline_of(key_of(kv), kv) > self._until]
+        self.ended, self.passed_over = self._source.ended, self._source.passed_over + len(found) - len(kvs)
+        return kvs
+
+    def count(self, count: int) -> int:
+        kvs = self.kvs(count)
+        self.counted_bytes = sum(map(len, kvs))
+        return len(kvs)

@@ -1,0 +1,177 @@
+"""A read costs what it returns. These tests count the rows that RocksDB hands over, so they need no clock."""
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.common.reserved import TOPIC_KEYS
+from kvstore.mvcc import schema
+from kvstore.mvcc.engine import Engine, tombstones
+from kvstore.mvcc.history.changes import read_history
+from kvstore.mvcc.history.log import events_of
+from kvstore.mvcc.history.state import differences, state_at
+from kvstore.mvcc.reads.range import range_
+from kvstore.mvcc.reads.range_stream import range_stream
+from kvstore.mvcc.watch import WatchLimits
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.pb.history_pb2 import ReadHistoryRequest
+from kvstore.server.space.tally import Tally
+from tests.kvstore.mvcc.watching import Watched
+from tests.support.waiting import until
+
+AGE = 5000  # rows of each kind that no read may visit
+ROWS_MAX = 400  # no read returns more than 20
+TOPIC = TOPIC_KEYS + b"orders/"
+
+
+class Counting:
+    """Wraps a database or an iterator, and records each call that visits a row."""
+
+    def __init__(self, real: Any, visits: list[str]) -> None:
+        self._real = real
+        self._visits = visits
+
+    def iter(self, *options: object) -> "Counting":
+        return Counting(self._real.iter(*options), self._visits)
+
+    def __getattr__(self, name: str) -> Any:
+        def call(*arguments: object) -> object:
+            if name in ("get", "seek", "seek_for_prev", "next", "prev"):
+                self._visits.append(name)
+            return getattr(self._real, name)(*arguments)
+
+        return call
+
+
+async def age(watched: Watched) -> int:
+    """Fill the store, and return a revision after which many unrelated keys have changed."""
+    await watched.put(*[(b"pods/%02d" % number, b"") for number in range(20)], (TOPIC, b"message"))
+    await watched.put(*[(b"pods/10/%d" % number, b"") for number in range(AGE)])
+    await watched.apply(pb.DeleteRangeRequest(key=b"pods/10/", range_end=b"pods/100"))
+    await watched.put(*[(b"hot/%d" % (number % 5), b"") for number in range(AGE)])
+    old = watched.store.current_revision
+    await watched.put(*[(b"many/%d" % number, b"") for number in range(AGE)])
+    await watched.put((b"hot/1", b"new"), (b"pods/03", b"new"), (b"pods/new", b""))
+    return old
+
+
+def reads_of(watched: Watched, old: int) -> dict[str, Callable[[], Awaitable[object]]]:
+    """Return each kind of read. None has an empty result."""
+    store = watched.store
+    newest = store.current_revision
+    recent = newest - 3
+
+    async def get(key: bytes, range_end: bytes, **options: Any) -> int:
+        with store.view() as view:
+            return (await range_(view, pb.RangeRequest(key=key, range_end=range_end, **options))).count
+
+    async def watch(key: bytes, range_end: bytes, after: int) -> object:
+        client = watched.client()
+        client.create(key, range_end, start_revision=after + 1, prev_kv=True)
+        await watched.sync()
+        return client.take()
+
+    async def whole(parts: AsyncIterator[object]) -> object:
+        return [part async for part in parts]
+
+    async def history(key: bytes, range_end: bytes, **options: Any) -> object:
+        return await whole(read_history(store, ReadHistoryRequest(key=key, range_end=range_end, limit=10, **options)))
+
+    async def count_messages() -> object:
+        tally = Tally()
+        await tally.catch_up(store)
+        await tally.set_topics(store, frozenset([TOPIC]))
+        return tally.series
+
+    streamed = pb.RangeRequest(key=b"pods/", range_end=b"pods0", revision=recent)
+    unread = schema.event_from(old), schema.event_from(newest)
+    return {
+        "count": partial(get, b"many/", b"many0", count_only=True),
+        "first key": partial(get, b"many/", b"many0", limit=1, sort_order="ASCEND"),
+        "last key": partial(get, b"many/", b"many0", limit=1, sort_order="DESCEND"),
+        "page of many keys at a recent revision": partial(get, b"many/", b"many0", limit=10, revision=recent),
+        "page among deleted keys at a recent revision": partial(get, b"pods/", b"pods0", limit=15, revision=recent),
+        "hot key at an old revision": partial(get, b"hot/1", b"", revision=old - AGE // 2),
+        "hot keys at an old revision": partial(get, b"hot/", b"hot0", revision=old - AGE // 2),
+        "streamed range": lambda: whole(range_stream(store, streamed, 1 << 20)),
+        "past state": lambda: whole(state_at(store, b"pods/", b"pods0", recent)),
+        "diff": lambda: whole(differences(store, b"hot/", b"hot0", old, newest)),
+        "watch of a quiet key": partial(watch, b"pods/03", b"", 1),
+        "watch of keys that were hot": partial(watch, b"hot/", b"hot0", old),
+        "watch among deleted keys": partial(watch, b"pods/", b"pods0", recent),
+        "oldest changes": partial(history, b"hot/", b"hot0"),
+        "newest changes": partial(history, b"hot/", b"hot0", backwards=True),
+        "newest changes of all keys": partial(history, b"\0", b"\0", backwards=True),
+        "unread changes of a subscription": lambda: whole(events_of(store, b"hot/", b"hot0", *unread)),
+        "size of a topic": count_messages,
+    }
+
+
+@pytest.mark.plain_only("compiled scans accept only real iterators")
+async def test_reads_visit_few_rows_beyond_those_that_they_return(tmp_path: Path) -> None:
+    watched = Watched(tmp_path, WatchLimits(catch_up_revisions=10))
+    reads = reads_of(watched, await age(watched))
+    await reads["count"]()  # the first count of a range scans it
+    visits: list[str] = []
+    engine = watched.store.engine
+    engine._db = Counting(engine._db, visits)
+    engine._db_get = engine._db.get
+    costs = {}
+    for name, read in reads.items():
+        visits.clear()
+        assert await read(), name
+        costs[name] = len(visits)
+    assert costs["streamed range"] >= 20, "the rows are not counted"
+    assert {name: rows for name, rows in costs.items() if rows > ROWS_MAX} == {}
+    watched.close()
+
+
+def engine_with_tombstones(path: Path, count: int) -> Engine:
+    """Return an engine with one row in the last level, behind `count` deleted ones."""
+    engine = Engine(path)
+    batch = engine.batch()
+    batch.put(b"q9", b"")
+    engine.write(batch)
+    engine._db.compact_range(None, None)
+    batch = engine.batch()
+    for number in range(count):
+        batch.delete(b"q%08d" % number)
+    batch.put(b"q9", b"")
+    engine.write(batch)
+    return engine
+
+
+async def test_many_tombstones_are_removed_before_any_scan_meets_them(tmp_path: Path) -> None:
+    engine = engine_with_tombstones(tmp_path, tombstones.MEMTABLE_MAX)
+
+    def is_clean() -> bool:
+        engine.write(engine.batch())
+        return not engine.tombstones.has_run(b"q", b"r", 1)
+
+    await until(is_clean)
+    engine.close()
+
+
+@pytest.mark.parametrize("direction", ["scan", "scan_back"])
+async def test_few_tombstones_are_removed_if_scans_keep_crossing_them(tmp_path: Path, direction: str) -> None:
+    engine = engine_with_tombstones(tmp_path, 10_000)
+    assert engine.tombstones.has_run(b"q", b"r", 1)
+
+    def is_clean() -> bool:
+        assert getattr(engine, direction)(b"q", b"r").keys(2) == [b"q9"]
+        return not engine.tombstones.has_run(b"q", b"r", 1)
+
+    await until(is_clean)
+    engine.close()
+
+
+async def test_slow_scan_without_tombstones_compacts_nothing(tmp_path: Path) -> None:
+    engine = engine_with_tombstones(tmp_path, 0)
+    files = engine.describe_files()
+    engine.note_slow_scan(b"q", b"r", 1, 10.0)
+    engine.tombstones.close()
+    assert engine.describe_files() == files
+    engine.close()
