@@ -164,6 +164,7 @@ def _encode_heartbeat_response(out: pb.Message, message: HeartbeatResponse) -> N
         body.vitals.apply_ms = vitals.apply_ms
         body.vitals.is_fit = vitals.is_fit
         body.vitals.hears_receiver = vitals.hears_receiver
+        body.vitals.delay_ms = vitals.delay_ms
 
 
 def _encode_read_index(out: pb.Message, message: ReadIndex) -> None:
@@ -286,7 +287,7 @@ def _decode_heartbeat_response(to: NodeId, sender: NodeId, term: Term, body: pb.
 
 def _decode_vitals(body: pb.Vitals) -> Vitals:
     _check(body.applied)
-    return Vitals(body.applied, body.save_ms, body.apply_ms, body.is_fit, body.hears_receiver)
+    return Vitals(body.applied, body.save_ms, body.apply_ms, body.is_fit, body.hears_receiver, body.delay_ms)
 
 
 def _decode_read_index(to: NodeId, sender: NodeId, term: Term, body: pb.ReadIndex) -> Message:

@@ -139,6 +139,7 @@ class Vitals(NamedTuple):
     apply_ms: int  # its longest recent apply
     is_fit: bool  # it is fit, and in contact with a leader
     hears_receiver: bool  # it has recently got the receiver's vitals
+    delay_ms: int = 0  # the longest recent delay of the vitals of its most punctual peer
 
 
 @final

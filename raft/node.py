@@ -25,6 +25,7 @@ After a failure it sends and applies nothing more, `wait_failed()` returns, and 
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from math import ceil
 from typing import Final
 
@@ -63,8 +64,8 @@ logger = logging.getLogger("raft.node")
 
 READ_RETRY_HEARTBEATS: Final = 5  # an unconfirmed read round is retried after this many heartbeat intervals
 READ_RETRY_SECONDS: Final = 0.1  # the minimum time before a read round is retried
-SLOW_SAVE_NS: Final = 25_000_000  # with `check_fitness`, a longer save moves the next ones to the thread
-THREAD_SAVES: Final = 16  # the number of fast saves in a row after which they return to the event loop
+SLOW_SAVE_NS: Final = 25_000_000  # with `check_fitness`, no save blocks the event loop for longer
+THREAD_SAVES: Final = 16  # after a slower save, the event loop does not wait until this many in a row have been fast
 
 
 class Node(Copyable):
@@ -100,7 +101,7 @@ class Node(Copyable):
 
         self._raw: RawNode | None = None
         self._ticker = Ticker(config, self._runtime, transport, self.wake)
-        self._monitor = FitnessMonitor(config, self._runtime.clock, transport, self._request_transfer)
+        self._monitor = FitnessMonitor(config, self._runtime, transport, self._request_transfer)
         # With `check_fitness`, called with each verdict: five times per period (fitness/rule.py).
         self.on_fitness: list[Callable[[Fitness], None]] = self._monitor.listeners
         self._thread_saves = 0  # how many more saves run in the thread because of a slow one
@@ -504,7 +505,10 @@ class Node(Copyable):
         if yields_first:
             # Let the loop send the messages and apply the committed entries before the fsync blocks it.
             await asyncio.sleep(0)
-        self._timed_save(hard_state, ready.entries)
+        if self._config.check_fitness:
+            await self._runtime.run_briefly(partial(self._timed_save, hard_state, ready.entries), SLOW_SAVE_NS / 1e9)
+        else:
+            self._timed_save(hard_state, ready.entries)
 
     def _timed_save(self, hard_state: HardState | None, entries: list[Entry]) -> None:
         """The time is taken in the thread that saves, so that a busy event loop does not look like a slow disk."""
@@ -554,7 +558,7 @@ class Node(Copyable):
         size = 0
         for message in messages:
             if isinstance(message, HeartbeatResponse) and message.vitals is not None:
-                self._monitor.rule.receive(message.sender, message.vitals)
+                self._monitor.receive(message.sender, message.vitals)
             else:
                 for_core.append(message)
                 size += size_of(message)

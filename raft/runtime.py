@@ -11,6 +11,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import TypeVar
 
 from raft.core.ports import Rng
+from raft.standby_thread import StandbyThread
 
 Result = TypeVar("Result")
 Clock = Callable[[], int]
@@ -33,10 +34,14 @@ class Runtime:
         self, *, clock: Clock = time.monotonic_ns, rng: Rng | None = None, executor: Executor | None = None
     ) -> None:
         self.clock = clock  # nanoseconds since some fixed moment; never goes back
+        self._is_real = clock is time.monotonic_ns and executor is None
+        # The nanoseconds for which this process has computed. A simulated process counts as computing all the time.
+        self.cpu_clock: Clock = time.process_time_ns if self._is_real else clock
         self.rng = rng if rng is not None else SeededRng()
         self._executor = executor
         self._own_executor: ThreadPoolExecutor | None = None
         self._aside: ThreadPoolExecutor | None = None
+        self._standby: StandbyThread | None = None
 
     async def run(self, function: Callable[..., Result], *args: object) -> Result:
         """Run `function` in a thread. Calls run one at a time, unless a multi-threaded executor was passed in."""
@@ -46,6 +51,15 @@ class Runtime:
                 self._own_executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raft")
             executor = self._own_executor
         return await asyncio.get_running_loop().run_in_executor(executor, function, *args)
+
+    async def run_briefly(self, function: Callable[[], None], blocking_seconds: float) -> None:
+        """Run `function`, and block the event loop meanwhile, but for at most `blocking_seconds` of real time."""
+        if not self._is_real:
+            function()
+            return
+        if self._standby is None:
+            self._standby = StandbyThread()
+        await self._standby.run(function, blocking_seconds)
 
     async def run_aside(self, function: Callable[..., Result], *args: object) -> Result:
         """Run `function` in a second thread, for snapshot I/O, which is slow and must not delay `run`."""
@@ -61,6 +75,9 @@ class Runtime:
         if self._own_executor is not None:
             self._own_executor.shutdown(wait=True)
             self._own_executor = None
+        if self._standby is not None:
+            self._standby.close()
+            self._standby = None
         if self._aside is not None:
             self._aside.shutdown(wait=False, cancel_futures=True)
             self._aside = None

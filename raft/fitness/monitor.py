@@ -11,10 +11,10 @@ from typing import Final, final
 
 from raft.config import NodeConfig
 from raft.core.raw_node import RawNode
-from raft.fitness.meters import SliceCounter, Stopwatch
+from raft.fitness.meters import DelayMeter, SliceCounter, Stopwatch
 from raft.fitness.rule import POLLS_PER_PERIOD, STALLED_PERIODS, Condition, Fitness, FitnessRule, Observation
 from raft.messages import HeartbeatResponse, Message, Vitals
-from raft.runtime import Clock
+from raft.runtime import Runtime
 from raft.transport.base import Transport
 from raft.types import NO_NODE, NodeId, Role
 
@@ -31,20 +31,22 @@ RECENT_POLLS: Final = 3600 * POLLS_PER_PERIOD
 @final
 class FitnessMonitor:
     def __init__(
-        self, config: NodeConfig, clock: Clock, transport: Transport, transfer: Callable[[NodeId], None]
+        self, config: NodeConfig, runtime: Runtime, transport: Transport, transfer: Callable[[NodeId], None]
     ) -> None:
         """`transfer` asks the driver to transfer the leadership to a voter."""
         self.fitness = Fitness()  # as of the last poll
         self.listeners: list[Callable[[Fitness], None]] = []
-        self.saves = Stopwatch(clock)
-        self.applies = Stopwatch(clock)
+        self.saves = Stopwatch(runtime.clock)
+        self.applies = Stopwatch(runtime.clock)
         self.slices = SliceCounter()
         self.rule = FitnessRule(round(1000 * config.core.election_ticks * config.tick_seconds))
+        self.delays = DelayMeter(runtime.clock, runtime.cpu_clock, self.rule.poll_ms)
         self._core = config.core
         self._transport = transport
         self._transfer = transfer
         self._timer: asyncio.TimerHandle | None = None
         self._polls = 0
+        self._delay_ms = 0  # as of the last poll
         self._handovers: list[int] = []  # the polls at which this node has recently handed over because it was slow
         self._handover_term = 0  # the term of the last of those; further attempts in it do not count
         self._attempted_at = -RETRY_POLLS  # the poll of the last attempt, for whatever reason
@@ -59,6 +61,10 @@ class FitnessMonitor:
         if self._timer is not None:
             self._timer.cancel()
 
+    def receive(self, sender: NodeId, vitals: Vitals) -> None:
+        self.delays.arrived(sender)
+        self.rule.receive(sender, vitals)
+
     def current(self, raw: RawNode) -> Fitness:
         """Return the fitness now. A member that has caught up must not refuse clients until the next poll."""
         return self.fitness if self.fitness.makes_progress else self.rule.recheck(self._observe(raw))
@@ -66,6 +72,7 @@ class FitnessMonitor:
     def _poll(self, raw: RawNode) -> None:
         self.start(raw)
         self._polls += 1
+        self._delay_ms = self.delays.repeated_ms()
         before = self.fitness
         self.fitness = self.rule.poll(self._observe(raw))
         if self.fitness.condition is not before.condition:
@@ -89,6 +96,7 @@ class FitnessMonitor:
             apply_ms=self.applies.shortest_ms(idle_ms_max),
             saving_ms=self.saves.running_ms(),
             applying_ms=self.applies.running_ms(),
+            delay_ms=self._delay_ms,
         )
 
     def _log_change(self) -> None:
@@ -102,9 +110,12 @@ class FitnessMonitor:
         self._save_ms.append(self.saves.take_longest_ms())
         self._apply_ms.append(self.applies.take_longest_ms())
         is_fit = self.rule.has_contact and self.fitness.condition is Condition.FIT
+        own = Vitals(
+            raw.applied_index, max(self._save_ms), max(self._apply_ms), is_fit, False, self.delays.longest_ms()
+        )
         messages: list[Message] = []
         for peer in sorted(self._transport.connected()):
-            vitals = Vitals(raw.applied_index, max(self._save_ms), max(self._apply_ms), is_fit, self.rule.hears(peer))
+            vitals = own._replace(hears_receiver=self.rule.hears(peer))
             messages.append(HeartbeatResponse(peer, self._core.node_id, 0, vitals=vitals))
         if messages:
             self._transport.send(messages)

@@ -22,8 +22,10 @@ STALLED_PERIODS: Final = 2
 LEADERLESS_ELECTIONS: Final = 3  # as in etcd
 ISOLATED_ELECTIONS: Final = 2  # the same for a member that hears nobody, and so has no election to wait for
 FACTOR: Final = 5  # how many times as long as a peer a member must take to be much slower
-SLOW_SAVE_PERIODS: Final = 0.1  # a shorter save or apply is never slow, however fast the peers are
+SLOW_SAVE_PERIODS: Final = 0.1  # a shorter save, apply or delay is never slow, however fast the peers are
 SLOW_APPLY_PERIODS: Final = 0.5
+SLOW_DELAY_PERIODS: Final = 0.1
+PROBATION_POLLS: Final = 5 * POLLS_PER_PERIOD  # a member stays slow for this long after the last sign of it
 
 
 class Condition(Enum):
@@ -61,6 +63,7 @@ class Observation:
     apply_ms: int = 0
     saving_ms: int = 0  # the age of the save in progress
     applying_ms: int = 0
+    delay_ms: int = 0  # how late the reports of all peers have repeatedly been, while this member was not computing
 
 
 @final
@@ -72,6 +75,7 @@ class _Lead:
         self.progress = 0
         self.saves = 0
         self.applies = 0
+        self.delays = 0
         self.work_ms = 0  # the peer's longest save or apply while it was ahead; this member has the same work to do
 
 
@@ -94,6 +98,8 @@ class FitnessRule:
         self._reporters: set[NodeId] = set()  # those that have ever reported, which older releases do not
         self._leader_id = NO_NODE
         self._leaderless_ms = 0
+        self._probation_polls = 0
+        self._slow_reason = ""
         self._position = (0, 0)  # the applied index and the apply slices at the last poll
 
     @property
@@ -126,7 +132,12 @@ class FitnessRule:
         for peer in self._peers.values():
             self._compare(peer, own, has_moved=position != self._position)
         self._position = position
-        return self._verdict(own)
+        self._probation_polls = max(0, self._probation_polls - 1)
+        fitness = self._verdict(own)
+        if fitness.condition is Condition.SLOW and fitness.successors:
+            self._probation_polls = PROBATION_POLLS
+            self._slow_reason = fitness.reason
+        return fitness
 
     def recheck(self, own: Observation) -> Fitness:
         """Return this member's fitness between two polls. No time passes, so it can only have recovered."""
@@ -166,18 +177,18 @@ class FitnessRule:
         is_ahead = vitals.applied > own.applied and not has_moved
         saves_faster = own.save_ms >= max(SLOW_SAVE_PERIODS * self.period_ms, FACTOR * vitals.save_ms)
         applies_faster = own.apply_ms >= max(SLOW_APPLY_PERIODS * self.period_ms, FACTOR * vitals.apply_ms)
+        is_more_punctual = own.delay_ms >= max(SLOW_DELAY_PERIODS * self.period_ms, FACTOR * vitals.delay_ms)
         lead.contact = lead.contact + step if self._leaderless_ms > self.poll_ms else 0
         lead.progress = lead.progress + step if is_ahead else 0
         lead.work_ms = max(lead.work_ms, vitals.save_ms, vitals.apply_ms) if is_ahead else 0
         lead.saves = lead.saves + step if saves_faster else 0
         lead.applies = lead.applies + step if applies_faster else 0
+        lead.delays = lead.delays + step if is_more_punctual else 0
 
     def _verdict(self, own: Observation) -> Fitness:
         leads = [(node_id, peer.lead) for node_id, peer in self._peers.items()]
         in_contact = [node_id for node_id, lead in leads if lead.contact >= STALLED_PERIODS * POLLS_PER_PERIOD]
         ahead = [node_id for node_id, lead in leads if self._is_far_ahead(lead)]
-        faster_saves = [node_id for node_id, lead in leads if lead.saves >= POLLS_PER_PERIOD]
-        faster_applies = [node_id for node_id, lead in leads if lead.applies >= POLLS_PER_PERIOD]
 
         if voters := _quorum_among(in_contact, own.configuration):
             return Fitness(Condition.STALLED, "it does not reach the leader that the other members have", voters)
@@ -187,11 +198,20 @@ class FitnessRule:
         elections = ISOLATED_ELECTIONS if is_isolated else LEADERLESS_ELECTIONS
         if self._leaderless_ms > max(elections * self._election_ms, PERIOD_MS_MIN):
             return Fitness(Condition.LEADERLESS, "it reaches no leader")
+        return self._compare_speed(own, leads)
+
+    def _compare_speed(self, own: Observation, leads: list[tuple[NodeId, _Lead]]) -> Fitness:
+        faster_saves = [node_id for node_id, lead in leads if lead.saves >= POLLS_PER_PERIOD]
+        faster_applies = [node_id for node_id, lead in leads if lead.applies >= POLLS_PER_PERIOD]
+        more_punctual = [node_id for node_id, lead in leads if lead.delays]  # a starved member has few polls
+
         if voters := _quorum_among(faster_saves, own.configuration):
             return Fitness(Condition.SLOW, f"fsync takes {own.save_ms} ms", voters)
         if voters := _quorum_among(faster_applies, own.configuration):
             return Fitness(Condition.SLOW, f"applying entries takes {own.apply_ms} ms", voters)
-        return Fitness()
+        if voters := _quorum_among(more_punctual, own.configuration):
+            return Fitness(Condition.SLOW, f"its network, CPU or disk delays messages by {own.delay_ms} ms", voters)
+        return Fitness(Condition.SLOW, self._slow_reason) if self._probation_polls else Fitness()
 
     def _is_far_ahead(self, lead: _Lead) -> bool:
         return lead.progress * self.poll_ms >= max(STALLED_PERIODS * self.period_ms, FACTOR * lead.work_ms)

@@ -533,6 +533,7 @@ class Vitals(_message.Message):
     APPLY_MS_FIELD_NUMBER: _builtins.int
     IS_FIT_FIELD_NUMBER: _builtins.int
     HEARS_RECEIVER_FIELD_NUMBER: _builtins.int
+    DELAY_MS_FIELD_NUMBER: _builtins.int
     applied: _builtins.int
     save_ms: _builtins.int
     """Its longest recent save."""
@@ -542,6 +543,8 @@ class Vitals(_message.Message):
     """It is fit, and in contact with a leader."""
     hears_receiver: _builtins.bool
     """It has recently got the receiver's vitals."""
+    delay_ms: _builtins.int
+    """The longest recent delay of the vitals of its most punctual peer."""
     def __init__(
         self,
         *,
@@ -550,10 +553,11 @@ class Vitals(_message.Message):
         apply_ms: _builtins.int = ...,
         is_fit: _builtins.bool = ...,
         hears_receiver: _builtins.bool = ...,
+        delay_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "apply_ms", b"apply_ms", "hears_receiver", b"hears_receiver", "is_fit", b"is_fit", "save_ms", b"save_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "apply_ms", b"apply_ms", "delay_ms", b"delay_ms", "hears_receiver", b"hears_receiver", "is_fit", b"is_fit", "save_ms", b"save_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

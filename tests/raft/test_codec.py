@@ -64,7 +64,7 @@ messages = st.one_of(
         ids,
         numbers,
         numbers,
-        st.none() | st.builds(Vitals, numbers, numbers, numbers, st.booleans(), st.booleans()),
+        st.none() | st.builds(Vitals, numbers, numbers, numbers, st.booleans(), st.booleans(), numbers),
     ),
     st.builds(ReadIndex, ids, ids, numbers, numbers),
     st.builds(ReadIndexResponse, ids, ids, numbers, numbers, numbers, flags),

@@ -1,13 +1,15 @@
 """Tests the fitness rule and its meters. tests/sim/sick runs them in whole members."""
 
 import asyncio
+import threading
 from typing import Any
 
 import pytest
 
-from raft.fitness.meters import MILLISECOND, SliceCounter, Stopwatch
+from raft.fitness.meters import MILLISECOND, DelayMeter, SliceCounter, Stopwatch
 from raft.fitness.rule import Condition, Fitness, FitnessRule, Observation
 from raft.messages import HeartbeatResponse, Vitals
+from raft.runtime import Runtime
 from raft.types import NO_NODE, Configuration
 from tests.raft.nodes import Cluster, HandClock
 
@@ -15,7 +17,7 @@ WELL = Vitals(applied=10, save_ms=2, apply_ms=1, is_fit=True, hears_receiver=Tru
 AHEAD = WELL._replace(applied=11)
 
 
-def judge(peers: list[Vitals], seconds: float = 10, rule: FitnessRule | None = None, **own: Any) -> Fitness:
+def fitness_after(peers: list[Vitals], seconds: float = 10, rule: FitnessRule | None = None, **own: Any) -> Fitness:
     """Return the fitness of member 1 after members 2, 3, ... have reported the same for a while."""
     rule = rule or FitnessRule(1000)
     usual: dict[str, Any] = {"configuration": Configuration((1, 2, 3)), "leader_id": 2, "applied": 10}
@@ -31,6 +33,8 @@ def judge(peers: list[Vitals], seconds: float = 10, rule: FitnessRule | None = N
     [
         (WELL, {"save_ms": 620}, "slow: fsync takes 620 ms"),
         (WELL, {"apply_ms": 700}, "slow: applying entries takes 700 ms"),
+        (WELL, {"delay_ms": 300}, "slow: its network, CPU or disk delays messages by 300 ms"),
+        (WELL._replace(delay_ms=100), {"delay_ms": 300}, ""),
         (AHEAD, {"saving_ms": 3000}, "stalled: fsync has not returned for 3 s"),
         (AHEAD, {"applying_ms": 3000}, "stalled: applying an entry has not finished for 3 s"),
         (AHEAD, {}, "stalled: it is waiting for entries or a snapshot"),
@@ -43,7 +47,7 @@ def judge(peers: list[Vitals], seconds: float = 10, rule: FitnessRule | None = N
     ],
 )
 def test_verdict(peer: Vitals, own: dict[str, int], problem: str) -> None:
-    assert judge([peer, peer], **own).problem == problem
+    assert fitness_after([peer, peer], **own).problem == problem
 
 
 @pytest.mark.parametrize(
@@ -51,37 +55,37 @@ def test_verdict(peer: Vitals, own: dict[str, int], problem: str) -> None:
     [Configuration(()), Configuration((1,), (2, 3)), Configuration((1, 2), (3,)), Configuration((1, 2, 3, 4, 5))],
 )
 def test_member_is_fit_unless_a_quorum_of_voters_does_better(configuration: Configuration) -> None:
-    assert judge([AHEAD, AHEAD], configuration=configuration, save_ms=620) == Fitness()
+    assert fitness_after([AHEAD, AHEAD], configuration=configuration, save_ms=620) == Fitness()
 
 
 def test_verdict_ends_when_a_better_peer_falls_silent() -> None:
     rule = FitnessRule(1000)
-    assert judge([AHEAD, AHEAD], rule=rule).successors == (2, 3)
-    assert judge([AHEAD], 1.2, rule) == Fitness()
+    assert fitness_after([AHEAD, AHEAD], rule=rule).successors == (2, 3)
+    assert fitness_after([AHEAD], 1.2, rule) == Fitness()
 
 
 @pytest.mark.parametrize("leader_id", [2, NO_NODE])
 def test_recovery_does_not_wait_for_a_poll(leader_id: int) -> None:
     rule = FitnessRule(1000)
     voters = Configuration((1, 2, 3))
-    stalled = judge([AHEAD, AHEAD], rule=rule, leader_id=leader_id)
+    stalled = fitness_after([AHEAD, AHEAD], rule=rule, leader_id=leader_id)
     assert stalled.condition is Condition.STALLED
     assert rule.recheck(Observation(configuration=voters, leader_id=leader_id, applied=10)) == stalled
     assert rule.recheck(Observation(configuration=voters, leader_id=2, applied=11)) == Fitness()
 
 
 def test_short_election_timeout_does_not_make_a_pause_a_stall() -> None:
-    assert judge([AHEAD, AHEAD], 1.8, FitnessRule(100)) == Fitness()
-    assert judge([], 0.8, FitnessRule(100), leader_id=NO_NODE) == Fitness()
+    assert fitness_after([AHEAD, AHEAD], 1.8, FitnessRule(100)) == Fitness()
+    assert fitness_after([], 0.8, FitnessRule(100), leader_id=NO_NODE) == Fitness()
 
 
 def test_election_is_no_sickness() -> None:
     campaigning = WELL._replace(is_fit=False)
-    assert judge([campaigning], 2.8, leader_id=NO_NODE).condition is Condition.FIT
+    assert fitness_after([campaigning], 2.8, leader_id=NO_NODE).condition is Condition.FIT
 
 
 def test_member_among_older_releases_is_not_isolated() -> None:
-    assert judge([], 2.8, leader_id=NO_NODE) == Fitness()
+    assert fitness_after([], 2.8, leader_id=NO_NODE) == Fitness()
 
 
 def test_stopwatch_ignores_hiccups_and_forgets_when_idle() -> None:
@@ -120,3 +124,32 @@ async def test_core_ignores_vitals_as_an_older_release_decodes_them() -> None:
             before = member.node.status()
             member.node._running().step(HeartbeatResponse(node_id, node_id % 3 + 1, 0))
             assert member.node.status() == before
+
+
+@pytest.mark.parametrize(
+    ("gaps_ms", "cpu_share", "expected"),
+    [([500] * 3, 0.05, 300), ([500] * 2, 0.05, 0), ([500] * 3, 0.5, 0), ([500] * 3 + [200] * 50, 0.05, 0)],
+    ids=["repeated", "two hiccups", "busy", "long ago"],
+)
+def test_delay_of_reports(gaps_ms: list[int], cpu_share: float, expected: int) -> None:
+    now = 0
+    meter = DelayMeter(lambda: now, lambda: round(cpu_share * now), 200)
+    for gap_ms in (200, 200, *gaps_ms):
+        now += gap_ms * MILLISECOND
+        meter.arrived(2)
+    assert meter.repeated_ms() == expected
+    meter.arrived(3)
+    assert meter.repeated_ms() == 0, "one punctual peer shows that this member is not the cause"
+
+
+async def test_save_that_hangs_without_warning_does_not_freeze_the_event_loop() -> None:
+    def hang_and_fail() -> None:
+        assert has_loop_run.wait(60)
+        raise OSError("the disk has failed")
+
+    has_loop_run = threading.Event()
+    asyncio.get_running_loop().call_soon(has_loop_run.set)
+    runtime = Runtime()
+    with pytest.raises(OSError, match="the disk has failed"):
+        await runtime.run_briefly(hang_and_fail, 0.001)
+    runtime.close()

@@ -33,11 +33,27 @@ def slow_fsync(world: World, member: Member) -> AbstractContextManager[object]:
 
 @contextmanager
 def hung_fsync(world: World, member: Member) -> Iterator[None]:
-    """The disk is slow for a moment first. One that hangs without warning freezes the member, unless --sync=thread."""
+    """The disk is slow for a moment first. Only a real thread can stand by for one that hangs without warning."""
     member.fsync_ns = 30 * MILLISECOND
     world.loop.call_later(1, setattr, member, "fsync_ns", HELD_SECONDS * SECOND)
     yield
     member.fsync_ns = 0
+
+
+@contextmanager
+def starved(world: World, member: Member, *, is_computing: bool = False) -> Iterator[None]:
+    """The event loop stands still for 400 ms of every 500, since the process gets no CPU time, or needs all of it."""
+
+    async def block() -> None:
+        while True:
+            member.process.be_busy(400 * MILLISECOND)
+            await asyncio.sleep(0.5)
+
+    meter = member.server.node._monitor.delays
+    blocking = asyncio.create_task(block())
+    with mock.patch.object(meter, "_cpu_clock", member.process.clock if is_computing else lambda: 0):
+        yield
+    blocking.cancel()
 
 
 def slow_apply(world: World, member: Member) -> AbstractContextManager[object]:

@@ -47,11 +47,11 @@ class Outcome:
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
-    for _ in range(150):
+    for _ in range(200):
         if condition():
             return
         await asyncio.sleep(0.1)
-    raise AssertionError(f"not within 15 s: {what}")
+    raise AssertionError(f"not within 20 s: {what}")
 
 
 def leader_of(world: World) -> Member:
@@ -84,7 +84,7 @@ async def one_is_sick(fault: Fault, expected: Condition, at_leader: bool, world:
         await asyncio.sleep(HELD_SECONDS)
         assert condition_of(victim) is expected, f"the sick member is {condition_of(victim).value}"
         assert leader_of(world) is not victim, "the sick member leads"
-        await victim.link.call(RANGE, RangeRequest(key=KEY, serializable=True).SerializeToString(), 0.1)
+        await victim.link.call(RANGE, RangeRequest(key=KEY, serializable=True).SerializeToString(), 0.5)
         pause, client = clients.longest_pause()
         assert pause <= PAUSE_SECONDS_MAX, f"the {client} paused for {pause:.1f} s"
     await until(lambda: all(condition_of(member) is Condition.FIT for member in world.members), "recovery")
@@ -115,6 +115,15 @@ def all_disks_are_slow(world: World, stack: ExitStack) -> None:
 def only_one_disk_is_fast(world: World, stack: ExitStack) -> None:
     all_disks_are_slow(world, stack)
     next(member for member in world.members if not member.leads).fsync_ns = 0
+
+
+def all_are_starved(world: World, stack: ExitStack) -> None:
+    for member in world.members:
+        stack.enter_context(faults.starved(world, member))
+
+
+def leader_is_overloaded(world: World, stack: ExitStack) -> None:
+    stack.enter_context(faults.starved(world, leader_of(world), is_computing=True))
 
 
 def all_wait_for_a_large_entry(world: World, stack: ExitStack) -> None:
@@ -162,10 +171,10 @@ async def only_member_has_a_hung_fsync(world: World) -> None:
     """Nobody can take over, so the lease must survive because its keep-alives are waiting."""
     await start(world, PATIENT_SECONDS)
     [member] = world.members
-    for fsync_ms in (30, 12_000, 0):
+    for fsync_ms in (30, 25_000, 0):
         member.fsync_ns = fsync_ms * MILLISECOND
         await asyncio.sleep(1)
-    await asyncio.sleep(15)
+    await asyncio.sleep(30)
     assert not world.gone_at, "a lease was lost"
 
 
@@ -174,6 +183,7 @@ _SICKNESSES: Final = {
     faults.slow_fsync: Condition.SLOW,
     faults.hung_fsync: Condition.STALLED,
     faults.slow_apply: Condition.SLOW,
+    faults.starved: Condition.SLOW,
     faults.cannot_send: Condition.STALLED,
     faults.cannot_receive: Condition.LEADERLESS,
     faults.cut_off: Condition.LEADERLESS,
@@ -181,6 +191,8 @@ _SICKNESSES: Final = {
 _TROUBLES: Final = (
     all_disks_are_slow,
     only_one_disk_is_fast,
+    all_are_starved,
+    leader_is_overloaded,
     all_wait_for_a_large_entry,
     leader_computes_a_large_entry,
 )
