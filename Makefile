@@ -217,6 +217,10 @@ jepsen-matrix: $(DEV_READY) ## jepsen: every nemesis and workload, on three memb
 	COMPILE_KVSTORE=$(COMPILE_KVSTORE) $(BIN)/python -m tests.jepsen.matrix --backend $(BACKEND) $(ARGS)
 jepsen-availability: $(DEV_READY) ## jepsen: how long writes stop when the leader is lost, for kvstore and etcd (ARGS="--rounds 5")
 	$(BIN)/python -m tests.jepsen.availability --backend $(BACKEND) $(ARGS)
+jepsen-sick: $(DEV_READY) build/proxies/.ready ## jepsen: every client's longest pause while one member is sick, in 15 minutes (Go, SERVER)
+	$(BIN)/python -m tests.jepsen.sick --server $(SERVER) $(ARGS)
+jepsen-harm: $(DEV_READY) build/proxies/.ready ## jepsen: leader changes and failed calls while all members have trouble (ARGS=overload)
+	$(BIN)/python -m tests.jepsen.sick.harm $(ARGS)
 jepsen-mutants: $(DEV_READY) ## jepsen: known bugs in real members, each of which must be detected; resumes (ARGS=--table)
 	$(BIN)/python -m tests.jepsen.mutants $(ARGS)
 

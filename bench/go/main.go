@@ -32,6 +32,8 @@ type Task struct {
 	Bytes    int     // of each value that the workload "put" writes; 0: smallBytes
 	Routes   []Route // of the workload "delay"
 	Login    *Login  // nil: the cluster has neither TLS nor users
+
+	Paths map[string][]string // of the workload "pauses": the endpoints of each group of clients
 }
 
 type Login struct {
@@ -50,6 +52,7 @@ var workloads = map[string]func(Task) Figures{
 	"kubernetes": kubernetes,
 	"objects":    largeStore,
 	"delay":      delay,
+	"pauses":     pauses,
 }
 
 func main() {

@@ -236,10 +236,7 @@ class Run:
             raise HarnessError("none of these faults can be had here")
         names = [*(f"m{number + 1}" for number in range(self.options.members)), "clients"]
         with BACKENDS[self.options.backend](names) as network:
-            system = make_system(
-                network, self.options.members, self.path, disks=needs_disks(able), ours=ours, more=flags_of(able)
-            )
-            change(system, self.options)
+            system = self._make_system(network, able)
             with bootstrapped_by_older(system) if "upgrade" in able else system, ExitStack() as stack:
                 if CONNECTIONS.keys() & able:
                     system.relays = stack.enter_context(Relays(system).running())
@@ -266,6 +263,14 @@ class Run:
                     self._add(Verdict("recovery", FAIL, [str(error)]))
         self._report(found, started, observer.spans)
         return int(any(verdict.result != "pass" for verdict in self.verdicts))
+
+    def _make_system(self, network: Network, able: list[str]) -> System:
+        ours = self.options.server == SERVERS[0]
+        system = make_system(
+            network, self.options.members, self.path, disks=needs_disks(able), ours=ours, more=flags_of(able)
+        )
+        change(system, self.options)
+        return system
 
     def _show_all(self, system: System, able: list[str]) -> None:
         complaints = []
@@ -382,13 +387,16 @@ class Run:
             now = uses(system.cluster)
             self._add(verdict_of("resources", lambda: check_resources(before, system.cluster), f"now {most(now)}"))
 
+    def _availability(self, faults: list[dict[str, Any]]) -> Verdict:
+        return availability_verdict(faults, self.options.members)
+
     def _report(self, found: dict[str, str], started: int, spans: list[Span]) -> None:
         def since(one: Told | Span) -> dict[str, Any]:
             return asdict(one) | {"began": (one.began - started) / 1e9, "ended": (one.ended - started) / 1e9}
 
         faults = [since(told) for told in self.told]
         unavailability(self.calls, faults, started, self.stopped)
-        self._add(availability_verdict(faults, self.options.members))
+        self._add(self._availability(faults))
         write(
             self.path,
             {

@@ -82,24 +82,31 @@ def storage_tests(release: str) -> Path:
     return folder
 
 
-def robustness(release: str) -> Path:
-    """Build robustness.test, etcdctl and an etcd with failpoints, and return their folder.
-
-    The suite finds its certificates in the subfolder tests/.
-    """
+def etcd_with_failpoints(release: str) -> tuple[Path, Go]:
+    """Build an etcd with failpoints. Return its folder, and a function that runs `go` in it."""
     folder, go = _module("etcd-robustness", release, *PARTS.values())
-    package = folder / "tests/robustness"
     if not (folder / "etcd").exists():
         for name in "server", "tests":
             go("mod", "edit", f"-dropreplace={PARTS[name]}")
             _copy(go, PARTS[name], folder / name)
             go("mod", "edit", f"-replace={PARTS[name]}=./{name}")
         go("run", "go.etcd.io/gofail", "enable", *(f"server/{name}" for name in FAILING_PACKAGES))
+        go("build", "-o", "etcd", PARTS["server"])
+    return folder, go
+
+
+def robustness(release: str) -> Path:
+    """Build robustness.test, etcdctl and an etcd with failpoints, and return their folder.
+
+    The suite finds its certificates in the subfolder tests/.
+    """
+    folder, go = etcd_with_failpoints(release)
+    package = folder / "tests/robustness"
+    if not (folder / "etcdctl").exists():
         # Make the suite recognize the error that current gRPC returns for a crash. Otherwise it waits a minute for the
         # crashed member.
         _replace(package / "failpoint/trigger.go", "read: connection reset", "connection reset")
         go("build", "-o", "etcdctl", PARTS["etcdctl"])
-        go("build", "-o", "etcd", PARTS["server"])
     if _add("scenarios_test.go", package, folder / "ready"):
         go("test", "-c", "-vet=off", "-o", "robustness.test", f"{PARTS['tests']}/robustness")
         (folder / "ready").touch()
