@@ -5,7 +5,7 @@ same code and text.
 """
 
 import re
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from typing import Final, final
 
 
@@ -169,8 +169,10 @@ UPLOAD_DROPPED: Final = KvError(
     "kvstore: incomplete requests have used up their memory on this member, and this one was dropped: try again later",
 )
 
-# Prefixes of error messages. Clients match on them to learn what happened, such as whether a costly write was applied.
+# Prefixes of error messages, each of which has a `Reason`. Older clients match on the prefixes themselves.
 NOT_APPLIED: Final = "kvstore: the request was not applied: "
+DIVERTED: Final = NOT_APPLIED + "member "
+RESULT_PRUNED: Final = "kvstore: the task has completed"
 APPLIED: Final = "kvstore: the request was applied at revision "
 JOURNAL_FULL: Final = "kvstore: the run's journal is full: "
 STALE_ATTEMPT: Final = "kvstore: this attempt is over: "
@@ -226,3 +228,46 @@ def token_refused(reason: str) -> KvError:
 
 
 TOKEN_EXPIRED: Final = token_refused("it has expired")
+
+REASON: Final = "kvstore-reason"  # the trailer that marks an error as the cluster's own, and not a proxy's
+
+
+class Reason(StrEnum):
+    """What an error means for its caller, in a word that never changes."""
+
+    DIVERTED = "diverted"
+    NOT_APPLIED = "not-applied"
+    APPLIED = "applied"
+    RATE_LIMITED = "rate-limited"
+    QUOTA_EXCEEDED = "quota-exceeded"
+    UPGRADE_REQUIRED = "upgrade-required"
+    DELETE_TOO_LARGE = "delete-too-large"
+    OUT_OF_BOUNDS = "out-of-bounds"
+    NOT_A_NUMBER = "not-a-number"
+    STALE_ATTEMPT = "stale-attempt"
+    JOURNAL_FULL = "journal-full"
+    RESULT_PRUNED = "result-pruned"
+    TOKEN_EXPIRED = "token-expired"
+    OTHER = "other"
+
+
+_REASONS: Final = {  # the first prefix that matches counts
+    DIVERTED: Reason.DIVERTED,
+    NOT_APPLIED: Reason.NOT_APPLIED,
+    APPLIED: Reason.APPLIED,
+    RATE_LIMITED: Reason.RATE_LIMITED,
+    QUOTA_EXCEEDED: Reason.QUOTA_EXCEEDED,
+    CANNOT_USE: Reason.UPGRADE_REQUIRED,
+    DELETE_TOO_LARGE: Reason.DELETE_TOO_LARGE,
+    OUT_OF_BOUNDS: Reason.OUT_OF_BOUNDS,
+    NOT_A_NUMBER: Reason.NOT_A_NUMBER,
+    STALE_ATTEMPT: Reason.STALE_ATTEMPT,
+    JOURNAL_FULL: Reason.JOURNAL_FULL,
+    RESULT_PRUNED: Reason.RESULT_PRUNED,
+    TOKEN_EXPIRED.message: Reason.TOKEN_EXPIRED,
+}
+
+
+def reason_of(message: str) -> str:
+    """Return the `Reason` of an error. Stored responses and older members have only the text."""
+    return next((reason for prefix, reason in _REASONS.items() if message.startswith(prefix)), Reason.OTHER).value

@@ -25,7 +25,7 @@ from typing import Final
 
 from kvstore import errors as table
 from kvstore.common.idempotency import KEY_OUT_OF_TIME, KEY_REUSED
-from kvstore.errors import Code, KvError
+from kvstore.errors import Code, KvError, Reason
 
 CLIENT_CLOSED: Final = "the client was closed"
 
@@ -36,6 +36,7 @@ class ClientError(Exception):
     code: the gRPC status code.
     message: the server's error text, or the client's if no server responded.
     outcome_unknown: True if a write was sent and may have been applied.
+    reason_code: what the error means, in a word that never changes, such as "quota-exceeded".
     """
 
     code: Code = Code.UNKNOWN
@@ -43,6 +44,7 @@ class ClientError(Exception):
     def __init__(self, message: str, code: Code | None = None, *, outcome_unknown: bool = False) -> None:
         super().__init__(message)
         self.message = message
+        self.reason_code = table.reason_of(str(message))
         self.outcome_unknown = outcome_unknown
         if code is not None:
             self.code = code
@@ -271,14 +273,14 @@ _BY_ERROR: Final[dict[KvError, type[ClientError]]] = {
     table.RESPONSE_MEMORY_FULL: Overloaded,
     table.UPLOAD_DROPPED: Overloaded,
 }
-_BY_PREFIX: Final[dict[str, type[ClientError]]] = {
-    table.OUT_OF_BOUNDS: OutOfBounds,
-    table.NOT_A_NUMBER: NotANumber,
-    table.STALE_ATTEMPT: StaleAttempt,
-    table.DELETE_TOO_LARGE: DeleteTooLarge,
-    table.CANNOT_USE: UpgradeRequired,
-    table.RATE_LIMITED: RateLimited,
-    table.QUOTA_EXCEEDED: QuotaExceeded,
+_BY_REASON: Final[dict[str, type[ClientError]]] = {
+    Reason.OUT_OF_BOUNDS: OutOfBounds,
+    Reason.NOT_A_NUMBER: NotANumber,
+    Reason.STALE_ATTEMPT: StaleAttempt,
+    Reason.DELETE_TOO_LARGE: DeleteTooLarge,
+    Reason.UPGRADE_REQUIRED: UpgradeRequired,
+    Reason.RATE_LIMITED: RateLimited,
+    Reason.QUOTA_EXCEEDED: QuotaExceeded,
 }
 _BY_CODE: Final[dict[Code, type[ClientError]]] = {
     Code.INVALID_ARGUMENT: InvalidRequest,
@@ -309,9 +311,19 @@ _REFUSALS: Final = frozenset(
 )
 
 
-def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
-    """Return the error for a gRPC status. `mutation` is True if the request was a write."""
-    if code == Code.RESOURCE_EXHAUSTED and message.startswith(table.APPLIED):
+def from_status(code: Code, message: str, *, mutation: bool, reason: str = "") -> ClientError:
+    """Return the error for a gRPC status. `mutation` is True if the request was a write.
+
+    reason: the reason code, if the member has sent one.
+    """
+    reason = reason or table.reason_of(message)
+    error = _error_for(code, message, reason, mutation)
+    error.reason_code = reason
+    return error
+
+
+def _error_for(code: Code, message: str, reason: str, mutation: bool) -> ClientError:
+    if code == Code.RESOURCE_EXHAUSTED and reason == Reason.APPLIED:
         return ResponseDropped(message, outcome_unknown=True)
     if KvError(code, message) == table.RESPONSE_DROPPED:
         return ResponseDropped(message, outcome_unknown=mutation)
@@ -319,12 +331,12 @@ def from_status(code: Code, message: str, *, mutation: bool) -> ClientError:
     # gRPC uses this text for both directions. A limit below the client's own must be the server's request limit.
     if too_large and int(too_large[1]) < _RESPONSE_BYTES_MAX:
         return RequestTooLarge(message, code)
-    for prefix, refusal in _BY_PREFIX.items():
-        if code == refusal.code and message.startswith(prefix):
-            return refusal(message)
+    refusal = _BY_REASON.get(reason)
+    if refusal is not None and code == refusal.code:
+        return refusal(message)
     cls = _BY_ERROR.get(KvError(code, message)) or _BY_CODE.get(code, ClientError)
     if issubclass(cls, Compacted):
         return cls(message, code)
     # RESOURCE_EXHAUSTED does not prove that a write was refused: gRPC also reports it if the response is too large.
-    refused = code in _REFUSALS or issubclass(cls, Overloaded) or message.startswith(table.NOT_APPLIED)
+    refused = code in _REFUSALS or issubclass(cls, Overloaded) or reason in (Reason.NOT_APPLIED, Reason.DIVERTED)
     return cls(message, code, outcome_unknown=mutation and not refused)

@@ -75,7 +75,8 @@ class KeyCalls:
             request = ops.get(key, range_end, **options)
         else:  # a fast path for the common case; `ops.get` would set a dozen fields to their defaults
             request = rpc_pb2.RangeRequest(key=to_bytes(key))
-        read = self._calls.read if request.range_end else self._calls.read_small
+        is_small = not request.range_end or request.limit == 1
+        read = self._calls.read_small if is_small else self._calls.read
         if not max_staleness:
             return GetResult.of(await read(lambda e: e.kv.Range, request, timeout))
         if request.serializable or not 0 < max_staleness < STALENESS_SECONDS_MAX:

@@ -11,15 +11,13 @@ renewal. The server may have revoked it by then, so the holder of a lock must st
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from types import TracebackType
 from typing import Any, Final, Self, cast
 
-import grpc.aio
-
 from kvstore.client.calls import Calls
 from kvstore.client.calls.attempts import Method
-from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error
+from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool
 from kvstore.client.calls.resumption import Resumption
 from kvstore.client.errors import ClientError, LeaseNotFound, NotFound, Unavailable, Unimplemented
 from kvstore.client.types import Header, LeaseGrant, LeaseKept, LeaseList, LeaseRevoked, LeaseTtl
@@ -87,7 +85,7 @@ class LeaseCalls:
         """
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
         # Renewal is idempotent, so it is retried like a read.
-        kept = LeaseKept.of(await self._calls.read(_keep_alive_once, request, timeout))
+        kept = LeaseKept.of(await self._calls.read_small(_keep_alive_once, request, timeout))
         if not kept.ttl:
             raise LeaseNotFound(LEASE_NOT_FOUND.message)
         return kept
@@ -231,6 +229,7 @@ class LeaseHub:
         self._kept: dict[int, list[KeepAlive]] = defaultdict(list)
         self._outbox: asyncio.Queue[int] | None = None
         self._task: asyncio.Task[None] | None = None
+        self._waited = 0.0  # seconds without a response while a renewal is pending
         self.resumption = Resumption(pool, is_urgent=True)
 
     def add(self, kept: KeepAlive) -> None:
@@ -284,35 +283,42 @@ class LeaseHub:
         outbox = self._outbox = asyncio.Queue()
         for kept in self._all():
             kept.ask()
-        call = endpoint.lease.LeaseKeepAlive(_requests(outbox), metadata=(("hasleader", "true"),))
-        read: asyncio.Future[Any] | None = None
-        waited = 0.0  # seconds without a response while a renewal is pending
+        call = endpoint.lease.LeaseKeepAlive(_requests(outbox), metadata=self.resumption.metadata)
+        self._waited = 0.0
+        reading = asyncio.create_task(self._read(call))
         try:
             while True:
-                read = read or asyncio.ensure_future(call.read())
-                done, _ = await asyncio.wait([read], timeout=POLL_SECONDS)
-                if not done:
-                    # Measure the timeout from the last response of any kind, not from each renewal, so that the client
-                    # stays with a member that is slow but alive.
-                    timeouts = [kept.patience for kept in self._all() if kept.waits]
-                    waited = waited + POLL_SECONDS if timeouts else 0.0
-                    if timeouts and min(timeouts) <= waited:
-                        raise Unavailable(f"{endpoint.url} is not responding to keep-alives")
-                    continue
-                message, read, waited = read.result(), None, 0.0
-                if message is EOF:
+                await asyncio.wait([reading], timeout=POLL_SECONDS)
+                if reading.done():
+                    reading.result()
                     raise Unavailable(f"{endpoint.url} closed the lease stream")
-                self.resumption.succeeded()
-                for kept in list(self._kept.get(message.ID, ())):
-                    kept.answered(message)
-        except grpc.aio.AioRpcError as failure:
-            raise to_client_error(failure, endpoint, mutation=False) from None
+                if self._is_overdue():
+                    self._pool.suspect()
+                    raise Unavailable(f"{endpoint.url} is not responding to keep-alives")
         finally:
-            if read is not None:
-                read.cancel()
+            reading.cancel()
             call.cancel()
             if self._outbox is outbox:
                 self._outbox = None
+
+    async def _read(self, call: Any) -> None:
+        async with aclosing(self.resumption.messages(call)) as messages:
+            async for message in messages:
+                self._waited = -POLL_SECONDS  # the next poll ends an interval that has had a response
+                self.resumption.succeeded()
+                for kept in list(self._kept.get(message.ID, ())):
+                    kept.answered(message)
+
+    def _is_overdue(self) -> bool:
+        """Count a poll. The timeout counts from the last response, so the client stays with a member that is busy."""
+        self._waited += POLL_SECONDS
+        if not self._waited:
+            return False
+        timeouts = [kept.patience for kept in self._all() if kept.waits]
+        if not timeouts:
+            self._waited = 0.0
+            return False
+        return self._waited >= min(timeouts)
 
 
 async def _requests(outbox: "asyncio.Queue[int]") -> AsyncIterator[rpc_pb2.LeaseKeepAliveRequest]:

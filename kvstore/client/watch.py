@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Final, Literal, Self, TypedDict
 
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool
-from kvstore.client.calls.resumption import STREAM_METADATA, Resumption, requests_from
+from kvstore.client.calls.resumption import Resumption, requests_from
 from kvstore.client.errors import ClientError, Compacted, WatchCanceled, from_status
 from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
 from kvstore.errors import INVALID_AUTH_TOKEN, Code, KvError
@@ -259,7 +259,7 @@ class WatchHub:
         for watch in self._watches:
             if not watch.paused:
                 stream.create(watch)
-        call = endpoint.watch.Watch(requests_from(stream.outbox), metadata=STREAM_METADATA)
+        call = endpoint.watch.Watch(requests_from(stream.outbox), metadata=self.resumption.metadata)
         try:
             async with aclosing(self.resumption.messages(call)) as messages:
                 async for message in messages:

@@ -32,9 +32,15 @@ def is_internal(key: bytes) -> bool:
 # The metadata of UserChangePassword that holds the current password, percent-encoded. It is not a field of the request,
 # because an older member would write an unknown field into its log.
 CURRENT_PASSWORD: Final = "kvstore-current-password"
-# The metadata with which a client asks for an empty message on its stream, at once and then at this interval.
+# The metadata with which a client asks for an empty message on its stream, at once and then every HEARTBEAT_SECONDS.
 HEARTBEATS: Final = "kvstore-heartbeats"
 HEARTBEAT_SECONDS: Final = 5.0
+# With this value, heartbeats come more often. They then hold a field that no message declares, number 2047, by which
+# the client knows that the member has understood.
+FREQUENT: Final = "frequent"
+FREQUENT_HEARTBEATS: Final = 5  # per HEARTBEAT_SECONDS
+FREQUENT_HEARTBEAT: Final = b"\xf8\x7f\x01"
+FAILOVER: Final = "kvstore-failover"  # the metadata of a caller that wants to be refused by a member that is not fit
 SKIP_EXPIRED: Final = "kvstore-skip-expired"  # the metadata with which RangeStream omits expired keys at any revision
 FORWARDED_FOR: Final = "x-forwarded-for"  # the metadata in which the gateway passes this header on to the audit log
 

@@ -43,8 +43,7 @@ async def _handle(name: str, answer: Answer, request: bytes, context: Any) -> by
     except Exception:  # a bug here must not leave the caller waiting
         log.exception("peer call handler failed", method=name)
         error = UNEXPECTED
-    context.set_trailing_metadata(((KV_ERROR, "1"),))
-    await abort(context, error)
+    await abort(context, error, (KV_ERROR, "1"))
 
 
 async def call(channel: Any, path: str, request: bytes, timeout: float, metadata: list[tuple[str, str]]) -> bytes:

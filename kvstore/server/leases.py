@@ -297,6 +297,7 @@ class Leases:
     async def _retry(self, asked: list[_KeepAlive], error: KvError) -> None:
         """Queue the keep-alives again. Fail those that were forwarded, have timed out, or got a permanent error."""
         now = self._replica.now()
+        self.lessor.postpone(now)
         kept = []
         for one in asked:
             if one.forwarded or error not in TRANSIENT:

@@ -228,6 +228,10 @@ class Lessor:
         # Cap the result at the granted TTL, to hide the extra time that a new leader adds.
         return max(0, int(min(self._expiry(lease) - now, lease.ttl))), lease.ttl
 
+    def postpone(self, now: float) -> None:
+        """Revoke nothing for an election timeout, because this member has been unable to renew leases."""
+        self._not_before = now + self._extend
+
     def tick(
         self, now: float, *, revoke: bool = True, checkpoint: bool = True, spared: Callable[[], set[int]] = set
     ) -> Due:
@@ -239,7 +243,7 @@ class Lessor:
         if not self.term:
             return Due([], [], False)
         if now - self._last_tick > STALL_SECONDS:
-            self._not_before = now + self._extend
+            self.postpone(now)
         self._allowance = min(self._allowance + RATE * (now - self._last_tick), REVOKES_MAX)
         self._last_tick = now
         while (self._next_slot + 1) * SLOT_SECONDS <= now:

@@ -14,6 +14,7 @@ Every fatal error (a disk error, an error in apply, rejection by the peers) is r
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, final
@@ -83,6 +84,7 @@ from kvstore.state.command import Op
 from raft.config import Config
 from raft.core.ports import Tracer
 from raft.errors import LostEntries, PeerRefused, Stopped
+from raft.fitness.rule import Condition, Fitness
 from raft.node import Node, NodeConfig, Status
 from raft.runtime import Runtime
 from raft.transport.grpc import GrpcTransport
@@ -130,6 +132,7 @@ class KvServer:
     on_results: Callable[[], None] = staticmethod(lambda: None)
     leader_changes = 0  # how often a new leader became known
     _role = Role.FOLLOWER
+    _is_stalled = False
     leader_id = NO_NODE  # stays NO_NODE while no leader is known
     _leader_since = 0.0  # when the current leader became known, by the monotonic clock
     _timer: asyncio.TimerHandle | None = None
@@ -255,6 +258,7 @@ class KvServer:
         self.catching_up = CatchUp(self, self.leader_calls, self.peers)
         self.node.depute(self.catching_up.depute)
         self.node.on_change.append(self._changed)
+        self.node.on_fitness.append(self._fitness_checked)
         self.node.on_configuration.append(self.peers.on_configuration)
         self.node.on_removed.append(self.peers.removed)
         self.transport.check_peer = self.peers.check
@@ -523,6 +527,14 @@ class KvServer:
         self._batcher.applied(self.store.applied_term)
 
     # Called by the node
+
+    def _fitness_checked(self, fitness: Fitness) -> None:
+        """When this member stalls, its waiting requests time out at once, so that their clients can try another."""
+        was_stalled = self._is_stalled
+        self._is_stalled = fitness.condition is Condition.STALLED
+        if self._is_stalled and not was_stalled and self.published.is_set():
+            self._batcher.expire(math.inf)
+            self.reads.expire(math.inf)
 
     def _changed(self, status: Status) -> None:
         self.raft_term = status.term

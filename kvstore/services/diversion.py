@@ -1,10 +1,12 @@
-"""Sends clients to other members while this one makes no progress (raft/fitness/rule.py).
+"""Sends clients to other members while this one is not fit (raft/fitness/rule.py).
 
     stalled      The others are known to work. Every call and stream that needs the cluster gets Unavailable.
     leaderless   The others may be no better off, so callers wait, as in etcd. Only those with the metadata `hasleader`
                  (etcd's WithRequireLeader) get "no leader". Their new calls get it even during an election.
+    slow         Callers are served, since they may know no other member. The streams of etcd's Go client are closed
+                 once, since it resumes them at its next endpoint, or else here.
 
-A member that is merely slow serves everybody, since a client may know no other.
+A caller with the metadata FAILOVER can go elsewhere, so it is refused in all three conditions.
 """
 
 from collections.abc import Callable, Iterator
@@ -14,7 +16,8 @@ from typing import Final, final
 from google.protobuf import message_factory
 from google.protobuf.message import DecodeError
 
-from kvstore.errors import NO_LEADER, NOT_APPLIED, Code, KvError
+from kvstore.common.reserved import FAILOVER
+from kvstore.errors import DIVERTED, NO_LEADER, Code, KvError
 from kvstore.pb import POOL
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.rpc.server.base import Caller
@@ -24,6 +27,8 @@ from kvstore.services.kv import MAX_STALENESS, is_serializable
 
 LEADER_WANTED: Final = "hasleader"
 STAYS: Final = "kvstore-stays"  # the metadata of a member's calls to itself, which have nowhere else to go
+GO_CLIENT: Final = "client-api-version"  # the metadata that etcd's Go client sends with each call
+GO_RETRIES: Final = KvError(Code.UNAVAILABLE, "there is no connection available")  # at no other does it repeat a write
 RANGE: Final = "/etcdserverpb.KV/Range"
 
 # Prefixes of the methods with which an operator logs in, and inspects and repairs a member.
@@ -52,23 +57,25 @@ Close = Callable[[KvError], None]
 class FitnessDiversion:
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._makes_progress = True  # at the last verdict
+        self._is_fit = True  # at the last verdict
         self._has_started = False  # this member has been ready and made progress; until then its callers wait for it
         self._streams: dict[object, tuple[str, Caller, Close]] = {}
-        server.node.on_fitness.append(self._judged)
+        server.node.on_fitness.append(self._fitness_checked)
 
     @property
     def is_on(self) -> bool:
-        return not (self._makes_progress and self._server.has_leader)
+        return not (self._is_fit and self._server.has_leader)
 
     def refusal(self, method: str, caller: Caller, request: bytes) -> KvError | None:
         if not self.is_on:
             return None
         server = self._server
         fitness = server.node.fitness
-        if fitness.condition is Condition.STALLED and self._has_started and not self._may_stay(method, caller, request):
-            # Not "no leader", at which etcd's client gives a watch up instead of resuming it elsewhere.
-            return KvError(Code.UNAVAILABLE, f"{NOT_APPLIED}member {server.config.name} is {fitness.problem}")
+        if self._diverts(fitness.condition, caller) and not self._may_stay(method, caller, request):
+            if caller.text(GO_CLIENT):
+                return GO_RETRIES
+            # Not "no leader", at which etcd's clients give a watch up instead of resuming it elsewhere.
+            return KvError(Code.UNAVAILABLE, f"{DIVERTED}{server.config.name} is {fitness.problem}")
         is_leaderless = fitness.condition is Condition.LEADERLESS or not server.has_leader
         return NO_LEADER if is_leaderless and caller.text(LEADER_WANTED) == "true" else None
 
@@ -85,22 +92,30 @@ class FitnessDiversion:
         finally:
             self._streams.pop(key, None)
 
-    def _judged(self, fitness: Fitness) -> None:
-        self._makes_progress = fitness.makes_progress
-        if not fitness.makes_progress:
-            self._close_streams()
-        elif self._server.published.is_set():
+    def _fitness_checked(self, fitness: Fitness) -> None:
+        has_become_slow = self._is_fit and fitness.condition is Condition.SLOW
+        self._is_fit = fitness.condition is Condition.FIT
+        if fitness.makes_progress and self._server.published.is_set():
             self._has_started = True
+        if not self._is_fit:
+            self._close_streams(has_become_slow)
 
-    def _close_streams(self) -> None:
+    def _diverts(self, condition: Condition, caller: Caller) -> bool:
+        if caller.text(FAILOVER):
+            return condition is not Condition.FIT
+        return condition is Condition.STALLED and self._has_started
+
+    def _close_streams(self, has_become_slow: bool) -> None:
         for key, (method, caller, close) in list(self._streams.items()):
             error = self.refusal(method, caller, b"")
+            if has_become_slow and caller.text(GO_CLIENT) and not caller.text(STAYS):
+                error = GO_RETRIES
             if error is not None:
                 self._streams.pop(key, None)
                 close(error)
 
     def _may_stay(self, method: str, caller: Caller, request: bytes) -> bool:
-        """Return whether a stalled member serves this call."""
+        """Return whether a member serves this call in every condition."""
         if method.startswith(OPERATOR_METHODS) or caller.text(STAYS):
             return True
         return _is_serializable(method, request) or (method == RANGE and self._is_fresh_enough(caller))

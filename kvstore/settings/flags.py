@@ -116,7 +116,7 @@ _MEMBER: Final = [
         "sync",
         "choice:inline|thread",
         "inline",
-        "Where a fast fsync of up to 64 KiB of the Raft log runs. Slow ones move to a thread by themselves.",
+        "With inline, the event loop waits up to 25 ms for a small fsync of the Raft log; with thread, never.",
     ),
 ]
 

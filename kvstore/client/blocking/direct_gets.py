@@ -12,6 +12,7 @@ from typing import Any, Final, final
 from kvstore.client.blocking import LoopThread
 from kvstore.client.blocking.background_loop import has_greenlets
 from kvstore.client.calls.attempts import trace_headers
+from kvstore.client.calls.diversions import MAY_FAIL_OVER
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool
 from kvstore.client.calls.hedge import slow_seconds
 from kvstore.client.types import Bytes, GetResult, to_bytes
@@ -75,6 +76,7 @@ class DirectGets:
         headers, credentials = trace_headers(), self._pool.credentials
         if credentials is not None and credentials.token:
             headers = [("token", credentials.token), *(headers or ())]
+        headers = [*(headers or ()), MAY_FAIL_OVER]  # a refusal makes the gets go through the loop for a while
         response: bytes = self._connection.call(request, headers, timeout, wait_seconds)
         return response
 

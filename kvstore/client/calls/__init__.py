@@ -10,12 +10,25 @@ from typing import Any, Final
 
 import grpc.aio
 
-from kvstore.client.calls.attempts import Begun, Call, Headers, Method, Q, R, SmallRead, Write, trace_headers
-from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error
-from kvstore.client.calls.hedge import LEADER_WANTED, avoids_leaderless, slow_seconds
+from kvstore.client.calls.attempts import (
+    Begun,
+    Call,
+    Headers,
+    IdentifiedWrite,
+    LongPoll,
+    Method,
+    Q,
+    R,
+    SmallRead,
+    Write,
+    trace_headers,
+)
+from kvstore.client.calls.diversions import MAY_FAIL_OVER
+from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool
 from kvstore.client.calls.idempotency import KeySource, Limits, check_key, takes_key
 from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.client.calls.put_batches import PUT_BYTES_MAX, PUT_OVERHEAD_BYTES, PutBatch
+from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.errors import (
     CLIENT_CLOSED,
     DeadlineExceeded,
@@ -38,6 +51,10 @@ def with_header(method: Method[Q, R], header: tuple[str, str]) -> Method[Q, R]:
     return call
 
 
+def _takes_fast_path(endpoint: Endpoint, timeout: float) -> bool:
+    return timeout > 0 and endpoint.is_ready and not endpoint.balancer.has_hung_member()
+
+
 class Calls:
     """Sends requests to a cluster. `method` selects the RPC, as in `lambda endpoint: endpoint.kv.Put`."""
 
@@ -53,6 +70,10 @@ class Calls:
     @property
     def is_closed(self) -> bool:
         return self._pool.is_closed
+
+    @property
+    def may_have_alternative(self) -> bool:
+        return self._pool.may_have_alternative
 
     @property
     def limits(self) -> Limits:
@@ -100,6 +121,12 @@ class Calls:
         """Send a read that is cheap for a member. If the member is slow, also send the read to the next member."""
         return self._call(SmallRead, method, request, timeout, True)
 
+    def long_poll(
+        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
+    ) -> Coroutine[Any, Any, R]:
+        """Send a read that waits for an event."""
+        return self._call(LongPoll, method, request, timeout, True)
+
     def mutate(
         self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None, key: str | None = None
     ) -> Coroutine[Any, Any, R]:
@@ -123,7 +150,7 @@ class Calls:
 
         Use this for frequent writes that already carry an ID, from which the cluster detects duplicates.
         """
-        return self._call(Write, method, request, timeout, True)
+        return self._call(IdentifiedWrite, method, request, timeout, True)
 
     async def put_batched(self, key: bytes, value: bytes, timeout: float | None) -> int:
         """Write a key as `mutate` does, and return the revision. While other such puts are in progress, the put joins a
@@ -162,12 +189,17 @@ class Calls:
             return batch
         endpoint, room_bytes = self._pool.pick(), keys.limits.request_bytes
         has_keys = self._retry_writes and keys.is_supported and keys.is_fresh()
-        if not (has_keys and size <= room_bytes and timeout > 0 and endpoint.is_ready):
+        if not (has_keys and size <= room_bytes and _takes_fast_path(endpoint, timeout)):
             return None
         if not hasattr(endpoint.keys.PutMany, "begin") or asyncio.get_running_loop().time() < endpoint.batches_from:
             return None
-        self._batch = PutBatch(endpoint, timeout, self._pool.can_hedge, room_bytes)
+        wake_seconds = KeyedWrite.hedge_after(self._pool, timeout) or timeout
+        self._batch = PutBatch(endpoint, timeout, wake_seconds, self._first_headers(), room_bytes)
         return self._batch
+
+    def _first_headers(self) -> Headers:
+        headers = trace_headers()
+        return [*(headers or ()), MAY_FAIL_OVER] if self._pool.wants_diversion else headers
 
     def _write_kind(self, request: Any) -> type[Write[Any, Any]]:
         return KeyedWrite if self._retry_writes and takes_key(request.__class__) else Write
@@ -183,23 +215,16 @@ class Calls:
         """Make a call. If the first attempt fails or is slow, create an instance of `kind` to handle the retries."""
         pool, keys, timeout = self._pool, self._keys, timeout or self.timeout
         endpoint, begun = pool.pick(), None
-        rpc: Any = method(endpoint) if endpoint.is_ready and timeout > 0 else None
+        rpc: Any = method(endpoint) if _takes_fast_path(endpoint, timeout) else None
         if hasattr(rpc, "begin") and (kind is not KeyedWrite or keys.is_fresh()):  # grpcio has no `begin`
             key = keys.new_key() if kind is KeyedWrite and keys.is_supported else ""
             cluster_id, has_user = keys.cluster_id, pool.credentials is not None and pool.credentials.token != ""
-            seconds = wake_seconds = timeout
-            is_hedged = key != "" or kind is SmallRead
-            headers = trace_headers()
-            if len(pool.endpoints) > 1:
-                if is_hedged:
-                    wake_seconds = slow_seconds(timeout)
-                elif is_idempotent:
-                    seconds = wake_seconds = timeout / 2
-            elif is_hedged and endpoint.is_balanced:
-                wake_seconds = slow_seconds(timeout)
-                if avoids_leaderless(endpoint, request):
-                    headers = [*(headers or ()), LEADER_WANTED]
-            stream = rpc.begin(request, seconds, wake_seconds, headers, key)
+            hedge_seconds = kind.hedge_after(pool, timeout) if key or is_idempotent else None
+            is_hedged = hedge_seconds is not None
+            seconds = timeout
+            if is_idempotent and not is_hedged and len(pool.endpoints) > 1:
+                seconds /= 2
+            stream = rpc.begin(request, seconds, hedge_seconds or seconds, self._first_headers(), key)
             since = stream.deadline - seconds
             if stream.code is None:
                 try:
@@ -210,8 +235,8 @@ class Calls:
             if stream.code is _OK:
                 pool.succeeded(endpoint)
                 response: R = stream.response
-                if endpoint.samples_left:
-                    endpoint.sample(response)
+                if endpoint.balancer.samples_left:
+                    endpoint.balancer.sample(response)
                 return response
             begun = Begun(endpoint, rpc.call_of(stream), since, is_hedged, key, cluster_id, has_user)
         arguments = (pool, method, request, timeout, self._dial_timeout)
@@ -220,9 +245,18 @@ class Calls:
         return await call.run(begun)
 
     async def open(
-        self, method: Callable[[Endpoint], Any], request: Any, timeout: float, endpoint: str | None = None
+        self,
+        method: Callable[[Endpoint], Any],
+        request: Any,
+        timeout: float,
+        endpoint: str | None = None,
+        *,
+        is_prompt: bool = False,
     ) -> "Stream":
-        """Open a server-streaming read on the first member that sends a message."""
+        """Open a server-streaming read on the first member that sends a message.
+
+        is_prompt: a healthy member sends the first message at once.
+        """
         pool = self._pool if endpoint is None else self._pool.only(endpoint)
 
         def opener(endpoint: Endpoint) -> Method[Any, Stream]:
@@ -233,7 +267,8 @@ class Calls:
 
             return first
 
-        call = Call(pool, opener, request, timeout or self.timeout, self._dial_timeout)
+        kind: type[Call[Any, Stream]] = SmallRead if is_prompt else Call
+        call = kind(pool, opener, request, timeout or self.timeout, self._dial_timeout)
         # `timeout` may be minutes long, because the member needs time to build the first message. So retry a failed
         # login only for `dial_timeout`.
         call.waits_for_login = False
@@ -260,6 +295,7 @@ class Stream:
         except TimeoutError:
             self._call.cancel()
             self._pool.failed(self._endpoint)
+            self._pool.suspect()
             raise DeadlineExceeded(f"{self._endpoint.url} did not respond for {timeout:.1f} s") from None
 
     async def messages(self, timeout: float) -> AsyncGenerator[Any, None]:
@@ -270,6 +306,6 @@ class Stream:
                 await self.fetch(timeout)
         except grpc.aio.AioRpcError as failure:
             self._pool.failed(self._endpoint)
-            raise to_client_error(failure, self._endpoint, mutation=False) from None
+            raise to_client_error(failure, self._endpoint.url, mutation=False, is_stream=True) from None
         finally:
             self._call.cancel()

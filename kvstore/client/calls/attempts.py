@@ -3,7 +3,7 @@
 - A call has one deadline for all its attempts.
 - Any call moves to another member while no connection has accepted it, and waits as long as a rate limit demands.
 - A `Call` is also retried if a member returns Unavailable or does not respond. That is safe for reads.
-- A `SmallRead` does not wait for a slow member, but also sends the request to the next member (hedge.py).
+- A prompt call does not wait for a slow member, but also sends the request to the next member (hedge.py).
 - A `Write` is sent at most once, unless it is idempotent by itself. keyed_write.py makes any write idempotent.
 """
 
@@ -18,9 +18,12 @@ from typing import Final, Generic, Protocol, TypeAlias, TypeVar, cast, final
 import grpc.aio
 
 from kvstore import errors as table
+from kvstore.client.calls import balancer
 from kvstore.client.calls.context import on_rate_limit
-from kvstore.client.calls.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
-from kvstore.client.calls.hedge import BALANCED_HEDGES_MAX, HEDGES_MAX, LEADER_WANTED, Hedge, slow_seconds
+from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
+from kvstore.client.calls.endpoints import Endpoint, EndpointPool, with_jitter
+from kvstore.client.calls.hedge import HEDGES_MAX, Hedge, slow_seconds
+from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.errors import (
     CLIENT_CLOSED,
     ClientError,
@@ -31,7 +34,7 @@ from kvstore.client.errors import (
     Unavailable,
 )
 from kvstore.common.idempotency import KEY_OUT_OF_TIME
-from kvstore.errors import Code, KvError
+from kvstore.errors import Code, KvError, Reason
 
 Q = TypeVar("Q", contravariant=True)  # noqa: PLC0105
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
@@ -40,6 +43,7 @@ Headers: TypeAlias = list[tuple[str, str]] | None
 
 # Timeouts are capped at about 30 years, because grpcio treats a deadline after the year 2262 as expired.
 _TIMEOUT_SECONDS_MAX: Final = 1e9
+LONG_POLL_SECONDS: Final = 3.0
 _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
 # Error codes that are the final result of a write. Other errors can occur before the member looks up the idempotency
 # key, so they do not rule out that an earlier attempt was applied.
@@ -82,12 +86,18 @@ def trace_headers() -> Headers:
     return list(headers.items())
 
 
+def is_wrong_member(error: ClientError, pool: EndpointPool) -> bool:
+    """Return whether a learner has refused what another endpoint may serve."""
+    return len(pool.endpoints) > 1 and KvError(error.code, error.message) == table.NOT_SUPPORTED_FOR_LEARNER
+
+
 class Call(Generic[Q, R]):
     """A read, and the base class of writes."""
 
     is_idempotent = True  # applying the request twice has the same effect as applying it once
     # If True, a failed login (as during an election) is retried until the deadline, not just for `dial_timeout`.
     waits_for_login = True
+    is_prompt = False  # a healthy member responds at once, so a slow member is probably faulty
 
     def __init__(
         self,
@@ -107,6 +117,19 @@ class Call(Generic[Q, R]):
         self._deadline = now + timeout
         self._busy = _NO_MEMBERS  # members at which an earlier attempt of this call is still pending
         self._hedges = 0
+        self._diversions = Diversions(pool)
+
+    @classmethod
+    def hedge_after(cls, pool: EndpointPool, timeout: float, hedges: int = 0) -> float | None:
+        """Return the seconds after which an attempt that is safe to repeat is hedged, or None if it never is."""
+        has_several = len(pool.endpoints) > 1
+        hedges_max = HEDGES_MAX if has_several else balancer.HEDGES_MAX
+        if hedges >= hedges_max or not pool.may_have_alternative:
+            return None
+        if cls.is_prompt:
+            return slow_seconds(timeout)
+        # Half of the remaining time. With several endpoints, the attempt is given up then (`_share`).
+        return None if has_several else timeout / 2.0 ** (hedges + 1)
 
     async def run(self, begun: Begun[R] | None = None) -> R:
         while True:
@@ -123,11 +146,11 @@ class Call(Generic[Q, R]):
                     raise
                 raise Unavailable(CLIENT_CLOSED, outcome_unknown=isinstance(self, Write)) from None
             except ClientError as error:
-                if isinstance(error, Unavailable):
+                if isinstance(error, Unavailable) or is_wrong_member(error, self._pool):
                     self._pool.failed(endpoint)
                 if endpoint.is_connected and (self.waits_for_login or not isinstance(error, NotConnected)):
                     self._connected_at = self._loop.time()
-                wait = self._wait_after(error, endpoint)
+                wait = 0.0 if self._diversions.follow(error, endpoint) else self._wait_after(error, endpoint)
                 if wait is None:
                     raise self._final(error) from None
                 left = self._left
@@ -149,7 +172,11 @@ class Call(Generic[Q, R]):
         await endpoint.connect(self._share(min(self._dial_timeout, left)), self._share(left))
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
-        return self._send(endpoint, self._share(self._left) if self.is_idempotent else self._left)
+        if not self.is_idempotent:
+            return self._send(endpoint, self._left)
+        if self.hedge_after(self._pool, self._timeout) is None:
+            return self._send(endpoint, self._share(self._left))
+        return self._send_hedged(endpoint)
 
     def _resume(self, begun: Begun[R]) -> Awaitable[R]:
         self._connected_at, self._deadline = begun.since, begun.since + self._timeout
@@ -162,18 +189,20 @@ class Call(Generic[Q, R]):
             response = await self._start(endpoint, seconds, begun)
         except grpc.aio.AioRpcError as failure:
             raise self._convert(failure, endpoint) from None
-        self._pool.succeeded(endpoint)
-        if endpoint.samples_left:
-            endpoint.sample(response)
+        if self.is_prompt or not self._hedges:  # which member ends a long wait first says nothing about its health
+            self._pool.succeeded(endpoint)
+        if endpoint.balancer.samples_left:
+            endpoint.balancer.sample(response)
         return response
 
     async def _send_hedged(self, endpoint: Endpoint, begun: Begun[R] | None = None) -> R:
         """Like `_send`, but if the member is slow, continue with the other members in a second task."""
-        hedges_max = HEDGES_MAX if len(self._pool.endpoints) > 1 else BALANCED_HEDGES_MAX
-        if not self._pool.can_hedge or self._hedges >= hedges_max:
+        is_hedge = self._hedges > 0
+        seconds = self.hedge_after(self._pool, self._timeout, self._hedges)
+        if seconds is None:
             return await self._send(endpoint, self._left, begun)
         since = self._loop.time() if begun is None else begun.since
-        hedge = Hedge(self, endpoint, self._loop, self._pool.timers, since + slow_seconds(self._timeout))
+        hedge = Hedge(self, endpoint, self._loop, self._pool.timers, since + seconds)
         try:
             response = await self._send(endpoint, self._left, begun)
         except BaseException as error:
@@ -185,27 +214,31 @@ class Call(Generic[Q, R]):
             return cast(R, await hedge.task)
         else:
             hedge.stop_waiting()
+            if is_hedge and self.is_prompt:
+                self._pool.suspect()
             return response
         finally:
             if hedge.task is not None:
                 hedge.task.cancel()
 
     def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
-        if 1 < len(self._pool.endpoints) <= len(self._busy) + 1:
+        if 1 < len(self._pool.endpoints) <= len(self._busy) + 1 or not self._pool.has_alternative():
             return None
         self._hedges += 1
         self._busy |= {slow}
-        self._pool.failed(slow)
+        if self.is_prompt:
+            self._pool.failed(slow)
+        self._abandon(slow)
         return asyncio.create_task(self.run())
 
     def is_outcome(self, error: BaseException) -> bool:
         """Return whether the error is the final result of the call, and not just the failure of one attempt."""
         if not isinstance(error, ClientError):
             return True
-        if error.message.startswith(table.APPLIED):
+        if error.reason_code == Reason.APPLIED:
             return True
         # "Delete too large" is not final: an earlier attempt may have matched fewer keys, and succeeded.
-        if error.message.startswith(table.DELETE_TOO_LARGE):
+        if error.reason_code == Reason.DELETE_TOO_LARGE:
             return False
         is_refusal = error.code in _OUTCOME_CODES and not error.outcome_unknown
         return is_refusal and KvError(error.code, error.message) not in _NOT_OUTCOMES
@@ -218,21 +251,38 @@ class Call(Generic[Q, R]):
         # cheaper.
         seconds = ceil(1000 * seconds) / 1000
         if self._pool.credentials is None:
-            return self._send_once(endpoint, seconds) if response is None else response
-        return endpoint.call_with_login(partial(self._send_once, endpoint, seconds), seconds, response)
+            return self._send_copies(endpoint, seconds) if response is None else response
+        return endpoint.call_with_login(partial(self._send_copies, endpoint, seconds), seconds, response)
+
+    def _send_copies(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
+        if not self._needs_pair(endpoint):
+            return self._send_once(endpoint, seconds)
+        pair = [self._send_once(endpoint, seconds), self._send_once(endpoint, seconds)]
+        self._abandon(endpoint)
+        return balancer.first_success(pair)
+
+    def _needs_pair(self, endpoint: Endpoint) -> bool:
+        if not (self.is_prompt and self._is_repeatable and endpoint.balancer.is_present):
+            return False
+        # Hedges at a regular interval can meet the same member each time.
+        return self._hedges > 1 or endpoint.balancer.has_hung_member()
+
+    @property
+    def _is_repeatable(self) -> bool:
+        return self.is_idempotent
+
+    def _abandon(self, endpoint: Endpoint) -> None:
+        """Note that the call may end without the response to one of its attempts."""
 
     def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         return self._method(endpoint)(self._request, timeout=seconds, metadata=self._headers())
 
     def _headers(self) -> Headers:
         headers = trace_headers()
-        if self._hedges and len(self._pool.endpoints) == 1:
-            # The load balancer may choose a cut-off member again. The first attempt is waiting there already.
-            return [*(headers or ()), LEADER_WANTED]
-        return headers
+        return [*(headers or ()), MAY_FAIL_OVER] if self._diversions.are_wanted else headers
 
     def _convert(self, failure: grpc.aio.AioRpcError, endpoint: Endpoint) -> ClientError:
-        return to_client_error(failure, endpoint, mutation=False)
+        return to_client_error(failure, endpoint.url, mutation=False)
 
     def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
         """Return the seconds until the next attempt, or None if the error ends the call."""
@@ -249,7 +299,7 @@ class Call(Generic[Q, R]):
     def _may_retry(self, error: ClientError) -> bool:
         if isinstance(error, NotConnected):
             return self._loop.time() < self._connected_at + self._dial_timeout
-        return isinstance(error, Unavailable)
+        return isinstance(error, Unavailable) or is_wrong_member(error, self._pool)
 
     def _final(self, error: ClientError) -> ClientError:
         """Return the error to raise to the caller, given the error of the last attempt."""
@@ -258,10 +308,18 @@ class Call(Generic[Q, R]):
 
 @final
 class SmallRead(Call[Q, R]):
-    """A read that is cheap to serve. If a member is slow, it is probably faulty, so the next member is tried too."""
+    """A read that is cheap to serve."""
 
-    def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
-        return self._send_hedged(endpoint)
+    is_prompt = True
+
+
+@final
+class LongPoll(Call[Q, R]):
+    """A read that waits for an event. A member that hangs is just as silent, so a long wait is made at two members."""
+
+    @classmethod
+    def hedge_after(cls, pool: EndpointPool, timeout: float, hedges: int = 0) -> float | None:
+        return min(LONG_POLL_SECONDS, timeout / 2) if pool.may_have_alternative and not hedges else None
 
 
 class Write(Call[Q, R]):
@@ -271,12 +329,15 @@ class Write(Call[Q, R]):
     _doubt: ClientError | None = None  # the error of the last attempt that may have been applied
 
     def _convert(self, failure: grpc.aio.AioRpcError, endpoint: Endpoint) -> ClientError:
-        error = to_client_error(failure, endpoint, mutation=True)
+        error = to_client_error(failure, endpoint.url, mutation=True)
         if self.is_idempotent and not isinstance(error, Unavailable | ResponseDropped):
             error.outcome_unknown = False
         if error.outcome_unknown:
             self._doubt = error
         return error
+
+    def _abandon(self, endpoint: Endpoint) -> None:
+        self._doubt = DeadlineExceeded(f"{endpoint.url} did not respond", outcome_unknown=True)
 
     def _may_retry(self, error: ClientError) -> bool:
         return (self.is_idempotent or not error.outcome_unknown) and super()._may_retry(error)
@@ -288,3 +349,10 @@ class Write(Call[Q, R]):
             return self._doubt
         error.outcome_unknown = True
         return error
+
+
+@final
+class IdentifiedWrite(Write[Q, R]):
+    """A write that carries an id or a fencing token, by which the cluster recognises a duplicate."""
+
+    is_prompt = True

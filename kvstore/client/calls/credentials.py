@@ -9,6 +9,7 @@ import asyncio
 import re
 import time
 from collections import defaultdict
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -22,6 +23,8 @@ from kvstore.pb.rpc_pb2_grpc import AuthStub
 LOG_IN_AGAIN: Final = (INVALID_AUTH_TOKEN, AUTH_OLD_REVISION, USER_EMPTY)
 TOKEN_FILE_SECONDS: Final = 1.0  # how long a token is used before its file is read again
 TOKEN_BYTES_MAX: Final = 16 << 10
+
+Hedged = Callable[[Callable[[], Awaitable[str]]], Awaitable[str]]  # sends a login once or several times
 
 
 class Credentials:
@@ -44,13 +47,13 @@ class Credentials:
         if user == self._user:
             self._password, self.is_done = password, False
 
-    async def log_in(self, channel: Any, timeout: float) -> None:
+    async def log_in(self, channel: Any, timeout: float, hedged: Hedged) -> None:
         """Log in if needed. Raises TimeoutError, or an AioRpcError that does not contain the password."""
         if self.is_done:
             return
         async with asyncio.timeout(timeout), self._locks[channel]:
             if not self.is_done:
-                self._token = await self._authenticate(channel, timeout)
+                self._token = await hedged(lambda: self._authenticate(channel, timeout))
                 self.is_done = True
 
     async def _authenticate(self, channel: Any, timeout: float) -> str:
@@ -86,7 +89,7 @@ class TokenFile(Credentials):
             self._read()
         return self._token
 
-    async def log_in(self, channel: Any, timeout: float) -> None:
+    async def log_in(self, channel: Any, timeout: float, hedged: Hedged) -> None:
         """Read the file if needed. Raises Unauthenticated if it has never held a token."""
         if not self.is_done and (problem := self._read()) and not self._token:
             raise Unauthenticated(f"the token file {self._path} {problem}")

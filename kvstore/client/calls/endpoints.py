@@ -8,7 +8,6 @@ import asyncio
 import logging
 import os
 import random
-import re
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import cached_property
@@ -17,11 +16,14 @@ from typing import Any, Final, TypeVar, cast
 import grpc
 import grpc.aio
 
+from kvstore.client.calls.balancer import PROBE_SECONDS, SAMPLES, Balancer
 from kvstore.client.calls.credentials import Credentials, TokenChannel, error_of
-from kvstore.client.errors import ClientError, NotConnected, Unavailable, from_status
+from kvstore.client.calls.statuses import not_connected, to_client_error
+from kvstore.client.errors import ClientError, NotConnected, Unavailable
 from kvstore.common.client_urls import parse_endpoints
-from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
+from kvstore.errors import AUTH_OLD_REVISION, KvError
 from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
+from kvstore.pb.peer_pb2 import FeaturesRequest, FeaturesResponse
 from kvstore.pb.rpc_pb2 import StatusRequest
 from kvstore.rpc.wire.deadlines import Deadlines
 
@@ -35,17 +37,8 @@ LOGIN_SECONDS: Final = 5.0  # password hashing is slow on purpose, and the token
 BACKOFF_SECONDS_MIN: Final = 0.05
 BACKOFF_SECONDS_MAX: Final = 2.0
 QUOTA_RETRY_SECONDS: Final = 2.0
-SAMPLES: Final = 16  # how many responses are checked for their member, at first and after each failure
-
-# The error text with which grpc-core reports that a call found no connection, and so was never sent.
-_NEVER_LEFT: Final = "failed to connect to all addresses"
-_REASON: Final = re.compile(r"(?:last error: )(?:[A-Z_]+: )?(?:\S+: )?(.*)", re.DOTALL)
-# The texts with which a channel, native or grpcio, reports a stream that has ended without a status from a server.
-# Traefik responds with 404 while it starts, and while it knows no member.
-_INTERRUPTED: Final = re.compile(
-    r"Received RST_STREAM|Stream removed|No status received|Received http2 header with status: (5\d\d|404|408|499)"
-    r"|server closed the stream without sending trailers|the server ended the call within a message"
-)
+BACKOFF_SHARE: Final = 0.1  # a backoff prolongs an outage by at most this share
+MEMORY_SECONDS: Final = 10.0  # how long the client remembers that a member hangs, or that it reaches no fit member
 
 
 class Endpoint:
@@ -62,21 +55,14 @@ class Endpoint:
         self._on_connect = on_connect
         self._credentials = credentials
         self.failures = 0  # consecutive failures
+        self.failing_since = 0.0  # the loop's time of the first of those
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
         self.batches_from = 0.0  # the event loop's time until which puts are sent alone, after a batch was refused
-        self.is_balanced = False  # different members have responded here, so this is a load balancer
-        self.hedge_won_at = float("-inf")  # the loop's time when a hedge last overtook an attempt at this endpoint
-        self.samples_left = SAMPLES
-        self._member_id = 0  # the member of the last sampled response
+        self.balancer = Balancer(self._query_member)
         self._make_channel = make_channel
 
-    def sample(self, response: Any) -> None:
-        """Note which member has sent a response."""
-        self.samples_left = max(0, self.samples_left - 1)
-        member_id = response.header.member_id if hasattr(response, "header") else 0
-        if member_id:
-            self.is_balanced |= self._member_id not in (0, member_id)
-            self._member_id = member_id
+    async def _query_member(self) -> FeaturesResponse:
+        return await self.peers.Features(FeaturesRequest(), timeout=PROBE_SECONDS)
 
     @cached_property
     def channel(self) -> grpc.aio.Channel:
@@ -154,11 +140,11 @@ class Endpoint:
         await self._connect(timeout)
         if self._credentials is not None:
             try:
-                await self._credentials.log_in(self.channel, login_timeout)
+                await self._credentials.log_in(self.channel, login_timeout, self.balancer.send_query)
             except TimeoutError:
                 raise NotConnected(f"cannot log in at {self.url} within {login_timeout:.1f} s") from None
             except grpc.aio.AioRpcError as failure:
-                error = to_client_error(failure, self, mutation=False)
+                error = to_client_error(failure, self.url, mutation=False)
                 if isinstance(error, Unavailable):  # only the login was sent, so another member may be tried
                     raise NotConnected(f"cannot log in at {self.url}: {error.message}") from None
                 raise error from None
@@ -195,7 +181,7 @@ class Endpoint:
         state = self.channel.get_state(try_to_connect=True)
         if state is grpc.ChannelConnectivity.READY:
             return
-        self._member_id = 0  # that a new connection leads to another member says nothing about the calls of one
+        self.balancer.reconnecting()
         try:
             async with asyncio.timeout(timeout):
                 while state not in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
@@ -214,7 +200,7 @@ class Endpoint:
                 await self.maintenance.Status(StatusRequest(), timeout=BACKOFF_SECONDS_MIN)
             except grpc.aio.AioRpcError as failure:
                 if failure.code() is grpc.StatusCode.UNAVAILABLE:
-                    return _not_connected(self, failure.details() or "")
+                    return not_connected(self.url, failure.details() or "")
         return NotConnected(f"cannot connect to {self.url}")
 
     async def close(self) -> None:
@@ -236,6 +222,8 @@ class EndpointPool:
         self.endpoints = list(self._by_url.values())
         self.given = list(self._by_url)
         self._preferred = 0
+        self._stays_until = 0.0
+        self._suspects_until = 0.0
         self.is_closed = False  # True once the client is closed; calls then stop waiting for a connection
 
     def _new_endpoint(self, url: str) -> Endpoint:
@@ -294,9 +282,35 @@ class EndpointPool:
         return self.endpoints[self._preferred]
 
     @property
-    def can_hedge(self) -> bool:
-        """Whether a second attempt can reach another member."""
-        return len(self.endpoints) > 1 or self.endpoints[0].is_balanced
+    def may_have_alternative(self) -> bool:
+        """False if every attempt is known to reach the same member."""
+        return len(self.endpoints) > 1 or self.endpoints[0].balancer.may_be_present
+
+    def has_alternative(self) -> bool:
+        """Return whether a second attempt can reach another member. A sole endpoint is probed meanwhile."""
+        if len(self.endpoints) > 1:
+            return True
+        self.preferred.balancer.probe()
+        return self.preferred.balancer.is_present
+
+    @property
+    def wants_diversion(self) -> bool:
+        return not self._stays_until or self._stays_until < _now()
+
+    def stay_with(self, unfit: Endpoint) -> None:
+        """Use a member that is not fit for a while, since no better one was reached."""
+        if not unfit.balancer.is_present:
+            self._stays_until = _now() + MEMORY_SECONDS
+        unfit.retry_at = 0.0
+        self._preferred = self._index(unfit)
+
+    def suspect(self) -> None:
+        """Note that a member seems to hang."""
+        self._suspects_until = _now() + MEMORY_SECONDS
+
+    @property
+    def has_suspect(self) -> bool:
+        return _now() < self._suspects_until or self.preferred.balancer.has_hung_member()
 
     def pick(self, avoid: Collection[Endpoint] = ()) -> Endpoint:
         """Return the next endpoint that is not backing off, or else the one whose backoff ends first."""
@@ -317,8 +331,12 @@ class EndpointPool:
             self._preferred = self._index(endpoint)
 
     def failed(self, endpoint: Endpoint) -> None:
-        backoff = min(BACKOFF_SECONDS_MIN * 2.0**endpoint.failures, BACKOFF_SECONDS_MAX)
-        endpoint.samples_left = SAMPLES
+        if not endpoint.failures:
+            endpoint.failing_since = _now()
+        # Concurrent calls fail together, so the number of failures says little about the length of the outage.
+        share = BACKOFF_SECONDS_MIN + BACKOFF_SHARE * (_now() - endpoint.failing_since)
+        backoff = min(BACKOFF_SECONDS_MIN * 2.0**endpoint.failures, share, BACKOFF_SECONDS_MAX)
+        endpoint.balancer.samples_left = SAMPLES
         endpoint.failures = min(endpoint.failures + 1, 16)
         endpoint.retry_at = _now() + backoff * random.uniform(0.5, 1.0)
         self._preferred = (self._index(endpoint) + 1) % len(self.endpoints)
@@ -344,34 +362,6 @@ class EndpointPool:
 async def _close(endpoints: dict[str, Endpoint]) -> None:
     for endpoint in list(endpoints.values()):
         await endpoint.close()
-
-
-def to_client_error(error: grpc.aio.AioRpcError, endpoint: Endpoint, *, mutation: bool) -> ClientError:
-    """Convert the failure of a call that was passed to the endpoint's channel.
-
-    This decides whether an error comes from the cluster or from the network or a proxy. The latter is always
-    `Unavailable`, whatever code gRPC gives it, so every call and stream treats it as a broken connection.
-    """
-    details = error.details() or ""
-    code = Code(error.code().value[0])
-    if code is Code.UNAVAILABLE and details.startswith(_NEVER_LEFT):
-        return _not_connected(endpoint, details)
-    if has_no_route(error):
-        return Unavailable(f"the proxy at {endpoint.url} has no route for the call")
-    # The program's own cancellation is no status, so this one is a proxy's, or that of a member which is stopping.
-    if code is Code.CANCELLED or _INTERRUPTED.match(details):
-        return Unavailable(f"the call to {endpoint.url} was interrupted: {details}", outcome_unknown=mutation)
-    return from_status(code, details, mutation=mutation)
-
-
-def has_no_route(error: grpc.aio.AioRpcError) -> bool:
-    """Return whether this is a proxy's 404 in gRPC's form, as Envoy sends it. kvstore and etcd always give a reason."""
-    return error.code() is grpc.StatusCode.UNIMPLEMENTED and not error.details()
-
-
-def _not_connected(endpoint: Endpoint, details: str) -> NotConnected:
-    found = _REASON.search(details)
-    return NotConnected(f"cannot connect to {endpoint.url}: {found[1] if found else details}")
 
 
 def with_jitter(seconds: float) -> float:

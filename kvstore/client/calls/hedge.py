@@ -18,10 +18,6 @@ from kvstore.rpc.wire.deadlines import Deadlines
 ATTEMPT_SECONDS: Final = 1.0  # delay before trying the next member; equal to the shortest election timeout
 ATTEMPTS_MIN: Final = 4  # an attempt that has used 1/ATTEMPTS_MIN of the call's timeout counts as slow
 HEDGES_MAX: Final = 100  # maximum number of hedged attempts per call; they nest, so this bounds the recursion depth
-BALANCED_HEDGES_MAX: Final = 3  # the same through a load balancer, which may give all of them to one member
-# For this long after a hedge has won through a load balancer, first attempts also ask not to wait for a leader.
-SUSPECT_SECONDS: Final = 10.0
-LEADER_WANTED: Final = ("hasleader", "true")
 POLL_SECONDS: Final = 0.1  # polling interval while every member already has a pending attempt of this call
 
 
@@ -29,12 +25,6 @@ def slow_seconds(timeout: float) -> float:
     """Return the number of seconds after which an attempt counts as slow, given the call's timeout."""
     share = timeout / ATTEMPTS_MIN
     return share if share < ATTEMPT_SECONDS else ATTEMPT_SECONDS
-
-
-def avoids_leaderless(balancer: Endpoint, request: object) -> bool:
-    """Return whether the first attempt should be refused by a member without a leader, since others have one."""
-    is_suspect = asyncio.get_running_loop().time() < balancer.hedge_won_at + SUSPECT_SECONDS
-    return is_suspect and not getattr(request, "serializable", False)
 
 
 class Hedged(Protocol):
@@ -75,7 +65,6 @@ class Hedge:
         error = None if task.cancelled() else task.exception()
         if self._is_waiting and (error is None or self._call.is_outcome(error)):
             self._has_interrupted = True
-            self._endpoint.hedge_won_at = task.get_loop().time()
             self._caller.cancel()
 
     def stop_waiting(self) -> bool:

@@ -12,7 +12,8 @@ from typing import Any, Final, NamedTuple, final
 
 import grpc.aio
 
-from kvstore.client.calls.endpoints import Endpoint, has_no_route, to_client_error
+from kvstore.client.calls.endpoints import Endpoint
+from kvstore.client.calls.statuses import has_no_route, to_client_error
 from kvstore.client.errors import Overloaded, Unavailable
 from kvstore.common.idempotency import KEY_LENGTH_MAX, KEYED_METHODS, timed_key
 from kvstore.pb.peer_pb2 import FeaturesRequest
@@ -76,16 +77,17 @@ class KeySource:
 
     async def refresh(self, endpoint: Endpoint, timeout: float) -> None:
         """Query a connected member for its features. Raises Unavailable or Overloaded if it cannot respond now."""
+        query = functools.partial(endpoint.peers.Features, FeaturesRequest(), timeout=timeout)
         try:
-            features = await endpoint.peers.Features(FeaturesRequest(), timeout=timeout)
+            features = await endpoint.balancer.send_query(query)
         except grpc.aio.AioRpcError as failure:
-            error = to_client_error(failure, endpoint, mutation=False)
+            error = to_client_error(failure, endpoint.url, mutation=False)
             is_never_routed = has_no_route(failure) and not self.is_supported
             if isinstance(error, Unavailable | Overloaded) and not is_never_routed:
                 raise error from None
             self.is_supported = False  # etcd, an older member, or a proxy that passes only etcd's API
         else:
-            endpoint.sample(features)
+            endpoint.balancer.sample(features)
             self.is_supported = features.retention_ms > 0
             self.cluster_id, self.level = features.header.cluster_id, features.level
             self.limits = Limits(features.max_txn_ops, features.max_request_bytes)

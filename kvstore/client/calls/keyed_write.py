@@ -5,7 +5,6 @@ slow attempt can be hedged (hedge.py). If the client learns before the first att
 keys, the call behaves like a plain `Write`.
 """
 
-import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from typing import Final, final
@@ -41,6 +40,7 @@ NOT_SUPPORTED: Final = (
 
 @final
 class KeyedWrite(Write[Q, R]):
+    is_prompt = True
     _query_timeouts = 0
 
     def __init__(
@@ -61,6 +61,10 @@ class KeyedWrite(Write[Q, R]):
         self._doubt = None
         self._cluster_id = 0  # a retry is recognised only by the cluster that received the first attempt
         self._has_user = False  # whether the first attempt was authenticated; a retry must be the same
+
+    @property
+    def _is_repeatable(self) -> bool:
+        return self.is_idempotent or self._key is not None
 
     def _resume(self, begun: Begun[R]) -> Awaitable[R]:
         self._key, self._cluster_id, self._has_user = begun.key or None, begun.cluster_id, begun.has_user
@@ -94,7 +98,7 @@ class KeyedWrite(Write[Q, R]):
         The query's timeout doubles each time that it expires, in case all members are slow.
         """
         seconds = self._share(self._left)
-        if self._pool.can_hedge:
+        if len(self._pool.endpoints) > 1:
             seconds = min(seconds, slow_seconds(self._timeout) * 2**self._query_timeouts)
         try:
             await self._keys.refresh(endpoint, seconds)
@@ -117,12 +121,6 @@ class KeyedWrite(Write[Q, R]):
         headers.append((IDEMPOTENCY_KEY, self._key))  # members parse a request faster if the key is last
         return self._method(endpoint)(self._request, timeout=seconds, metadata=headers)
 
-    def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
-        task = super().start_hedge(slow)
-        if task is not None:
-            self._doubt = DeadlineExceeded(f"{slow.url} did not respond", outcome_unknown=True)
-        return task
-
     def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
         if self._key is None or isinstance(error, RateLimited):
             return super()._wait_after(error, endpoint)
@@ -133,7 +131,7 @@ class KeyedWrite(Write[Q, R]):
         elif status == KEY_OUT_OF_TIME and not self._own_key:
             # The key's timestamp was rejected: the machine was suspended, or the log time jumped. Query the time again.
             self._keys.forget()
-        elif status != table.NOT_SUPPORTED_FOR_LEARNER or len(self._pool.endpoints) == 1:
+        else:
             return super()._wait_after(error, endpoint)
         if not self._left or self._pool.is_closed:
             return None

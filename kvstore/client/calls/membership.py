@@ -12,7 +12,8 @@ from typing import Final, final
 
 import grpc.aio
 
-from kvstore.client.calls.endpoints import Endpoint, EndpointPool, to_client_error, with_jitter
+from kvstore.client.calls.endpoints import Endpoint, EndpointPool, with_jitter
+from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.errors import ClientError, Overloaded, QuotaExceeded, Unavailable, Unimplemented
 from kvstore.common.urls import is_secure
 from kvstore.pb.rpc_pb2 import MemberListRequest, MemberListResponse
@@ -108,5 +109,5 @@ async def _members(endpoint: Endpoint) -> MemberListResponse:
             lambda: endpoint.cluster.MemberList(MemberListRequest(), timeout=TIMEOUT_SECONDS), TIMEOUT_SECONDS
         )
     except grpc.aio.AioRpcError as failure:
-        raise to_client_error(failure, endpoint, mutation=False) from None
+        raise to_client_error(failure, endpoint.url, mutation=False) from None
     return found

@@ -9,8 +9,8 @@ from typing import Any, Final, final
 
 import grpc.aio
 
+from kvstore.client.calls.attempts import Headers
 from kvstore.client.calls.endpoints import Endpoint
-from kvstore.client.calls.hedge import slow_seconds
 from kvstore.client.calls.idempotency import REFRESH_SECONDS
 from kvstore.client.errors import NotConnected
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
@@ -28,13 +28,16 @@ _CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 class PutBatch:
     """Puts for one member that have the same timeout. They are sent in the next iteration of the event loop."""
 
-    def __init__(self, endpoint: Endpoint, timeout: float, is_hedged: bool, room_bytes: int) -> None:
+    def __init__(
+        self, endpoint: Endpoint, timeout: float, wake_seconds: float, headers: Headers, room_bytes: int
+    ) -> None:
         self.endpoint = endpoint
         self.timeout = timeout
         self.room_bytes = room_bytes  # 0 once the batch is full or sent
         self._loop = asyncio.get_running_loop()
         self.since = self._loop.time()
-        self._wake_seconds = slow_seconds(timeout) if is_hedged else timeout
+        self._wake_seconds = wake_seconds
+        self._headers = headers
         self._keys: list[bytes] = []
         self._values: list[bytes] = []
         self._idempotency_keys: list[str] = []
@@ -56,7 +59,7 @@ class PutBatch:
         self.room_bytes = 0
         request = PutManyRequest(keys=self._keys, values=self._values, idempotency_keys=self._idempotency_keys)
         rpc: Any = self.endpoint.keys.PutMany
-        self._stream = stream = rpc.begin(request, self.timeout, self._wake_seconds, None, "")
+        self._stream = stream = rpc.begin(request, self.timeout, self._wake_seconds, self._headers, "")
         stream.waiters = self._waiters
         if stream.code is not None:
             stream.wake()

@@ -7,19 +7,22 @@ from typing import Any, Final, TypeVar, final
 
 import grpc.aio
 
+from kvstore.client.calls.attempts import is_wrong_member
 from kvstore.client.calls.credentials import TokenFile
-from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, to_client_error, wait_for_quota, with_jitter
+from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
+from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, wait_for_quota, with_jitter
+from kvstore.client.calls.silence import POLLS_PER_HEARTBEAT, Silence
+from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.errors import ClientError, NoSpace, Overloaded, QuotaExceeded, RateLimited, Unavailable
-from kvstore.common.reserved import HEARTBEAT_SECONDS, HEARTBEATS
-from kvstore.errors import TOKEN_EXPIRED, Code
+from kvstore.common.reserved import FREQUENT, HEARTBEAT_SECONDS, HEARTBEATS
+from kvstore.errors import Code, Reason
 
 T = TypeVar("T")
 
 OUTAGE_SECONDS: Final = 2.0  # a shorter interruption, such as a proxy's reset or an election, is no outage
 LATE_TOKEN_SECONDS: Final = 60.0  # how long a stream that has worked waits for its expired token file to be replaced
-MISSED_HEARTBEATS: Final = 3  # after this many, the member counts as hung
 # Without a leader, a member has no news, and closes a stream that has "hasleader".
-STREAM_METADATA: Final = (("hasleader", "true"), (HEARTBEATS, "true"))
+STREAM_METADATA: Final = (("hasleader", "true"), (HEARTBEATS, FREQUENT))
 
 
 @final
@@ -41,7 +44,13 @@ class Resumption:
         self._failed_at: float | None = None  # the first failure since the last message
         self._refused_at: float | None = None  # the first refusal of a token file since the last message
         self._has_responded = False
-        self._missed_max = MISSED_HEARTBEATS
+        self._silence = Silence(pool)
+        self._diversions = Diversions(pool)
+
+    @property
+    def metadata(self) -> tuple[tuple[str, str], ...]:
+        """The metadata for the next stream."""
+        return (*STREAM_METADATA, MAY_FAIL_OVER) if self._diversions.are_wanted else STREAM_METADATA
 
     async def run(self, follow: Callable[[Endpoint], Awaitable[None]], dial_timeout: float) -> ClientError:
         """Call `follow` again whenever its stream ends. Returns the first error that another stream would get too."""
@@ -56,23 +65,20 @@ class Resumption:
                     return error
 
     async def messages(self, call: Any) -> AsyncGenerator[Any, None]:
-        """Yield the messages of a call with STREAM_METADATA, and cancel it at the end. Raises ClientError.
-
-        A proxy responds to pings itself, so only the stream's own heartbeats show that its member is alive. etcd and
-        older members send none, and only have to respond once.
-        """
-        loop, endpoint = asyncio.get_running_loop(), self._endpoint
+        """Yield the messages of a call that was made with `metadata`, and cancel it at the end. Raises ClientError."""
+        loop = asyncio.get_running_loop()
+        endpoint = self._endpoint
         wait: asyncio.Timeout | None = None
         timer: asyncio.TimerHandle
-        missed, has_heartbeats, is_watched = 0, False, True
 
-        def count() -> None:  # not a deadline, which would also pass while this program blocks its event loop
-            nonlocal missed, timer
-            timer, missed = loop.call_later(HEARTBEAT_SECONDS, count), missed + 1
-            if wait is not None and is_watched and missed > self._missed_max and not wait.expired():
+        def poll() -> None:
+            nonlocal timer
+            if wait is not None and not wait.expired() and self._silence.poll():
                 wait.reschedule(0)
+            timer = loop.call_later(HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT, poll)
 
-        timer = loop.call_later(HEARTBEAT_SECONDS, count)
+        self._silence.begin()
+        poll()
         try:
             while True:
                 async with asyncio.timeout(None) as wait:
@@ -80,18 +86,13 @@ class Resumption:
                 wait = None
                 if message is EOF:
                     return
-                if message.ListFields():
+                is_heartbeat = self._silence.heard(message)
+                if not is_heartbeat:
                     yield message
-                elif has_heartbeats:
-                    self._missed_max = MISSED_HEARTBEATS
-                else:
-                    has_heartbeats = True
-                missed, is_watched = 0, has_heartbeats
         except TimeoutError:
-            self._missed_max *= 2  # a large message may need longer on a slow link
             raise Unavailable(f"the member at {endpoint.url} has stopped responding on its stream") from None
         except grpc.aio.AioRpcError as failure:
-            raise to_client_error(failure, endpoint, mutation=False) from None
+            raise to_client_error(failure, endpoint.url, mutation=False, is_stream=True) from None
         finally:
             timer.cancel()
             with suppress(Exception):  # the channel or its event loop may be closed
@@ -110,6 +111,7 @@ class Resumption:
         self._refused_at = None
         if self._failed_at is not None or not self._has_responded:
             self._failed_at, self._has_responded = None, True
+            self._diversions = Diversions(self._pool)
             self.on_outage(None)
 
     async def may_resume(self, error: ClientError) -> bool:
@@ -119,9 +121,11 @@ class Resumption:
             await asyncio.sleep(with_jitter(error.retry_after))
         elif isinstance(error, QuotaExceeded) and (self._waits_for_quota or self._has_responded):
             await wait_for_quota(error)  # the broken stream may still count towards the quota
-        elif isinstance(error, Unavailable | Overloaded) and not isinstance(error, NoSpace):
+        elif self._is_temporary(error):
             self._pool.failed(self._endpoint)
             self._failed_at = self._failed_at or now
+            if self._diversions.follow(error, self._endpoint):
+                return True
             if now >= self._failed_at + OUTAGE_SECONDS:
                 self.on_outage(error)
         elif self._endpoint.wants_login(error) and self._may_get_better_token(error, now):
@@ -131,6 +135,11 @@ class Resumption:
         await asyncio.sleep(self._pool.wait_seconds())
         return True
 
+    def _is_temporary(self, error: ClientError) -> bool:
+        if isinstance(error, Unavailable | Overloaded):
+            return not isinstance(error, NoSpace)
+        return is_wrong_member(error, self._pool)
+
     def _may_get_better_token(self, error: ClientError, now: float) -> bool:
         """A login yields a valid token or fails, but a file may hold a token that is refused forever."""
         if not isinstance(self._pool.credentials, TokenFile) or error.code is not Code.UNAUTHENTICATED:
@@ -138,7 +147,7 @@ class Resumption:
         if self._refused_at is None:
             self._refused_at = now
             return True
-        is_late = self._has_responded and error.message == TOKEN_EXPIRED.message
+        is_late = self._has_responded and error.reason_code == Reason.TOKEN_EXPIRED
         if is_late:
             self._failed_at = self._failed_at or now
             self.on_outage(error)

@@ -18,7 +18,8 @@ from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, final
 
 from kvstore.client.calls import BREAKS_MAX, Calls, Stream
 from kvstore.client.calls.endpoints import Endpoint, wait_for_quota
-from kvstore.client.errors import QuotaExceeded, RevisionError, Unavailable, Unimplemented
+from kvstore.client.calls.silence import SILENT_SECONDS
+from kvstore.client.errors import DeadlineExceeded, QuotaExceeded, RevisionError, Unavailable, Unimplemented
 from kvstore.client.former_names import client_alias
 from kvstore.client.logs import warn
 from kvstore.client.types import Bytes, Change, KeyValue, key_range, to_bytes
@@ -497,23 +498,17 @@ async def follow_lists(
     last, caught_up = (0, 0), False
     now = asyncio.get_running_loop().time
     responded_at = -math.inf  # the time of the last response
+    usual_silence = SILENT_SECONDS if calls.may_have_alternative else timeout  # a member responds each second
+    silence = usual_silence
     while True:
+        stream = await _open_follow(calls, request, timeout, responded_at)
+        opened_at = now()
         try:
-            stream = await calls.open(lambda e: e.history.Follow, request, timeout)
-        except QuotaExceeded as error:
-            if responded_at == -math.inf:
-                raise
-            await wait_for_quota(error)  # the broken stream may still count towards the quota
-            responded_at = now()
-            continue
-        except Unavailable:
-            if calls.is_closed or now() >= responded_at + timeout:
-                raise
-            continue
-        try:
-            async with aclosing(stream.messages(timeout)) as messages:
+            async with aclosing(stream.messages(min(silence, timeout))) as messages:
                 async for message in messages:
                     responded_at = now()
+                    if responded_at > opened_at + silence:
+                        silence = usual_silence
                     if 0 < message.header.revision < seen:
                         raise RevisionError(f"the cluster has gone back from revision {seen}, as after a restore")
                     seen = max(seen, message.header.revision)
@@ -527,8 +522,25 @@ async def follow_lists(
                     if message.caught_up and not caught_up:
                         caught_up = True
                         yield [CaughtUp(message.revision)]
+        except DeadlineExceeded:
+            silence *= 2  # a large message may need longer on a slow link
         except Unavailable:
             if calls.is_closed:
+                raise
+
+
+async def _open_follow(calls: Calls, request: pb.FollowRequest, timeout: float, responded_at: float) -> Stream:
+    now = asyncio.get_running_loop().time
+    while True:
+        try:
+            return await calls.open(lambda e: e.history.Follow, request, timeout, is_prompt=True)
+        except QuotaExceeded as error:
+            if responded_at == -math.inf:
+                raise
+            await wait_for_quota(error)  # the broken stream may still count towards the quota
+            responded_at = now()
+        except Unavailable:
+            if calls.is_closed or now() >= responded_at + timeout:
                 raise
 
 

@@ -7,7 +7,7 @@ from typing import Final, final
 
 from kvstore.client.calls import Calls
 from kvstore.client.errors import Unavailable, from_status
-from kvstore.errors import APPLIED, Code
+from kvstore.errors import Code, Reason, reason_of
 from kvstore.pb import tasks_pb2 as pb
 
 COMPLETIONS_MAX: Final = 100  # maximum number of completions per request
@@ -57,7 +57,7 @@ class CompletionBatcher:
             for one, found in zip(batch, response.attempts, strict=True):
                 if not found.code:
                     one.succeed(found.response)
-                elif found.error.startswith(APPLIED):  # already applied; resending would run the transaction twice
+                elif reason_of(found.error) == Reason.APPLIED:  # resending would run the transaction twice
                     one.fail(from_status(Code(found.code), found.error, mutation=True))
                 else:
                     refused.append(one)  # resend it alone; it may succeed after a retry or a new login

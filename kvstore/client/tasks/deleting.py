@@ -20,11 +20,12 @@ from kvstore.client.tasks.records import Deleted, TaskInfo
 from kvstore.common import levels
 from kvstore.common.reserved import DJANGO_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import qualified
+from kvstore.errors import Reason
 from kvstore.pb import tasks_pb2 as pb
 
 CONCURRENCY: Final = 64  # the most tasks that one deletion works on at a time
 REASONS_MAX: Final = 5  # how many refused tasks an error names
-PRUNED: Final = "kvstore: the task has completed"  # how the error begins for a task that exists but cannot be read
+
 _TOKEN: Final = re.compile(rb"[0-9a-f]{16}")  # how the key of a Django task's attempt ends
 
 
@@ -236,7 +237,7 @@ class _Deletion:
         try:
             task, exact = await self._calls.get(id_, exact=exact, timeout=self._timeout), True
         except NotFound as error:
-            if not error.message.startswith(PRUNED):
+            if error.reason_code != Reason.RESULT_PRUNED:
                 raise
             status = pb.TaskStatus(task=pb.Task(id=id_, is_workflow=True), state=pb.DONE, is_pruned=True)
             task = TaskInfo.of(status)  # it may have been a run

@@ -50,7 +50,8 @@ class FindingCalls(TaskCallsBase):
             `PreconditionFailed` if several of the user's queues have the id. By default, an exact match wins.
         """
         request = pb.TaskGetRequest(id=id_, wait=wait, is_exact=exact)
-        return TaskInfo.of((await self._read(lambda e: e.tasks.Get, request, timeout)).status)
+        read = self._calls.long_poll if wait else self._calls.read_small
+        return TaskInfo.of((await read(lambda e: e.tasks.Get, request, timeout)).status)
 
     async def _definition(self, id_: str) -> Task:
         response: pb.TaskGetResponse = await self._read(lambda e: e.tasks.Get, pb.TaskGetRequest(id=id_), None)

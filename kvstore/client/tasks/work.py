@@ -6,7 +6,7 @@ from contextlib import aclosing
 from typing import Final, final
 
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool
-from kvstore.client.calls.resumption import STREAM_METADATA, Resumption, requests_from
+from kvstore.client.calls.resumption import Resumption, requests_from
 from kvstore.client.errors import ClientError, Unavailable
 from kvstore.common.task_rules import needs_start
 from kvstore.pb import tasks_pb2 as pb
@@ -105,7 +105,7 @@ class WorkStream:
     async def _follow(self, endpoint: Endpoint) -> AsyncIterator[pb.TaskWorkResponse]:
         outbox = self._outbox = asyncio.Queue()
         outbox.put_nowait(self._hello)
-        call = endpoint.tasks.Work(requests_from(outbox), metadata=STREAM_METADATA)
+        call = endpoint.tasks.Work(requests_from(outbox), metadata=self.resumption.metadata)
         async with aclosing(self.resumption.messages(call)) as messages:
             async for message in messages:
                 self.resumption.succeeded()

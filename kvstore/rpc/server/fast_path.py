@@ -191,7 +191,7 @@ class UnaryCall(_FastPathRpc):
         if session is not None:
             self._method.counts.ended(error.code)
             self._leave(session)
-            session.outbox.end(self._stream_id, failure(error))
+            session.outbox.end(self._stream_id, (*failure(error), metadata.reason_header(error)))
             session.touch()
 
     def _leave(self, session: ServerSession) -> None:
@@ -381,7 +381,9 @@ class FastPathStream(_FastPathRpc):
             return
         self._is_ended = True
         self._counts.ended(error.code if error is not None else Code.OK)
-        status = OK if error is None else metadata.status_headers(error)
+        status: metadata.Headers = OK
+        if error is not None:
+            status = [*metadata.status_headers(error), metadata.reason_header(error)]
         session.outbox.end(self._stream_id, status if self._has_head else (*RESPONSE, *status))
         session.shared.deadlines.remove(self, self._grain)
         session.touch()
@@ -404,6 +406,6 @@ class StreamMethod(Method):
         if refused is not None:
             self.counts.started += 1
             self.counts.ended(refused.code)
-            session.outbox.end(stream_id, failure(refused))
+            session.outbox.end(stream_id, (*failure(refused), metadata.reason_header(refused)))
             return None
         return FastPathStream(self, session, stream_id, request)

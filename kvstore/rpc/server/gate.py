@@ -8,7 +8,7 @@ from typing import Protocol, final
 import structlog
 
 from kvstore.common.histogram import Histogram
-from kvstore.common.reserved import HEARTBEAT_SECONDS, HEARTBEATS
+from kvstore.common.reserved import FREQUENT, FREQUENT_HEARTBEAT, FREQUENT_HEARTBEATS, HEARTBEAT_SECONDS, HEARTBEATS
 from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.rpc.server.base import (
     UNEXPECTED,
@@ -155,10 +155,16 @@ class Gate:
 
 
 async def _send_heartbeats(stream: Stream) -> None:
+    heartbeat = b""
+    seconds = HEARTBEAT_SECONDS
+    if stream.text(HEARTBEATS) == FREQUENT:
+        heartbeat = FREQUENT_HEARTBEAT
+        seconds /= FREQUENT_HEARTBEATS
+    stream.send([heartbeat])
     while True:
+        await asyncio.sleep(seconds)
         if not stream.queued_bytes:
-            stream.send([b""])
-        await asyncio.sleep(HEARTBEAT_SECONDS)
+            stream.send([heartbeat])
 
 
 @final

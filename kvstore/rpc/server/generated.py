@@ -16,7 +16,7 @@ import grpc.aio
 import structlog
 from google.protobuf.message import DecodeError
 
-from kvstore.errors import MALFORMED, REQUEST_CANCELED, Code, KvError, unimplemented
+from kvstore.errors import MALFORMED, REASON, REQUEST_CANCELED, Code, KvError, reason_of, unimplemented
 from kvstore.rpc.server.base import UNEXPECTED, Caller, text_of
 from kvstore.rpc.server.counts import Counts
 from kvstore.rpc.server.gate import AuditEvent, Diversion, Gate
@@ -34,9 +34,9 @@ else:
 STATUS = {Code(status.value[0]): status for status in grpc.StatusCode}
 
 
-async def abort(context: Any, error: KvError) -> NoReturn:
+async def abort(context: Any, error: KvError, *trailers: tuple[str, str]) -> NoReturn:
     """Fail a call with the error's status."""
-    await context.abort(STATUS[error.code], error.message)
+    await context.abort(STATUS[error.code], error.message, ((REASON, reason_of(error.message)), *trailers))
     raise AssertionError("abort returned")
 
 

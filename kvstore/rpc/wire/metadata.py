@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from kvstore.errors import Code, KvError
+from kvstore.errors import REASON, Code, KvError, reason_of
 
 Header: TypeAlias = tuple[bytes, bytes]
 Headers: TypeAlias = Sequence[Header]
@@ -125,3 +125,7 @@ def status_headers(error: KvError) -> list[tuple[bytes, bytes]]:
     if error.message:
         headers.append((b"grpc-message", encode_message(error.message)))
     return headers
+
+
+def reason_header(error: KvError) -> Header:
+    return REASON.encode(), reason_of(error.message).encode()

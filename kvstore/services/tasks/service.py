@@ -319,6 +319,8 @@ class TaskService:
             await asyncio.sleep(TICK_SECONDS)
             self._workers.tick(loop.time())
             late = loop.time() - WAIT_SECONDS
+            if not self._server.node.fitness.makes_progress:
+                late = loop.time()  # this member would not see the task finish; the client's next call is diverted
             for id_, waiting in list(self._waiting.items()):
                 if waiting[0].since < late:
                     self._respond_to([one for one in waiting if one.since < late], read_status(self._server.store, id_))

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvstore.client import Client
-from kvstore.client.calls import resumption
+from kvstore.client.calls import resumption, silence
 from kvstore.client.tasks.work import WorkStream
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.rpc import FRONTS
@@ -65,7 +65,7 @@ async def test_a_member_without_heartbeats_may_stay_silent(monkeypatch):
 
         async def read(self):
             self.reads += 1
-            while self.reads > 1 and len(ticks) < 3 * resumption.MISSED_HEARTBEATS:
+            while self.reads > 1 and len(ticks) < 3 * silence.MISSED_HEARTBEATS:
                 ticks.append(await asyncio.sleep(0.001))
             return Task(id="a")
 

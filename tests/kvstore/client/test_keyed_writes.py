@@ -46,7 +46,6 @@ class Member(FakeMember, PeersServicer, AuthServicer, ClusterServicer):
         self.queries = 0
         self.open_calls = 0
         self.keys: list[str | None] = []
-        self.wants_leader: list[bool] = []
         self.tokens: list[str | None] = []
         self.logins: list[Script] = []  # scripts for the next logins, which otherwise succeed
         add_PeersServicer_to_server(self, self.server)
@@ -56,7 +55,6 @@ class Member(FakeMember, PeersServicer, AuthServicer, ClusterServicer):
     async def _next(self, member: FakeMember, request: Any, context: Any) -> Any:
         metadata = dict(context.invocation_metadata())
         self.keys.append(metadata.get(IDEMPOTENCY_KEY))
-        self.wants_leader.append("hasleader" in metadata)
         self.tokens.append(metadata.get("token"))
         script = self._scripts.pop(0) if len(self._scripts) > 1 else self._scripts[0]
         self.open_calls += 1
@@ -127,33 +125,6 @@ async def test_write_on_an_established_connection_keeps_its_key_on_failover(
         await client.put("k", "w", timeout=3600)
         await until(lambda: len(first.keys) == 2 and not first.open_calls, "the end of the first attempt")
         assert first.keys[0] != first.keys[1] == second.keys[-1]
-
-
-def answer_as(member_id: int) -> Script:
-    async def script(member: FakeMember, request: Any, context: Any) -> Any:
-        return rpc_pb2.PutResponse(header=rpc_pb2.ResponseHeader(member_id=member_id))
-
-    return script
-
-
-async def test_write_is_hedged_through_a_load_balancer(monkeypatch: pytest.MonkeyPatch) -> None:
-    scripts = (answer_as(1), answer_as(2), hang, answer_as(1))
-    async with Member(*scripts) as balancer, connect(balancer) as client:
-        for _ in range(2):
-            await client.put("k", "v")
-        monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
-        await client.put("k", "v")
-        assert len(set(balancer.keys[2:])) == 1
-        monkeypatch.setattr(hedge, "SUSPECT_SECONDS", 3600.0)
-        await client.put("k", "v")
-        assert (balancer.wants_leader[0], balancer.wants_leader[-1]) == (False, True)
-
-
-async def test_write_is_not_hedged_at_a_single_member() -> None:
-    async with Member(answer_as(1)) as member, connect(member) as client:
-        for _ in range(2):
-            await client.put("k", "v")
-        assert not client._pool.can_hedge
 
 
 async def test_write_waits_until_the_proxy_has_a_route() -> None:

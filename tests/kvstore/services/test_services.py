@@ -274,6 +274,29 @@ async def test_stalled_member_sends_every_kind_of_call_elsewhere(peer: Peer) -> 
     await peer.put(b"k")
 
 
+@pytest.mark.parametrize("condition", [Condition.SLOW, Condition.LEADERLESS])
+async def test_caller_that_can_fail_over_is_diverted_in_every_condition(peer: Peer, condition: Condition) -> None:
+    metadata = (("kvstore-failover", "true"),)
+    watch = peer.watch.Watch(metadata=metadata)
+    await watch.write(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
+    await peer.read(watch)
+    peer.server.config.name = "m1"
+    peer.server.node.judge(Fitness(condition))
+
+    put = peer.kv.Put(pb.PutRequest(key=b"k"), metadata=metadata)
+    follow = peer.history.Follow(FollowRequest(key=b"k"), metadata=metadata)
+    for call in (watch, put, follow):
+        assert (await call.trailing_metadata()).get_all(errors.REASON) == ["diverted"]
+    await peer.put(b"k")
+
+
+async def test_go_client_gets_the_error_at_which_it_repeats_a_write(peer: Peer) -> None:
+    peer.server.node.judge(Fitness())
+    peer.server.node.judge(Fitness(Condition.STALLED))
+    error = await refused(peer.kv.Put(pb.PutRequest(key=b"k"), metadata=(("client-api-version", "3.7"),)))
+    assert error == errors.KvError(errors.Code.UNAVAILABLE, "there is no connection available")
+
+
 async def test_unary_calls_with_hasleader_fail_without_a_leader(peer: Peer) -> None:
     """Range and Status cover the two kinds of unary handler."""
     wanted = (("hasleader", "true"),)

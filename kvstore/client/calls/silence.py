@@ -1,0 +1,74 @@
+"""Decides when a stream has been silent for too long.
+
+A proxy responds to pings itself, so only a stream's own heartbeats show that its member is alive. A stream gives up
+early only if it can reach another member. etcd sends no heartbeats, and only has to respond once.
+
+Time is counted in polls, since a deadline would also pass while the program blocks its own event loop.
+"""
+
+from typing import Any, Final, final
+
+from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.common.reserved import HEARTBEAT_SECONDS
+
+POLLS_PER_HEARTBEAT: Final = 20
+POLL_SECONDS: Final = HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT
+SILENT_SECONDS: Final = 2.5  # the limit if the heartbeats are frequent and there is another member
+MISSED_HEARTBEATS: Final = 3  # the limit otherwise
+QUICK_ATTEMPTS: Final = 8  # how many streams in a row get only one poll to respond, while a member is known to hang
+
+
+@final
+class Silence:
+    """Times the successive streams of one `Resumption`."""
+
+    def __init__(self, pool: EndpointPool) -> None:
+        self._pool = pool
+        self._stretch = 1  # doubles with each timeout, since a large message may need longer on a slow link
+        self._quick_attempts = 0
+        self.begin()
+
+    def begin(self) -> None:
+        self._seconds = 0.0
+        self._has_responded = False
+        self._has_heartbeats = False
+        self._has_rare_heartbeats = False
+
+    def heard(self, message: Any) -> bool:
+        """Take note of a message, and return whether it is a heartbeat."""
+        self._seconds = 0.0
+        self._has_responded = True
+        self._quick_attempts = 0
+        if message.ListFields():
+            return False
+        if self._has_heartbeats:
+            self._stretch = 1
+        self._has_heartbeats = True
+        self._has_rare_heartbeats = not message.ByteSize()
+        return True
+
+    def poll(self) -> bool:
+        """Count a poll without a message, and return whether the stream should be given up."""
+        if self._has_responded and not self._has_heartbeats:
+            return False
+        self._seconds += POLL_SECONDS
+        if self._is_at_suspect():
+            self._quick_attempts += 1
+            return True
+        if self._seconds < self._stretch * self._limit():
+            return False
+        self._stretch *= 2
+        self._pool.suspect()
+        return True
+
+    def _is_at_suspect(self) -> bool:
+        if self._has_responded or self._quick_attempts >= QUICK_ATTEMPTS:
+            return False
+        return self._pool.has_suspect and self._pool.has_alternative()
+
+    def _limit(self) -> float:
+        # Finding out whether there is another member takes a moment, so that begins before the limit.
+        is_overdue = not self._has_rare_heartbeats and self._seconds > SILENT_SECONDS / 2
+        if is_overdue and self._pool.has_alternative():
+            return SILENT_SECONDS
+        return MISSED_HEARTBEATS * HEARTBEAT_SECONDS

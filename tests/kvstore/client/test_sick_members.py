@@ -1,0 +1,167 @@
+"""How calls and streams leave a member that is not fit or that hangs, directly and through a load balancer."""
+
+import asyncio
+from itertools import count, cycle
+
+import grpc
+import pytest
+
+from kvstore.client import Client, errors
+from kvstore.client.calls import attempts, hedge
+from kvstore.client.calls.diversions import DIVERSIONS_MAX, MAY_FAIL_OVER
+from kvstore.client.calls.endpoints import EndpointPool
+from kvstore.client.calls.silence import POLL_SECONDS, QUICK_ATTEMPTS, Silence
+from kvstore.client.calls.statuses import to_client_error
+from kvstore.common.idempotency import RETENTION_MS
+from kvstore.common.reserved import FREQUENT_HEARTBEAT
+from kvstore.errors import DIVERTED, NOT_SUPPORTED_FOR_LEARNER, REASON
+from kvstore.pb import peer_pb2_grpc, rpc_pb2, rpc_pb2_grpc
+from kvstore.pb.peer_pb2 import FeaturesResponse
+from kvstore.pb.tasks_pb2 import Task, TaskGetResponse
+from tests.kvstore.client.fake import FakeMember, answer, hang, refuse
+from tests.support.ports import free_ports
+from tests.support.waiting import until
+
+HUNG = 9
+PATIENT = {"timeout": 3600, "dial_timeout": 3600}
+CALLS = {
+    "put": lambda client: client.put("key", "value"),
+    "get": lambda client: client.get("key"),
+    "submit": lambda client: client.tasks.submit([Task(name="job")]),
+}
+
+
+async def slow(member, request, context):
+    if MAY_FAIL_OVER in context.invocation_metadata():
+        await context.abort(grpc.StatusCode.UNAVAILABLE, DIVERTED + "m1 is slow: fsync takes 600 ms")
+    return await answer(member, request, context)
+
+
+class Balancer(FakeMember, peer_pb2_grpc.PeersServicer, rpc_pb2_grpc.AuthServicer):
+    """Responds as each of the members in turn."""
+
+    def __init__(self, *member_ids):
+        super().__init__(self._respond)
+        self._member_ids = cycle(member_ids)
+        peer_pb2_grpc.add_PeersServicer_to_server(self, self.server)
+        rpc_pb2_grpc.add_AuthServicer_to_server(self, self.server)
+
+    async def _route(self, response):
+        response.header.member_id = next(self._member_ids)
+        if response.header.member_id == HUNG:
+            await asyncio.Event().wait()
+        return response
+
+    async def _respond(self, member, request, context):
+        return await self._route(await answer(member, request, context))
+
+    async def Features(self, request, context):
+        return await self._route(FeaturesResponse(retention_ms=RETENTION_MS))
+
+    async def Authenticate(self, request, context):
+        return await self._route(rpc_pb2.AuthenticateResponse(token="token"))
+
+
+@pytest.mark.parametrize("call", CALLS)
+async def test_call_leaves_a_slow_member(call):
+    async with FakeMember(slow) as first, FakeMember() as second, Client([first.url, second.url], **PATIENT) as client:
+        await CALLS[call](client)
+        assert second.arrived
+
+
+async def test_slow_member_serves_a_client_that_knows_no_other():
+    async with FakeMember(slow) as only, Client(only.url, **PATIENT) as client:
+        for _ in range(3):
+            await client.put("key", "value")
+        assert len(only.arrived) == DIVERSIONS_MAX + 3
+
+
+async def test_client_returns_to_a_slow_member_if_the_next_is_unreachable():
+    [unused] = free_ports(1)
+    async with FakeMember(slow) as first, Client([first.url, f"127.0.0.1:{unused}"], **PATIENT) as client:
+        await client.put("key", "value")
+        assert len(first.arrived) == 2
+
+
+async def test_read_fails_over_from_a_learner():
+    script = refuse(grpc.StatusCode.FAILED_PRECONDITION, NOT_SUPPORTED_FOR_LEARNER.message)
+    async with FakeMember(script) as learner, FakeMember() as voter, Client([learner.url, voter.url]) as client:
+        await client.get("key", prefix=True, timeout=60)
+        assert voter.arrived
+
+
+@pytest.mark.parametrize(("call", "user"), [("put", ""), ("get", ""), ("submit", ""), ("get", "root")])
+async def test_calls_pass_a_hung_member_behind_a_load_balancer(call, user, monkeypatch):
+    monkeypatch.setattr("kvstore.client.calls.balancer.MEMORY_SECONDS", 3600)
+    monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
+    async with Balancer(HUNG, 1, 2) as balancer, Client(balancer.url, user=user, password=user, **PATIENT) as client:
+        await CALLS[call](client)
+        await until(lambda: client._pool.has_alternative() and client._pool.preferred.balancer.has_hung_member())
+        monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 3600)
+        for _ in range(6):
+            await CALLS[call](client)
+
+
+async def test_call_is_not_hedged_at_a_single_member(monkeypatch):
+    monkeypatch.setattr("kvstore.client.calls.balancer.PROBES", 16)
+    monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
+    async with Balancer(HUNG, *[1] * 100) as member, Client(member.url, **PATIENT) as client:
+        reading = asyncio.create_task(client.get("key"))
+        await until(lambda: member.arrived and not client._pool.may_have_alternative)
+        assert len(member.arrived) == 1
+        reading.cancel()
+
+
+async def test_wait_for_a_task_also_goes_to_a_second_member(monkeypatch):
+    async def finished(*_):
+        return TaskGetResponse(status={"task": {"id": "done"}})
+
+    monkeypatch.setattr(attempts, "LONG_POLL_SECONDS", 0.05)
+    monkeypatch.setattr(FakeMember, "Get", FakeMember._unary)
+    async with (
+        FakeMember(hang) as first,
+        FakeMember(finished) as second,
+        Client([first.url, second.url], **PATIENT) as client,
+    ):
+        assert (await client.tasks.get("done", wait=True)).id == "done"
+
+
+def seconds_until_given_up(silence, heartbeat=None):
+    silence.begin()
+    if heartbeat is not None:
+        assert silence.heard(rpc_pb2.WatchResponse.FromString(heartbeat))
+    return POLL_SECONDS * next(polls for polls in count(1) if silence.poll())
+
+
+@pytest.mark.parametrize(
+    ("urls", "heartbeat", "seconds"),
+    [("a:1,b:1", FREQUENT_HEARTBEAT, 2.5), ("a:1,b:1", b"", 15), ("a:1", FREQUENT_HEARTBEAT, 15)],
+)
+async def test_stream_gives_up_early_only_with_frequent_heartbeats_and_another_member(urls, heartbeat, seconds):
+    pool = EndpointPool(urls, None)
+    pool.preferred.balancer.samples_left = 0
+    silence = Silence(pool)
+    assert [seconds_until_given_up(silence, heartbeat) for _ in range(2)] == [seconds, 2 * seconds]
+
+
+async def test_streams_after_a_silent_one_get_only_a_moment_at_first():
+    silence = Silence(EndpointPool("a:1,b:1", None))
+    waits = [seconds_until_given_up(silence) for _ in range(QUICK_ATTEMPTS + 2)]
+    assert waits == [2.5, *[POLL_SECONDS] * QUICK_ATTEMPTS, 5]
+
+
+@pytest.mark.parametrize(
+    ("code", "text", "reason", "expected"),
+    [
+        ("INTERNAL", "a text of a proxy that nobody has seen yet", "", errors.Unavailable),
+        ("INTERNAL", "a text of a later release", "other", errors.ClientError),
+        ("INTERNAL", "etcdserver: internal error", "", errors.ClientError),
+        ("UNKNOWN", "Received http2 header with status: 413", "", errors.ClientError),
+        ("PERMISSION_DENIED", "RBAC: access denied", "", errors.PermissionDenied),
+        ("RESOURCE_EXHAUSTED", "a text of a later release", "quota-exceeded", errors.QuotaExceeded),
+    ],
+)
+def test_end_of_a_stream(code, text, reason, expected):
+    trailers = grpc.aio.Metadata((REASON, reason)) if reason else grpc.aio.Metadata()
+    failure = grpc.aio.AioRpcError(grpc.StatusCode[code], grpc.aio.Metadata(), trailers, text)
+    assert type(to_client_error(failure, "a:1", mutation=False, is_stream=True)) is expected
