@@ -229,6 +229,9 @@ def token_refused(reason: str) -> KvError:
 
 TOKEN_EXPIRED: Final = token_refused("it has expired")
 
+# etcd's Go client repeats a write only at the texts of its own balancer, such as this one.
+GO_DIVERTED: Final = KvError(Code.UNAVAILABLE, "there is no connection available")
+
 REASON: Final = "kvstore-reason"  # the trailer that marks an error as the cluster's own, and not a proxy's
 
 
@@ -253,6 +256,7 @@ class Reason(StrEnum):
 
 _REASONS: Final = {  # the first prefix that matches counts
     DIVERTED: Reason.DIVERTED,
+    GO_DIVERTED.message: Reason.DIVERTED,
     NOT_APPLIED: Reason.NOT_APPLIED,
     APPLIED: Reason.APPLIED,
     RATE_LIMITED: Reason.RATE_LIMITED,

@@ -293,7 +293,7 @@ class LeaseHub:
                     reading.result()
                     raise Unavailable(f"{endpoint.url} closed the lease stream")
                 if self._is_overdue():
-                    self._pool.suspect()
+                    self.resumption.avoid(endpoint)
                     raise Unavailable(f"{endpoint.url} is not responding to keep-alives")
         finally:
             reading.cancel()

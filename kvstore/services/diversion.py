@@ -17,7 +17,7 @@ from google.protobuf import message_factory
 from google.protobuf.message import DecodeError
 
 from kvstore.common.reserved import FAILOVER
-from kvstore.errors import DIVERTED, NO_LEADER, Code, KvError
+from kvstore.errors import DIVERTED, GO_DIVERTED, NO_LEADER, Code, KvError
 from kvstore.pb import POOL
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.rpc.server.base import Caller
@@ -28,7 +28,6 @@ from kvstore.services.kv import MAX_STALENESS, is_serializable
 LEADER_WANTED: Final = "hasleader"
 STAYS: Final = "kvstore-stays"  # the metadata of a member's calls to itself, which have nowhere else to go
 GO_CLIENT: Final = "client-api-version"  # the metadata that etcd's Go client sends with each call
-GO_RETRIES: Final = KvError(Code.UNAVAILABLE, "there is no connection available")  # at no other does it repeat a write
 RANGE: Final = "/etcdserverpb.KV/Range"
 
 # Prefixes of the methods with which an operator logs in, and inspects and repairs a member.
@@ -73,7 +72,7 @@ class FitnessDiversion:
         fitness = server.node.fitness
         if self._diverts(fitness.condition, caller) and not self._may_stay(method, caller, request):
             if caller.text(GO_CLIENT):
-                return GO_RETRIES
+                return GO_DIVERTED
             # Not "no leader", at which etcd's clients give a watch up instead of resuming it elsewhere.
             return KvError(Code.UNAVAILABLE, f"{DIVERTED}{server.config.name} is {fitness.problem}")
         is_leaderless = fitness.condition is Condition.LEADERLESS or not server.has_leader
@@ -109,7 +108,7 @@ class FitnessDiversion:
         for key, (method, caller, close) in list(self._streams.items()):
             error = self.refusal(method, caller, b"")
             if has_become_slow and caller.text(GO_CLIENT) and not caller.text(STAYS):
-                error = GO_RETRIES
+                error = GO_DIVERTED
             if error is not None:
                 self._streams.pop(key, None)
                 close(error)

@@ -75,6 +75,10 @@ class Calls:
     def may_have_alternative(self) -> bool:
         return self._pool.may_have_alternative
 
+    def meets_hung_member(self) -> bool:
+        """Return whether a load balancer may give the next request to a member that hangs."""
+        return self._pool.preferred.balancer.has_hung_member()
+
     @property
     def limits(self) -> Limits:
         """The member's limits on a transaction. They are unknown until the client's first write."""
@@ -150,6 +154,12 @@ class Calls:
 
         Use this for frequent writes that already carry an ID, from which the cluster detects duplicates.
         """
+        return self._call(Write, method, request, timeout, True)
+
+    def repeat_hedged(
+        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
+    ) -> Coroutine[Any, Any, R]:
+        """Like `repeat_without_key`, for a write without conditions, of which any copy may be the one that counts."""
         return self._call(IdentifiedWrite, method, request, timeout, True)
 
     async def put_batched(self, key: bytes, value: bytes, timeout: float | None) -> int:
@@ -295,7 +305,6 @@ class Stream:
         except TimeoutError:
             self._call.cancel()
             self._pool.failed(self._endpoint)
-            self._pool.suspect()
             raise DeadlineExceeded(f"{self._endpoint.url} did not respond for {timeout:.1f} s") from None
 
     async def messages(self, timeout: float) -> AsyncGenerator[Any, None]:

@@ -20,6 +20,7 @@ import grpc.aio
 from kvstore import errors as table
 from kvstore.client.calls import balancer
 from kvstore.client.calls.context import on_rate_limit
+from kvstore.client.calls.credentials import error_of
 from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool, with_jitter
 from kvstore.client.calls.hedge import HEDGES_MAX, Hedge, slow_seconds
@@ -98,6 +99,7 @@ class Call(Generic[Q, R]):
     # If True, a failed login (as during an election) is retried until the deadline, not just for `dial_timeout`.
     waits_for_login = True
     is_prompt = False  # a healthy member responds at once, so a slow member is probably faulty
+    balanced_hedges_max = balancer.HEDGES_MAX
 
     def __init__(
         self,
@@ -123,7 +125,7 @@ class Call(Generic[Q, R]):
     def hedge_after(cls, pool: EndpointPool, timeout: float, hedges: int = 0) -> float | None:
         """Return the seconds after which an attempt that is safe to repeat is hedged, or None if it never is."""
         has_several = len(pool.endpoints) > 1
-        hedges_max = HEDGES_MAX if has_several else balancer.HEDGES_MAX
+        hedges_max = HEDGES_MAX if has_several else cls.balanced_hedges_max
         if hedges >= hedges_max or not pool.may_have_alternative:
             return None
         if cls.is_prompt:
@@ -150,7 +152,8 @@ class Call(Generic[Q, R]):
                     self._pool.failed(endpoint)
                 if endpoint.is_connected and (self.waits_for_login or not isinstance(error, NotConnected)):
                     self._connected_at = self._loop.time()
-                wait = 0.0 if self._diversions.follow(error, endpoint) else self._wait_after(error, endpoint)
+                is_diverted = await self._diversions.follow(error, endpoint, self._left / 4)
+                wait = 0.0 if is_diverted and not self._pool.is_closed else self._wait_after(error, endpoint)
                 if wait is None:
                     raise self._final(error) from None
                 left = self._left
@@ -197,7 +200,6 @@ class Call(Generic[Q, R]):
 
     async def _send_hedged(self, endpoint: Endpoint, begun: Begun[R] | None = None) -> R:
         """Like `_send`, but if the member is slow, continue with the other members in a second task."""
-        is_hedge = self._hedges > 0
         seconds = self.hedge_after(self._pool, self._timeout, self._hedges)
         if seconds is None:
             return await self._send(endpoint, self._left, begun)
@@ -214,8 +216,6 @@ class Call(Generic[Q, R]):
             return cast(R, await hedge.task)
         else:
             hedge.stop_waiting()
-            if is_hedge and self.is_prompt:
-                self._pool.suspect()
             return response
         finally:
             if hedge.task is not None:
@@ -240,7 +240,7 @@ class Call(Generic[Q, R]):
         # "Delete too large" is not final: an earlier attempt may have matched fewer keys, and succeeded.
         if error.reason_code == Reason.DELETE_TOO_LARGE:
             return False
-        is_refusal = error.code in _OUTCOME_CODES and not error.outcome_unknown
+        is_refusal = error.code in _OUTCOME_CODES and (self.is_idempotent or not error.outcome_unknown)
         return is_refusal and KvError(error.code, error.message) not in _NOT_OUTCOMES
 
     def _start(self, endpoint: Endpoint, seconds: float, begun: Begun[R] | None) -> Awaitable[R]:
@@ -257,15 +257,31 @@ class Call(Generic[Q, R]):
     def _send_copies(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         if not self._needs_pair(endpoint):
             return self._send_once(endpoint, seconds)
-        pair = [self._send_once(endpoint, seconds), self._send_once(endpoint, seconds)]
-        self._abandon(endpoint)
-        return balancer.first_success(pair)
+        return self._send_pair(endpoint, seconds)
+
+    async def _send_pair(self, endpoint: Endpoint, seconds: float) -> R:
+        statuses: list[KvError] = []
+
+        async def send() -> R:
+            try:
+                return await self._send_once(endpoint, seconds)
+            except grpc.aio.AioRpcError as failure:
+                statuses.append(error_of(failure))
+                raise
+
+        try:
+            return await balancer.first_success([send(), send()])
+        except grpc.aio.AioRpcError as failure:
+            if statuses != [error_of(failure)] * 2:  # this failure says nothing about the other copy
+                self._abandon(endpoint)
+            raise
 
     def _needs_pair(self, endpoint: Endpoint) -> bool:
-        if not (self.is_prompt and self._is_repeatable and endpoint.balancer.is_present):
+        if not (self._is_repeatable and endpoint.balancer.is_present):
             return False
-        # Hedges at a regular interval can meet the same member each time.
-        return self._hedges > 1 or endpoint.balancer.has_hung_member()
+        if self._hedges >= self.balanced_hedges_max:  # single hedges can meet the same member each time
+            return True
+        return self.is_prompt and endpoint.balancer.has_hung_member()
 
     @property
     def _is_repeatable(self) -> bool:
@@ -317,6 +333,8 @@ class SmallRead(Call[Q, R]):
 class LongPoll(Call[Q, R]):
     """A read that waits for an event. A member that hangs is just as silent, so a long wait is made at two members."""
 
+    balanced_hedges_max = 1
+
     @classmethod
     def hedge_after(cls, pool: EndpointPool, timeout: float, hedges: int = 0) -> float | None:
         return min(LONG_POLL_SECONDS, timeout / 2) if pool.may_have_alternative and not hedges else None
@@ -353,6 +371,6 @@ class Write(Call[Q, R]):
 
 @final
 class IdentifiedWrite(Write[Q, R]):
-    """A write that carries an id or a fencing token, by which the cluster recognises a duplicate."""
+    """A write that carries an id or a fencing token, and whose copies all have the same result."""
 
     is_prompt = True

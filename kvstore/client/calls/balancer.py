@@ -16,7 +16,7 @@ SAMPLES: Final = 16  # how many responses are checked for their member, at first
 PROBES: Final = 5  # the concurrent queries of one round: one for each member of a large cluster
 PROBE_SECONDS: Final = 0.5  # the duration of a round; a member that is silent for so long while others respond hangs
 MEMORY_SECONDS: Final = 5.0  # how long a member counts as hanging after such a round
-HEDGES_MAX: Final = 3  # per call
+HEDGES_MAX: Final = 2  # per call; the last is a pair
 PAIR_SECONDS: Final = 0.25  # after one request of a pair has failed, the other gets this long to succeed
 
 
@@ -63,6 +63,10 @@ class Balancer:
         if self.may_be_present and now >= self._next_round_at:
             self._next_round_at = now + 2 * PROBE_SECONDS
             self._round = asyncio.create_task(self._probe_all())
+
+    def close(self) -> None:
+        if self._round is not None:
+            self._round.cancel()
 
     async def _probe_all(self) -> None:
         codes = await asyncio.gather(*[self._probe_one() for _ in range(PROBES)], return_exceptions=True)

@@ -4,15 +4,21 @@ If the client reaches no fit member, it stops asking for a while. A slow member 
 lets it wait.
 """
 
+import asyncio
+import math
 from typing import Final, final
 
+import grpc
+
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool
-from kvstore.client.errors import ClientError, NotConnected
+from kvstore.client.errors import ClientError
 from kvstore.common.reserved import FAILOVER
 from kvstore.errors import Reason
 
 MAY_FAIL_OVER: Final = (FAILOVER, "true")
 DIVERSIONS_MAX: Final = 6  # a load balancer may choose the same member several times in a row
+CONNECT_SECONDS: Final = 0.5
+POLL_SECONDS: Final = 0.02
 
 
 @final
@@ -22,23 +28,31 @@ class Diversions:
     def __init__(self, pool: EndpointPool) -> None:
         self._pool = pool
         self._count = 0
-        self._unfit: Endpoint | None = None
 
     @property
     def are_wanted(self) -> bool:
         return self._count < DIVERSIONS_MAX and self._pool.wants_diversion
 
-    def follow(self, error: ClientError, endpoint: Endpoint) -> bool:
-        """Take note of a failed attempt. Return True if the next attempt should begin at once."""
-        if self._count >= DIVERSIONS_MAX:
+    async def follow(self, error: ClientError, endpoint: Endpoint, seconds: float = math.inf) -> bool:
+        """If the error is a diversion, choose the endpoint for the next attempt within `seconds`, and return True."""
+        if error.reason_code != Reason.DIVERTED or self._count >= DIVERSIONS_MAX:
             return False
-        if error.reason_code == Reason.DIVERTED:
-            self._unfit = endpoint
-            self._count += 1
-        elif self._unfit is not None and isinstance(error, NotConnected):
+        self._count += 1
+        successor = await self._connected_successor(endpoint, min(seconds, CONNECT_SECONDS))
+        if successor is None or self._count >= DIVERSIONS_MAX:
             self._count = DIVERSIONS_MAX
+            self._pool.stay_with(endpoint)
         else:
-            return False
-        if self._count == DIVERSIONS_MAX:
-            self._pool.stay_with(self._unfit)
+            self._pool.prefer(successor)
         return True
+
+    async def _connected_successor(self, unfit: Endpoint, seconds: float) -> Endpoint | None:
+        """Dial all other endpoints at once. A member that is merely slow is better than a long wait for another."""
+        for _ in range(1 + int(seconds / POLL_SECONDS)):
+            if self._pool.is_closed:
+                break
+            for endpoint in self._pool.in_turn(avoid=[unfit]):
+                if endpoint.channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY:
+                    return endpoint
+            await asyncio.sleep(POLL_SECONDS)
+        return None

@@ -38,7 +38,7 @@ BACKOFF_SECONDS_MIN: Final = 0.05
 BACKOFF_SECONDS_MAX: Final = 2.0
 QUOTA_RETRY_SECONDS: Final = 2.0
 BACKOFF_SHARE: Final = 0.1  # a backoff prolongs an outage by at most this share
-MEMORY_SECONDS: Final = 10.0  # how long the client remembers that a member hangs, or that it reaches no fit member
+STAY_SECONDS: Final = 10.0  # how long the client remembers that it reaches no fit member
 
 
 class Endpoint:
@@ -204,6 +204,7 @@ class Endpoint:
         return NotConnected(f"cannot connect to {self.url}")
 
     async def close(self) -> None:
+        self.balancer.close()
         if "channel" in self.__dict__:
             await self.channel.close(None)
 
@@ -223,7 +224,6 @@ class EndpointPool:
         self.given = list(self._by_url)
         self._preferred = 0
         self._stays_until = 0.0
-        self._suspects_until = 0.0
         self.is_closed = False  # True once the client is closed; calls then stop waiting for a connection
 
     def _new_endpoint(self, url: str) -> Endpoint:
@@ -300,27 +300,22 @@ class EndpointPool:
     def stay_with(self, unfit: Endpoint) -> None:
         """Use a member that is not fit for a while, since no better one was reached."""
         if not unfit.balancer.is_present:
-            self._stays_until = _now() + MEMORY_SECONDS
-        unfit.retry_at = 0.0
-        self._preferred = self._index(unfit)
+            self._stays_until = _now() + STAY_SECONDS
+        self.prefer(unfit)
 
-    def suspect(self) -> None:
-        """Note that a member seems to hang."""
-        self._suspects_until = _now() + MEMORY_SECONDS
-
-    @property
-    def has_suspect(self) -> bool:
-        return _now() < self._suspects_until or self.preferred.balancer.has_hung_member()
+    def prefer(self, endpoint: Endpoint) -> None:
+        endpoint.retry_at = 0.0
+        self._preferred = self._index(endpoint)
 
     def pick(self, avoid: Collection[Endpoint] = ()) -> Endpoint:
         """Return the next endpoint that is not backing off, or else the one whose backoff ends first."""
         preferred = self.endpoints[self._preferred]
         if not (preferred.retry_at or avoid):
             return preferred
-        now, turn = _now(), self._in_turn(avoid)
+        now, turn = _now(), self.in_turn(avoid)
         return next((e for e in turn if e.retry_at <= now), min(turn, key=lambda e: e.retry_at))
 
-    def _in_turn(self, avoid: Collection[Endpoint]) -> list[Endpoint]:
+    def in_turn(self, avoid: Collection[Endpoint]) -> list[Endpoint]:
         turn = self.endpoints[self._preferred :] + self.endpoints[: self._preferred]
         return [e for e in turn if e not in avoid] or turn
 
@@ -343,7 +338,7 @@ class EndpointPool:
 
     def wait_seconds(self, avoid: Collection[Endpoint] = ()) -> float:
         """Return the seconds until any endpoint may be tried again."""
-        return max(0.0, min(e.retry_at for e in self._in_turn(avoid)) - _now())
+        return max(0.0, min(e.retry_at for e in self.in_turn(avoid)) - _now())
 
     async def close(self) -> None:
         await _close(self._by_url)

@@ -13,7 +13,15 @@ from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
 from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, wait_for_quota, with_jitter
 from kvstore.client.calls.silence import POLLS_PER_HEARTBEAT, Silence
 from kvstore.client.calls.statuses import to_client_error
-from kvstore.client.errors import ClientError, NoSpace, Overloaded, QuotaExceeded, RateLimited, Unavailable
+from kvstore.client.errors import (
+    ClientError,
+    NoSpace,
+    NotConnected,
+    Overloaded,
+    QuotaExceeded,
+    RateLimited,
+    Unavailable,
+)
 from kvstore.common.reserved import FREQUENT, HEARTBEAT_SECONDS, HEARTBEATS
 from kvstore.errors import Code, Reason
 
@@ -45,6 +53,8 @@ class Resumption:
         self._refused_at: float | None = None  # the first refusal of a token file since the last message
         self._has_responded = False
         self._silence = Silence(pool)
+        self._silent = self._endpoint
+        self._avoids_until = 0.0
         self._diversions = Diversions(pool)
 
     @property
@@ -90,6 +100,7 @@ class Resumption:
                 if not is_heartbeat:
                     yield message
         except TimeoutError:
+            self.avoid(endpoint)
             raise Unavailable(f"the member at {endpoint.url} has stopped responding on its stream") from None
         except grpc.aio.AioRpcError as failure:
             raise to_client_error(failure, endpoint.url, mutation=False, is_stream=True) from None
@@ -102,8 +113,17 @@ class Resumption:
         reason = f": {self.last_failure}" if self.last_failure else ""
         return Unavailable(f"{problem} within {seconds:.1f} s{reason}")
 
+    def avoid(self, silent: Endpoint) -> None:
+        """The others refuse streams while they replace a leader that hangs. That must not lead back to it."""
+        self._silent = silent
+        self._avoids_until = asyncio.get_running_loop().time() + OUTAGE_SECONDS
+
+    def _avoided(self) -> list[Endpoint]:
+        is_over = asyncio.get_running_loop().time() >= self._avoids_until
+        return [] if is_over or isinstance(self.last_failure, NotConnected) else [self._silent]
+
     def pick(self) -> Endpoint:
-        self._endpoint = self._pool.pick()
+        self._endpoint = self._pool.pick(self._avoided())
         return self._endpoint
 
     def succeeded(self) -> None:
@@ -124,7 +144,7 @@ class Resumption:
         elif self._is_temporary(error):
             self._pool.failed(self._endpoint)
             self._failed_at = self._failed_at or now
-            if self._diversions.follow(error, self._endpoint):
+            if await self._diversions.follow(error, self._endpoint):
                 return True
             if now >= self._failed_at + OUTAGE_SECONDS:
                 self.on_outage(error)
@@ -132,7 +152,7 @@ class Resumption:
             self._pool.failed(self._endpoint)
         else:
             return False
-        await asyncio.sleep(self._pool.wait_seconds())
+        await asyncio.sleep(self._pool.wait_seconds(self._avoided()))
         return True
 
     def _is_temporary(self, error: ClientError) -> bool:

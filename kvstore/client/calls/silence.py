@@ -15,7 +15,7 @@ POLLS_PER_HEARTBEAT: Final = 20
 POLL_SECONDS: Final = HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT
 SILENT_SECONDS: Final = 2.5  # the limit if the heartbeats are frequent and there is another member
 MISSED_HEARTBEATS: Final = 3  # the limit otherwise
-QUICK_ATTEMPTS: Final = 8  # how many streams in a row get only one poll to respond, while a member is known to hang
+QUICK_ATTEMPTS: Final = 8  # so many streams in a row get one poll to respond, while a member hangs behind a balancer
 
 
 @final
@@ -52,19 +52,18 @@ class Silence:
         if self._has_responded and not self._has_heartbeats:
             return False
         self._seconds += POLL_SECONDS
-        if self._is_at_suspect():
+        if self._may_be_at_hung_member():
             self._quick_attempts += 1
             return True
         if self._seconds < self._stretch * self._limit():
             return False
         self._stretch *= 2
-        self._pool.suspect()
         return True
 
-    def _is_at_suspect(self) -> bool:
+    def _may_be_at_hung_member(self) -> bool:
         if self._has_responded or self._quick_attempts >= QUICK_ATTEMPTS:
             return False
-        return self._pool.has_suspect and self._pool.has_alternative()
+        return self._pool.preferred.balancer.has_hung_member()
 
     def _limit(self) -> float:
         # Finding out whether there is another member takes a moment, so that begins before the limit.

@@ -498,17 +498,17 @@ async def follow_lists(
     last, caught_up = (0, 0), False
     now = asyncio.get_running_loop().time
     responded_at = -math.inf  # the time of the last response
-    usual_silence = SILENT_SECONDS if calls.may_have_alternative else timeout  # a member responds each second
-    silence = usual_silence
+    stretch = 1  # doubles with each timeout, since a large message may need longer on a slow link
     while True:
         stream = await _open_follow(calls, request, timeout, responded_at)
         opened_at = now()
+        silence = stretch * SILENT_SECONDS if calls.may_have_alternative else timeout  # a member responds each second
         try:
             async with aclosing(stream.messages(min(silence, timeout))) as messages:
                 async for message in messages:
                     responded_at = now()
                     if responded_at > opened_at + silence:
-                        silence = usual_silence
+                        stretch = 1
                     if 0 < message.header.revision < seen:
                         raise RevisionError(f"the cluster has gone back from revision {seen}, as after a restore")
                     seen = max(seen, message.header.revision)
@@ -523,7 +523,7 @@ async def follow_lists(
                         caught_up = True
                         yield [CaughtUp(message.revision)]
         except DeadlineExceeded:
-            silence *= 2  # a large message may need longer on a slow link
+            stretch *= 2
         except Unavailable:
             if calls.is_closed:
                 raise

@@ -17,6 +17,7 @@ from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.auth import Login
 from kvstore.server.background import Background
+from kvstore.server.fitness import Condition
 from kvstore.server.members.features import BATCHED_ACKS, TASKS
 from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
@@ -319,7 +320,7 @@ class TaskService:
             await asyncio.sleep(TICK_SECONDS)
             self._workers.tick(loop.time())
             late = loop.time() - WAIT_SECONDS
-            if not self._server.node.fitness.makes_progress:
+            if self._server.node.fitness.condition is Condition.STALLED:
                 late = loop.time()  # this member would not see the task finish; the client's next call is diverted
             for id_, waiting in list(self._waiting.items()):
                 if waiting[0].since < late:

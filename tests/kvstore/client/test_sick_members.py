@@ -63,8 +63,14 @@ class Balancer(FakeMember, peer_pb2_grpc.PeersServicer, rpc_pb2_grpc.AuthService
 
 
 @pytest.mark.parametrize("call", CALLS)
-async def test_call_leaves_a_slow_member(call):
-    async with FakeMember(slow) as first, FakeMember() as second, Client([first.url, second.url], **PATIENT) as client:
+async def test_call_leaves_a_slow_member_and_skips_an_unreachable_one(call, monkeypatch):
+    monkeypatch.setattr("kvstore.client.calls.diversions.CONNECT_SECONDS", 60)
+    [unused] = free_ports(1)
+    async with (
+        FakeMember(slow) as first,
+        FakeMember() as second,
+        Client([first.url, f"127.0.0.1:{unused}", second.url], **PATIENT) as client,
+    ):
         await CALLS[call](client)
         assert second.arrived
 
@@ -100,6 +106,23 @@ async def test_calls_pass_a_hung_member_behind_a_load_balancer(call, user, monke
         monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 3600)
         for _ in range(6):
             await CALLS[call](client)
+
+
+@pytest.mark.parametrize("is_other_silent", [False, True])
+async def test_refusal_of_a_pair_is_certain_only_if_both_copies_get_it(is_other_silent, monkeypatch):
+    async def respond(*call):
+        return await next(scripts)(*call)
+
+    denied = refuse(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
+    scripts = iter([denied, hang if is_other_silent else denied])
+    monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 3600)
+    monkeypatch.setattr("kvstore.client.calls.balancer.PAIR_SECONDS", 0.01 if is_other_silent else 60)
+    async with FakeMember(respond) as proxy, Client(proxy.url, **PATIENT) as client:
+        client._pool.preferred.balancer.is_present = True
+        client._pool.preferred.balancer.has_hung_member = lambda: True
+        with pytest.raises(errors.PermissionDenied) as caught:
+            await CALLS["submit"](client)
+        assert caught.value.outcome_unknown is is_other_silent
 
 
 async def test_call_is_not_hedged_at_a_single_member(monkeypatch):
@@ -144,10 +167,12 @@ async def test_stream_gives_up_early_only_with_frequent_heartbeats_and_another_m
     assert [seconds_until_given_up(silence, heartbeat) for _ in range(2)] == [seconds, 2 * seconds]
 
 
-async def test_streams_after_a_silent_one_get_only_a_moment_at_first():
-    silence = Silence(EndpointPool("a:1,b:1", None))
+async def test_new_streams_get_only_a_moment_while_a_member_hangs_behind_a_balancer():
+    pool = EndpointPool("a:1,b:1", None)
+    pool.preferred.balancer.has_hung_member = lambda: True
+    silence = Silence(pool)
     waits = [seconds_until_given_up(silence) for _ in range(QUICK_ATTEMPTS + 2)]
-    assert waits == [2.5, *[POLL_SECONDS] * QUICK_ATTEMPTS, 5]
+    assert waits == [*[POLL_SECONDS] * QUICK_ATTEMPTS, 2.5, 5]
 
 
 @pytest.mark.parametrize(
