@@ -37,6 +37,12 @@ def test_run_keeps_its_past_or_stops_when_its_code_changes(strict):
         assert {"went on", "stopped"} <= {check_change(seed, strict=strict)[1] for seed in range(2 * PROGRAMS)}
 
 
+def test_switch_to_strict_mode_keeps_the_past_if_the_replay_command_says_ok():
+    with quiet_engine():
+        for seed in range(PROGRAMS):
+            check_change(seed, strict=False, is_switching=True)
+
+
 def test_strict_run_with_unchanged_code_can_be_resumed_and_rerun():
     with quiet_engine():
         assert {check_resume(seed, strict=True)[0] for seed in range(PROGRAMS)} == {"resumed", "rerun"}

@@ -56,7 +56,7 @@ async def _check(app: App, run: TaskInfo) -> Checked:
     try:
         results = await group_results(app.client.tasks, task) if task.waits_for else ()
         attempt.results = [app.decode_result(*one) if isinstance(one, tuple) else one for one in results]
-        verdict = await function.dry_run(function._run_type.check, attempt, journal)
+        verdict = await function._run_type.check(lambda: function.dry_run(attempt, journal))
     except ValueError as error:  # the run's arguments no longer fit
         verdict = Verdict.of(Failure(str(error)))
     return Checked(run.id, run.name, *verdict)

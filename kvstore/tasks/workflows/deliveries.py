@@ -118,6 +118,10 @@ class Deliveries:
             if not self.reasons[want.reason]:
                 del self.reasons[want.reason]
 
+    def was_waiting_at(self, number: int) -> bool:
+        """Whether the run waited when it was suspended after this entry. Otherwise it was only handed over."""
+        return any(0 < want.operation.record <= number for want in self.wants)
+
     def offer(self, slot: str) -> None:
         if (entries := self._journal.undelivered.get(slot)) and slot in self._listeners:
             heappush(self._offers, (self._rank(entries[0]), entries[0].number, slot))

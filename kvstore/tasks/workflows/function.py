@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 import traceback
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial, wraps
 from types import CodeType
@@ -19,13 +19,12 @@ from kvstore.tasks.workflows.cache import RunCache
 from kvstore.tasks.workflows.errors import Cancelled, ContinueAsNew, RunStopped
 from kvstore.tasks.workflows.journal import Journal, Kind
 from kvstore.tasks.workflows.lenient.run import LenientRun
-from kvstore.tasks.workflows.run import Run, Starter, current_run
+from kvstore.tasks.workflows.run import Run, current_run
 from kvstore.tasks.workflows.store import DryStore, Store
 from kvstore.tasks.workflows.strict.run import StrictRun
 from kvstore.tasks.workflows.threads import run_branch
 
 P = ParamSpec("P")
-T = TypeVar("T")
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 
 log = Logger(__name__)
@@ -123,25 +122,15 @@ class WorkflowFunction(TaskFunction[P, R]):
         run.enter_attempt(attempt)
         return run
 
-    async def dry_run(
-        self,
-        play: Callable[[Starter], Awaitable[T]],
-        real: Attempt,
-        journal: TaskJournalResponse,
-        loaded: int | None = None,
-    ) -> T:
-        """Let `play` start runs that have no effect. `loaded` is that of a real attempt, which is looking ahead."""
-
-        def start() -> Awaitable[Run]:
-            store = DryStore(attempt, journal, repeats_io=loaded is not None)
-            return self._start(store, self.decode_arguments(real._payload), loaded)
-
+    async def dry_run(self, real: Attempt, journal: TaskJournalResponse, loaded: int | None = None) -> Run:
+        """Start a run that has no effect. `loaded` is that of a real attempt, which is looking ahead."""
         attempt = Attempt(real.id, real.number, lambda _: None, real.results, app=real._app)
         attempt.name, attempt.failure, attempt.headers = self.name, real.failure, real.headers
         attempt._payload = real._payload
         token = running.set(attempt)
         try:
-            return await play(start)
+            store = DryStore(attempt, journal, repeats_io=loaded is not None)
+            return await self._start(store, self.decode_arguments(real._payload), loaded)
         finally:
             running.reset(token)
 

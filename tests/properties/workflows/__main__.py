@@ -1,10 +1,12 @@
-"""`python -m tests.properties.workflows FIRST COUNT [strict] [careless | changes | resumes | WAY...]`
+"""`python -m tests.properties.workflows FIRST COUNT [strict] [careless | changes | switches | resumes | WAY...]`
 
 The digest of the journals must be the same on every version of Python.
 """
 
+import gc
 import sys
 from collections import Counter
+from functools import partial
 from hashlib import blake2b
 
 from tests.properties.workflows.changes import check_change
@@ -14,9 +16,15 @@ from tests.properties.workflows.worlds import Violation
 first, count = map(int, sys.argv[1:3])
 strict = "strict" in sys.argv
 ways = [word for word in sys.argv[3:] if word != "strict"] or WAYS
-special = {"careless": check_careless, "changes": check_change, "resumes": check_resume}.get(ways[0])
+special = {
+    "careless": check_careless,
+    "changes": check_change,
+    "switches": partial(check_change, is_switching=True),
+    "resumes": check_resume,
+}.get(ways[0])
 counts = Counter()
 journals = blake2b(digest_size=8)
+gc.freeze()  # the programs leave much garbage, and each collection would visit all modules
 with quiet_engine():
     for seed in range(first, first + count):
         try:

@@ -5,6 +5,7 @@ import random
 from dataclasses import replace
 from types import SimpleNamespace
 
+from kvstore.tasks import App
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows.check import _check
 from tests.properties.workflows.checks import described, faults, signal_times
@@ -31,8 +32,13 @@ CHANGES = {
 class Changing(Interpreter):
     """After the deploy, one node has other code. It returns the same value, so only decisions can differ."""
 
+    def __init__(self, world):
+        super().__init__(world)
+        self.begun = set()
+
     async def evaluate(self, node):
         world = self.world
+        self.begun.add(node.label)
         is_changed = world.is_deployed and node.label == world.changed_label
         if is_changed and (not world.is_patched or await wf.patched("change")):
             return await getattr(self, world.change)(node, super().evaluate)
@@ -89,12 +95,17 @@ class Deploying(Durable):
     is_deployed = False
     deploy_before = None  # the number of an attempt
     past = None
+    is_switching = False  # the deploy also turns on strict mode
 
     async def next_attempt(self):
         if self.attempts == self.deploy_before:
             self.is_deployed = True
             self.records_before = self.records()
             self.calls_before = self.calls.copy()
+            if self.is_switching:
+                self.is_strict = True
+                self.app = App(strict_workflows=True)
+                self.function = self.app.workflow(self.function._body)
             app = SimpleNamespace(functions=self.app.functions, client=self)
             self.verdict = (await _check(app, SimpleNamespace(id="run", name=self.function.name))).verdict
         return await super().next_attempt()
@@ -106,18 +117,18 @@ class Deploying(Durable):
         if not self.is_deployed:
             self.past = dict(self.interpreter.decisions)
 
-    def has_slept_anew(self):
-        """Whether a branch whose last record before the deploy was that of a sleep has begun another one."""
-        records = [entry for entry in self.entries if entry.kind < entry.SIGNAL]
-        last_kinds = {entry.branch: entry.kind for entry in records[: self.records_before]}
-        sleeps = [entry for entry in records[self.records_before :] if entry.kind == entry.SLEEP]
-        return any(last_kinds.get(entry.branch) in (entry.SLEEP, entry.TIMEOUT) for entry in sleeps)
+    def is_removed(self, label):
+        """Whether the new code does not make this call. If `b` raises, `b; a` is the same program as `b` alone."""
+        if self.change == "removal":
+            return label == self.changed_label
+        is_moved = self.change == "other_order" and label.startswith(self.changed_label)
+        return is_moved and self.changed_label in self.interpreter.begun and label not in self.interpreter.begun
 
     def records(self):
         return sum(entry.kind < entry.SIGNAL for entry in self.entries)
 
 
-def check_change(seed, *, strict):
+def check_change(seed, *, strict, is_switching=False):
     """Return the change, and what has become of the run."""
     rng = random.Random(seed)
     change = rng.choice(list(CHANGES))
@@ -136,23 +147,26 @@ def check_change(seed, *, strict):
         if targets and unchanged.attempts > 1:
             break
     world = make_world()
+    world.is_switching = is_switching
     world.change = change
     world.changed_label = rng.choice(targets)
     world.is_patched = rng.random() < 0.3
     world.deploy_before = rng.randint(2, unchanged.attempts)
     name = "patched" if world.is_patched else change
     try:
-        return name, judge(world, run_virtually(world.outcome()))
+        return name, check_outcome(world, run_virtually(world.outcome()))
     except Violation as violation:
         context = f"seed {seed}, {way}, {change} at {world.changed_label} after {world.records_before} records"
         raise Violation(f"{name}, {violation}\n{context}:\n{described(node, world)}") from None
 
 
-def judge(world, outcome):
+def check_outcome(world, outcome):
     is_stopped = "went astray" in str(outcome)
     if twice := [label for label, times in world.commits.items() if times > 1]:
         raise Violation(f"committed twice: {twice}")
-    if is_stopped and world.is_patched:
+    if world.is_switching and world.verdict == "undecided" and not is_stopped:
+        return "undecided"
+    if is_stopped and world.is_patched and not world.is_switching:
         raise Violation(f"stopped: {outcome}")
     if world.is_strict and world.verdict != ("astray" if is_stopped else "ok"):
         raise Violation(f"wrong verdict: {world.verdict}, but the outcome is {outcome}")
@@ -170,12 +184,6 @@ def judge(world, outcome):
     }
     if not changed:
         return "went on"
-    if not (world.is_strict or world.is_patched):
-        if world.change in ("removal", "other_order"):
-            return "KNOWN LIMIT: a branch ends earlier than it did"
-        if world.change == "other_duration" and world.has_slept_anew():
-            return "KNOWN LIMIT: a sleep that no record of its branch follows begins anew"
-        is_cancelled = any(entry.kind == entry.CANCEL for entry in world.entries)
-        if world.change in ("sleep_before", "wait_before") and is_cancelled:
-            return "KNOWN LIMIT: cancelled during the added wait"
+    if not (world.is_strict or world.is_patched) and all(map(world.is_removed, changed)):
+        return "went on, without a removed or moved call"
     raise Violation(f"another past: {changed}")

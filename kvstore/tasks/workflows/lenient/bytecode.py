@@ -7,6 +7,8 @@ from itertools import pairwise
 from types import CodeType
 from typing import Any, Final, NamedTuple, cast
 
+from kvstore.tasks.workflows.identity import short_digest
+
 # A frame is at such an instruction while other code runs. The compiler gives some others the line of a neighbour.
 _CALLS: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX", "SEND", "FOR_ITER", "BEFORE_WITH", "LOAD_ATTR")
 _cached: Final = lru_cache(maxsize=4096)
@@ -27,6 +29,21 @@ class Line(NamedTuple):
         lines = _instructions(self.code)
         later = [number for number in self.handler or lines if number > self.number]
         return any(_is_work(instruction) for number in later for instruction in lines[number])
+
+
+@_cached
+def line_digest(line: Line) -> int:
+    """Return a digest of a line's names, constants and operators. The instructions differ between Python versions."""
+    words: set[str] = set()
+    for instruction in _instructions(line.code).get(line.number, ()):
+        if instruction.opname == "KW_NAMES":
+            words.update(line.code.co_consts[instruction.arg or 0])
+        elif instruction.opname == "BINARY_OP" and instruction.argrepr != "[]":
+            words.add(instruction.argrepr)
+        elif instruction.opname.startswith("LOAD_"):
+            values = instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval]
+            words.update(str(value) for value in values if isinstance(value, str | int | float))
+    return short_digest(sorted(words))
 
 
 def _is_work(instruction: dis.Instruction) -> bool:

@@ -23,6 +23,7 @@ class LenientDeliveries(Deliveries):
         self._unmatched: dict[str, dict[Want, None]] = defaultdict(dict)  # by identity: those without a record
 
     def add(self, want: Want) -> None:
+        self._replay.dropped.pop(operation_of(want), None)
         if not operation_of(want).is_matched and self._replay.unclaimed:
             self._unmatched[want.operation.identity][want] = None
         if self._branches.is_cancelled and (want.operation.is_handling or not want.is_wait):
@@ -30,6 +31,8 @@ class LenientDeliveries(Deliveries):
         super().add(want)
 
     def remove(self, want: Want) -> None:
+        if want.cancelled():
+            self._replay.dropped[operation_of(want)] = None
         self.compensations.discard(want)
         discard(self._unmatched, want.operation.identity, want)
         super().remove(want)
@@ -101,7 +104,7 @@ class LenientDeliveries(Deliveries):
             has_duration = operation.kind != "timer" or 0 < operation.wait_ms == record.wait_ms
             if has_duration and not operation.precedes(record):
                 equal.append(want)
-            elif is_next and operation.source == record.data:
+            elif is_next and operation.has_line_of(record):
                 similar.append(want)
         own = [want for want in (*equal, *similar) if want.operation.branch.id == record.branch]
         if record.branch in self._branches.live_ids:

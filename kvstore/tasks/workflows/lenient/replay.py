@@ -3,6 +3,9 @@
 A step without a record is *early* if it is called before the replay has come to all records. Either new code has added
 it, or it takes the place of a recorded step and would repeat its effect. The difference is whether the replay still
 claims the records that come next. The entry of an early step is marked as *inserted*.
+
+A branch that skips a record gets ahead of its time, and may win a race that it had lost. So such a replay also goes
+astray if it cancels an operation that had ended, such as a timeout that had fired.
 """
 
 from collections import defaultdict
@@ -14,6 +17,7 @@ from typing import NamedTuple, cast, final
 from kvstore.pb.tasks_pb2 import CANCELLED, JournalEntry
 from kvstore.tasks.attempt.outcome import Failure
 from kvstore.tasks.workflows.deliveries import Want
+from kvstore.tasks.workflows.errors import RunStopped
 from kvstore.tasks.workflows.journal import EFFECTS, LENIENT_STAMP, Journal, Kind, stamp_of
 from kvstore.tasks.workflows.lenient.branches import LenientBranch
 from kvstore.tasks.workflows.lenient.sites import Site
@@ -21,16 +25,25 @@ from kvstore.tasks.workflows.replay import Operation, Replay, describe, unknown_
 
 
 class Stamp(NamedTuple):
-    """See insertions.py."""
+    """See stamps.py."""
 
-    place: int = 0
+    place: int = 0  # see insertions.py
+    line: int = 0  # as in `LenientOperation`
     settled_until: int = 0  # each operation that was called before the delivery of this entry has a record,
     unrecorded: Sequence[int] = ()  # except for those with these `short_call`s
+    signalled: Sequence[int] = ()  # the `short_call`s of waits that have got their signal, which no entry shows
 
     @staticmethod
     def of(entry: JournalEntry) -> "Stamp | None":
         numbers = stamp_of(entry, LENIENT_STAMP)
-        return Stamp(numbers[0], numbers[1], numbers[2:]) if numbers else None
+        if not numbers:
+            return None
+        place, line, settled_until, count, *calls = numbers
+        return Stamp(place, line, settled_until, calls[:count], calls[count:])
+
+    def numbers(self) -> list[int]:
+        head = [LENIENT_STAMP, self.place, self.line, self.settled_until, len(self.unrecorded)]
+        return [*head, *self.unrecorded, *self.signalled]
 
 
 @dataclass(eq=False, slots=True)
@@ -39,8 +52,9 @@ class LenientOperation(Operation):
     site: Site = field(init=False)
     handled: str = ""  # the exception that was being handled, if it is known
     wait_ms: int = 0  # of a sleep without a name
-    source: bytes = b""  # a digest of the line of an `asyncio.sleep`
+    line: int = 0  # the `Site.code_digest` of an `asyncio.sleep`
     is_checked: bool = False  # the run's cancellation has let it begin
+    is_dropped: bool = False  # the function has cancelled it
     is_matched: bool = False  # its key is final
     is_inserted: bool = False  # new code has run it before operations that were recorded earlier
     place: int = 0  # see insertions.py
@@ -53,15 +67,21 @@ class LenientOperation(Operation):
 
     @property
     def short_call(self) -> int:
-        return self.call % 2**28
+        return self.call % 2**49  # seven bytes in an entry
 
     @property
     def is_timeout(self) -> bool:
-        return self.kind == "timer" and not self.source
+        return self.kind == "timer" and not self.line
 
     @property
     def may_wait(self) -> bool:
         return self.kind in ("sleep", "timer", "wait", "result") and not self.is_timeout
+
+    def has_line_of(self, record: JournalEntry) -> bool:
+        if not self.line:
+            return not record.data
+        line = line_of(record)
+        return line == (self.line if isinstance(line, int) else self.site.text_digest)
 
     def precedes(self, record: JournalEntry) -> bool:
         """Whether an equal record is that of a later round. A sleep has none of its own if its duration has changed."""
@@ -71,6 +91,11 @@ class LenientOperation(Operation):
 def place_of(entry: JournalEntry) -> int:
     numbers = stamp_of(entry, LENIENT_STAMP)
     return numbers[0] if numbers else 0
+
+
+def line_of(entry: JournalEntry) -> int | bytes:
+    stamp = Stamp.of(entry)
+    return entry.data if stamp is None else stamp.line
 
 
 def operation_of(want: Want) -> LenientOperation:
@@ -86,9 +111,11 @@ class LenientReplay(Replay):
         self.blocked_at = -1  # `passed`, when all branches were last blocked
         self.last_place = 0
         self.stamp = Stamp()  # the one that tells most about the earlier attempts
-        self.unrecorded: dict[
-            LenientOperation, None
-        ] = {}  # the steps, children and values, in the order of their calls
+        self.unrecorded: dict[LenientOperation, None] = {}  # the steps, children and values, in the order of the calls
+        self.dropped: dict[LenientOperation, None] = {}  # cancelled since all branches were last blocked
+        self.signalled: set[int] = set()  # those of all stamps
+        self.newly_signalled: list[int] = []  # for the next stamp
+        self._reversal: Failure | None = None  # a race has got another winner
         self._last_effect = 0  # the newest record of a step or a child that has a place, and no other one ahead of it
         self.promoted: JournalEntry | None = None  # a signal or a child's end that takes the place of its receiver
         self.is_unchecked = False  # a record or an addition has come since the last `verdict`
@@ -111,6 +138,36 @@ class LenientReplay(Replay):
         super().begin(operation)
         operation.after = max(self.position, self._last_effect)
         operation.called_after = self.passed
+        if operation.kind == "timer":  # one that is cancelled at once never wants an entry
+            self.dropped[operation] = None
+
+    def note_blocked(self) -> None:
+        self.blocked_at = self.passed
+        for operation in self.dropped:
+            operation.is_dropped = True
+            if operation.kind == "wait" and operation.short_call in self.signalled:
+                raise RunStopped(_reversed(operation))
+            if self._reversal is None and self._had_ended(operation):
+                self._reversal = _reversed(operation)  # a tie may look alike, so it counts only if records stay unused
+                self.is_unchecked = True
+        self.dropped.clear()
+
+    def _had_ended(self, operation: LenientOperation) -> bool:
+        """Whether earlier attempts have let the operation go on from this point to its end."""
+        if operation.record <= self._journal.rewound:
+            return False
+        end = self.recorded_end(operation.key)
+        stamp = None if end is None else Stamp.of(end)
+        return stamp is not None and stamp.settled_until > self.passed
+
+    def recorded_end(self, key: str) -> JournalEntry | None:
+        """Return the undelivered entry that ends an operation."""
+        entries = self._journal.undelivered[key]
+        return next((entry for entry in entries if entry.kind not in (Kind.SLEEP, Kind.WAIT, Kind.RETRY)), None)
+
+    def had_passed(self, entry: JournalEntry) -> bool:
+        """Whether earlier attempts have acted on this entry."""
+        return entry.number <= self._journal.replayed
 
     def _recorded_key(self, operation: Operation) -> str | None:
         assert isinstance(operation, LenientOperation)
@@ -124,7 +181,7 @@ class LenientReplay(Replay):
         """Whether an equal record is ahead, which may be the operation's own if new code has changed the branches."""
         for key, record in self.unclaimed.items():
             if key.startswith(operation.identity) and record.number > self.passed and not operation.precedes(record):
-                is_equal = operation.wait_ms == record.wait_ms or operation.source == record.data
+                is_equal = operation.wait_ms == record.wait_ms or operation.has_line_of(record)
                 if operation.kind != "timer" or is_equal:
                     return True
         return False
@@ -175,6 +232,8 @@ class LenientReplay(Replay):
                 self._last_effect = entry.number
         else:
             self.passed = max(self.passed, entry.number)
+        if entry.kind == Kind.SIGNAL and operation.short_call not in self.signalled:
+            self.newly_signalled.append(operation.short_call)
         operation.is_matched = True
         self.unrecorded.pop(operation, None)
         operation.is_inserted |= entry.is_inserted or (self.is_placed(operation) and not self.is_exhausted)
@@ -219,6 +278,8 @@ class LenientReplay(Replay):
         """
         if not self.unclaimed:
             return None
+        if self._reversal is not None:
+            return self._reversal
         following = next((one.number for one in self.unclaimed.values() if one.number > self.position), inf)
         for patch in self._patches.values():
             if is_complete or patch.number <= following:
@@ -243,6 +304,11 @@ def _is_binding(entry: JournalEntry) -> bool:
 
 def _last(records: dict[str, JournalEntry]) -> int:
     return next(reversed(records.values())).number if records else 0
+
+
+def _reversed(operation: LenientOperation) -> Failure:
+    call = f"the {operation.kind} {operation.name}".rstrip()
+    return went_astray(operation.site.line, f"it cancels {call}, which had ended, so a race would get another winner")
 
 
 def astray(operation: LenientOperation, entry: JournalEntry) -> Failure:

@@ -8,14 +8,14 @@ from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeVar, cast, final
+from typing import Any, Final, cast, final
 
 from kvstore.pb.tasks_pb2 import JournalEntry, Suspension, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure, leaves
 from kvstore.tasks.workflows.branches import Branch, is_handling
 from kvstore.tasks.workflows.deliveries import Want
 from kvstore.tasks.workflows.errors import UNDECIDED, ContinueAsNew, RunStopped
-from kvstore.tasks.workflows.journal import LENIENT_STAMP, Kind
+from kvstore.tasks.workflows.journal import Kind
 from kvstore.tasks.workflows.lenient import warnings
 from kvstore.tasks.workflows.lenient.branches import LenientBranch, LenientBranches
 from kvstore.tasks.workflows.lenient.cancellation import Cancellation
@@ -23,11 +23,11 @@ from kvstore.tasks.workflows.lenient.deliveries import LenientDeliveries
 from kvstore.tasks.workflows.lenient.dry import Finding, Unknown, find_out
 from kvstore.tasks.workflows.lenient.insertions import Insertions, Probe
 from kvstore.tasks.workflows.lenient.replay import LenientOperation, LenientReplay, operation_of
-from kvstore.tasks.workflows.replay import Operation, describe
+from kvstore.tasks.workflows.lenient.sleeps import adopt_changed_sleep
+from kvstore.tasks.workflows.lenient.stamps import Stamps
+from kvstore.tasks.workflows.replay import Operation, describe, went_astray
 from kvstore.tasks.workflows.run import POLL_SECONDS, Run, Starter, Verdict
 from kvstore.tasks.workflows.store import DryStore
-
-T = TypeVar("T")
 
 PROBE_ROUNDS: Final = 200  # a probe gives up after this many rounds of invented entries without a claim
 
@@ -46,16 +46,18 @@ class LenientRun(Run):
         self.deliveries = LenientDeliveries(journal, self.replay, cast(LenientBranches, self.loop.branches))
         self._cancellation = Cancellation(journal, self.replay, self.loop, self.deliveries, self.causes, self.stop)
         self._insertions = Insertions(journal, self.replay, self.deliveries)
+        self._stamps = Stamps(journal, self.replay, self.deliveries)
         self._is_probe = False
 
     def _expect_more(self) -> None:
-        self._insertions.expect_more()
+        self._insertions.probe = None
+        self._stamps.read()
         super()._expect_more()
 
     def release(self) -> None:
         super().release()
         if not hasattr(self, "journal"):
-            del self._cancellation, self._insertions
+            del self._cancellation, self._insertions, self._stamps
 
     # Operations
 
@@ -63,10 +65,10 @@ class LenientRun(Run):
         assert isinstance(operation, LenientOperation)
         entry = super().entry(operation, kind, **fields)
         entry.is_inserted = self.replay.is_early
-        stamp = self._insertions.stamp(operation)
-        entry.numbers.extend([LENIENT_STAMP, stamp.place, stamp.settled_until, *stamp.unrecorded])
-        if kind == Kind.SLEEP:
-            entry.data = operation.source
+        stamp = self._stamps.make(operation, is_late=operation.is_dropped and kind != Kind.RETRY)
+        entry.numbers.extend(stamp.numbers())
+        if kind == Kind.SLEEP and operation.line:
+            entry.data = operation.site.text_digest
         elif kind == Kind.WAIT and self._is_probe:
             entry.kind = Kind.VALUE  # stands for the signal of an added wait
         return entry
@@ -76,7 +78,7 @@ class LenientRun(Run):
         operation.wait_ms = wait_ms
         if operation.kind == "timer":
             # Its duration may differ in each replay, as with jitter. Its line then still tells it from other sleeps.
-            operation.source = operation.site.digest
+            operation.line = operation.site.code_digest
             operation.is_handling = is_handling()
             self._cancellation.check_repetition(operation)
 
@@ -93,7 +95,7 @@ class LenientRun(Run):
 
     def _is_inserted(self, operation: LenientOperation) -> bool:
         is_candidate = self.is_repeatable and operation in self.replay.unrecorded
-        return is_candidate and self._insertions.is_new(operation) and not self.replay.may_adopt(operation)
+        return is_candidate and self._stamps.is_new(operation) and not self.replay.may_adopt(operation)
 
     def _must_pause(self, operation: Operation) -> bool:
         return super()._must_pause(operation) or self.is_cancelled
@@ -109,6 +111,10 @@ class LenientRun(Run):
             self.replay.note_call(operation)
             if operation.is_handling and not (operation.record or self.journal.store.is_dry):
                 warnings.warn_of_overtaking(operation, self.function.name)
+
+    def _interrupt(self, want: Want) -> None:
+        self.replay.dropped[operation_of(want)] = None
+        super()._interrupt(want)
 
     def _branch_raises(self, branch: Branch, error: Exception) -> asyncio.Future[None] | None:
         super()._branch_raises(branch, error)
@@ -127,7 +133,7 @@ class LenientRun(Run):
         else:
             warnings.warn_of_new_wait(self.replay, self.function.name)
             if self._is_handing_over:
-                suspension.seen = self._insertions.seen_at_hand_over()
+                suspension.seen = self._stamps.seen_at_hand_over()
         return suspension
 
     @property
@@ -152,7 +158,7 @@ class LenientRun(Run):
 
     async def _deliver_next(self) -> bool:
         cancellation = self._cancellation
-        self.replay.blocked_at = self.replay.passed
+        self.replay.note_blocked()
         if cancellation.spread():
             return True
         # A signal must not go to a branch that the function has left behind.
@@ -181,10 +187,10 @@ class LenientRun(Run):
         insertions = self._insertions
         if self._is_probe or not insertions.is_passing_record(min(rank, self.deliveries.limit)):
             return False
-        if insertions.needs_probe:
-            insertions.probe = (await self._dry_run(_probe))._replace(taken_at=self.journal.seen)
+        if insertions.probe is None or insertions.is_outdated(insertions.probe):
+            insertions.probe = await self._probe()
             return True
-        return insertions.adopt_changed_sleep()
+        return adopt_changed_sleep(self.replay, self.deliveries, insertions.probe)
 
     def _is_held(self, rank: float) -> bool:
         """Whether the entry with this rank must wait for an inserted operation."""
@@ -201,9 +207,18 @@ class LenientRun(Run):
         cancellation = self._cancellation
         if not actions.steps and cancellation.may_begin:
             if not actions.writes:
+                self._refuse_cancellation_in_past()
                 actions.start(partial(self.cancel_children, cancellation.begin()), actions.steps, copy_context())
         elif not cancellation.is_beginning:
             actions.start_ready(self._may_start)
+
+    def _refuse_cancellation_in_past(self) -> None:
+        """`Cancelled` at an added wait would skip the compensation of what the run has done behind that wait."""
+        if self._is_probe or self.root.done():
+            return
+        if (record := self._insertions.ended_behind_wait()) is not None:
+            past = f"entry {record.number} of the journal, {describe(record)}"
+            raise RunStopped(went_astray("", f"it is cancelled at a wait that was added before {past}"))
 
     def _may_start(self, want: Want) -> bool:
         if want.is_effect and self._cancellation.is_requested and not self._cancellation.goes_first(want):
@@ -246,7 +261,7 @@ class LenientRun(Run):
         store = self.journal.store
         return Unknown(self) if isinstance(store, DryStore) and entry.number > store.last_real else None
 
-    async def _dry_run(self, play: Callable[[Callable[[], Awaitable["LenientRun"]]], Awaitable[T]]) -> T:
+    async def _dry_run(self) -> "LenientRun":
         journal = self.journal
         store = journal.store
         last = store.last_real if isinstance(store, DryStore) else journal.seen
@@ -257,23 +272,26 @@ class LenientRun(Run):
             offset_ms=journal.offset_ms,
             seen=journal.suspended_at,
         )
+        run: LenientRun = await self.function.dry_run(self._attempt, copy, journal.loaded)
+        run.journal.store.allows_io = store.allows_io
+        run._insertions.probe = self._insertions.probe
+        return run
 
-        async def play_like_this_run(start: Callable[[], Awaitable[LenientRun]]) -> T:
-            async def start_informed() -> LenientRun:
-                run = await start()
-                run.journal.store.allows_io = store.allows_io
-                run._insertions.probe = self._insertions.probe
-                return run
-
-            return await play(start_informed)
-
-        return cast(T, await self.function.dry_run(play_like_this_run, self._attempt, copy, journal.loaded))
+    async def _probe(self) -> Probe:
+        run = await self._dry_run()
+        run._is_probe = True
+        if not run.journal.cancelling:
+            run.journal.cancel_requests.clear()
+        run._insertions.probe = Probe()
+        finding = await run.play()
+        reach = inf if finding.is_complete else run.replay.passed
+        return Probe(frozenset(run.replay.unclaimed), reach, self.journal.seen)
 
     async def _look_ahead(self) -> Failure | None:
         """Tell whether a replay that has come to a step without a record would still claim the remaining records."""
         added = self.replay.added
         at_worst = self.replay.verdict(is_complete=True)
-        finding = await self._dry_run(find_out)
+        finding = await find_out(self._dry_run)
         if not added <= finding.added:  # the dry run has not made the same calls, so it proves nothing
             return at_worst
         if finding.is_complete:
@@ -322,13 +340,3 @@ class LenientRun(Run):
                 return
             elif self.loop.is_busy or not await self._is_changed_within(POLL_SECONDS):
                 raise RunStopped(UNDECIDED)
-
-
-async def _probe(start: Callable[[], Awaitable[LenientRun]]) -> Probe:
-    run = await start()
-    run._is_probe = True
-    if not run.journal.cancelling:
-        run.journal.cancel_requests.clear()
-    run._insertions.probe = Probe()
-    finding = await run.play()
-    return Probe(frozenset(run.replay.unclaimed), inf if finding.is_complete else run.replay.passed)

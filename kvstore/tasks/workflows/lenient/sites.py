@@ -5,7 +5,7 @@ from types import FrameType
 from typing import NamedTuple
 
 from kvstore.tasks.workflows.identity import digest
-from kvstore.tasks.workflows.lenient.bytecode import Line
+from kvstore.tasks.workflows.lenient.bytecode import Line, line_digest
 from kvstore.tasks.workflows.lines import shown_line, user_frames
 
 
@@ -21,8 +21,15 @@ class Site(NamedTuple):
         return shown_line([(call.code.co_filename, call.number) for call in self.calls])
 
     @property
-    def digest(self) -> bytes:
-        """A digest of the text of `line`. Workers of version 0.3 write and expect the same one."""
+    def code_digest(self) -> int:
+        """A digest of the loaded code of `line`. It is never 0."""
+        shown = self.line
+        calls = (call for call in self.calls if shown == f"{call.code.co_filename}:{call.number}")
+        return 1 + next(map(line_digest, calls), 0) % 2**32
+
+    @property
+    def text_digest(self) -> bytes:
+        """A digest of the text of `line`, only for workers of version 0.3 and for the records that they wrote."""
         file, _, number = self.line.rpartition(":")
         text = linecache.getline(file, int(number)) if number.isdigit() else ""
         return digest(text.strip())[:8].encode()

@@ -109,6 +109,12 @@ class StrictReplay(Replay):
         """Whether earlier attempts have come further than the replay."""
         return bool(self.unclaimed or self._stamps)
 
+    @property
+    def is_in_unverified_past(self) -> bool:
+        if not self.unverified_until:
+            return False
+        return self.delivered < self.unverified_until or self.delivered <= self._journal.suspended_at
+
     def missed_record(self, before: float) -> JournalEntry | None:
         """Return a record whose operation should have been called before the delivery of this entry."""
         record = next(iter(self.unclaimed.values()), None)

@@ -34,6 +34,7 @@ class StrictRun(Run):
         self._stamp = Stamp()  # of the last moment at which nothing was left to deliver
         self._starting_children: list[Want] = []
         self._is_cancelling_children = False
+        self._is_serial = True  # in a past without fingerprints, it has always waited for exactly one recorded call
 
     def _expect_more(self) -> None:
         self._stamp = Stamp()  # another worker's copy of the run may be beyond it
@@ -45,15 +46,16 @@ class StrictRun(Run):
         assert isinstance(run, StrictRun)
         try:
             await run._deliver_all()
-            if (call := run._unverified_call()) is not None:
-                return Verdict("undecided", f"the journal does not tell whether the {call.kind} {call.name} is new")
         except RunStopped as stopped:
             if stopped.failure is not UNDECIDED:
                 return Verdict.of(stopped.failure)
-            if run.replay.is_in_past:
+            if run.replay.is_in_past or run.replay.unverified_until:
                 return Verdict("undecided", "the function does I/O outside a step")
         finally:
             await run.close()
+        if run.replay.unverified_until and not run._is_past_in_records():
+            reason = "it would go on, but its past has no fingerprint; that is safe if no call has changed"
+            return Verdict("undecided", reason)
         return Verdict("ok")
 
     # The past is read-only
@@ -87,6 +89,8 @@ class StrictRun(Run):
         number = self._next_number()
         if self._difference(number) is not None:
             number = await self._await_stragglers()
+        if self.replay.is_in_unverified_past:
+            self._is_serial &= self._waits_for_one_record()
         if number == inf:
             self._stamp = Stamp(self.journal.seen, self.deliveries.fingerprint if self.is_repeatable else 0)
             return False
@@ -134,17 +138,20 @@ class StrictRun(Run):
         if suspended <= self.journal.rewound:
             return False
         earliest = min([call.called_after for call in self._unrecorded_calls()], default=inf)
-        if earliest == suspended:  # a run that waited for nothing has only been handed over
-            return any(0 < want.operation.record <= suspended for want in self.deliveries.wants)
-        return earliest < suspended
+        return earliest < suspended or (earliest == suspended and self.deliveries.was_waiting_at(suspended))
 
-    def _unverified_call(self) -> Operation | None:
-        """Return a call in a past without fingerprints, which is either new or was interrupted by a crash."""
-        if not self.replay.unverified_until:
-            return None
-        end = max(self.replay.unverified_until, self.journal.suspended_at + 1)
-        calls = [call for call in self._unrecorded_calls() if call.key not in self.journal.resumed]
-        return next((call for call in calls if call.called_after < end), None)
+    def _waits_for_one_record(self) -> bool:
+        if len(self.deliveries.wants) != 1 or self.root.done():
+            return False
+        [want] = self.deliveries.wants
+        return bool(want.operation.record) or want.operation.key in self.journal.resumed
+
+    def _is_past_in_records(self) -> bool:
+        """Whether the records alone fix the past. None shows who took an early signal, a result or a cancellation."""
+        events = [entry for entry in self.journal.entries if entry.kind in (Kind.CHILD, Kind.CANCEL)]
+        events += self.journal.unread_signals()
+        past_until = max(self.replay.unverified_until, self.journal.suspended_at)
+        return self._is_serial and all(entry.number > past_until for entry in events)
 
     def _astray(self, past: str, record: JournalEntry | None = None) -> Failure:
         unrecorded = self._unrecorded_calls()

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import threading
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 from structlog.testing import capture_logs
@@ -168,6 +169,97 @@ async def test_changed_period_does_not_repeat_the_past_periods(history, sleep):
         return main
 
     assert (await history.upgrade(version), history.done) == ("billed", [1, 401, 801, 2001, 3001, 4001])
+
+
+@pytest.mark.parametrize("sleep", [wf.sleep, asyncio.sleep])
+@in_virtual_time
+async def test_changed_sleep_that_has_ended_its_branch_stays_over(history, sleep):
+    def version(is_new):
+        async def pause():
+            if is_new:
+                await sleep(5000)
+            else:
+                await sleep(5)
+            return "paused"
+
+        async def main():
+            return [await call for call in asyncio.as_completed([pause(), wf.wait_for("go")])]
+
+        return main
+
+    assert await history.upgrade(version) == ["paused", None]
+
+
+@pytest.mark.parametrize("winner", ["timeout", "step", "signal"])
+@in_virtual_time
+async def test_removal_that_would_give_a_race_another_winner_stops_the_run(history, winner):
+    def version(is_new):
+        async def approve():
+            if not is_new:
+                await wf.wait_for("approved")
+
+        async def main():
+            approval = asyncio.create_task(approve())
+            rival = asyncio.create_task(wf.step(asyncio.sleep, 5) if winner == "step" else wf.wait_for(winner))
+            await asyncio.wait([approval, rival], timeout=60, return_when=asyncio.FIRST_COMPLETED)
+            rival.cancel()
+            action = "ship" if approval.done() else "refund"
+            await wf.wait_for("go")
+            await wf.step(history.do, action)
+            return "finished"
+
+        return main
+
+    history.signals = {"signal": 5}
+    assert "another winner" in await history.upgrade(version)
+    assert history.done == []
+    assert (await history.finish(version(is_new=False)), history.done) == ("finished", ["refund"])
+
+
+@in_virtual_time
+async def test_cancellation_at_an_added_wait_does_not_skip_the_compensation_behind_it(history):
+    def version(is_new):
+        async def main():
+            if is_new:
+                await wf.wait_for("added")
+            try:
+                await wf.step(history.do, "charge")
+                await wf.wait_for("never")
+            finally:
+                await wf.step(history.do, "refund")
+
+        return main
+
+    history.cancel_at = 2000
+    assert "a wait that was added" in await history.upgrade(version)
+    history.cancel_at = 0
+    assert (await history.finish(version(is_new=False)), history.done) == ("cancelled", ["charge", "refund"])
+
+
+@pytest.mark.parametrize(("unit", "hours"), [("hours", 2), ("days", 72)])
+@pytest.mark.parametrize("has_file", [True, False])
+@in_virtual_time
+async def test_sleep_with_jitter_is_found_whatever_the_source_file_says(history, unit, hours, has_file):
+    def version(is_new):
+        duration = f"timedelta({unit if is_new else 'hours'}=jitter).total_seconds()"
+        source = f"async def main():\n await sleep({duration})\n return round(clock() / 3600)"
+        names = {"sleep": asyncio.sleep, "timedelta": timedelta, "clock": history.clock, "jitter": 2 + is_new}
+        exec(compile("\n" * is_new + source, __file__ if has_file else "<missing>", "exec"), names)
+        return names["main"]
+
+    assert await history.upgrade(version) == hours
+
+
+@in_virtual_time
+async def test_sleep_with_jitter_keeps_the_record_of_version_0_3(history):
+    async def main():
+        await asyncio.sleep(7200 + history.clock())
+        return int(history.clock())
+
+    history.deploy(main)
+    await history.until_waiting()
+    history.entries[0].ClearField("numbers")
+    assert await history.finish(main) == 7202
 
 
 @in_virtual_time

@@ -3,6 +3,7 @@
 import asyncio
 import sys
 from contextlib import suppress
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -279,8 +280,26 @@ async def test_step_that_is_added_before_a_switch_or_a_resume_is_not_ok(history,
     if past == "crashed":
         history.seen = 0
     history.is_strict = True
-    assert await verdict(history, version(is_new=False)) == "ok"
+    assert await verdict(history, version(is_new=False)) == "undecided"
     assert await verdict(history, version(is_new=True)) == word
+
+
+@pytest.mark.parametrize("is_added", [True, False])
+@in_virtual_time
+async def test_change_that_leaves_no_record_in_a_lenient_past_is_not_ok(history, is_added):
+    def version(has_wait):
+        async def main():
+            if has_wait:
+                await wf.wait_for("early")
+            await wf.wait_for("go")
+
+        return main
+
+    history.append(Kind(kind=Kind.SIGNAL, name="early"))
+    history.deploy(version(has_wait=not is_added))
+    await history.until_waiting()
+    history.is_strict = True
+    assert await verdict(history, version(has_wait=is_added)) == "undecided"
 
 
 @pytest.mark.parametrize("call", ["child", "sleep"])
@@ -302,7 +321,7 @@ async def test_handler_before_the_failure_stays_in_the_past_of_a_resumed_run(his
     history.is_strict = True
     await history.finish(version(1))
     history.append(Kind(kind=Kind.RESUME))
-    assert [await verdict(history, version(amount)) for amount in (1, 2)] == ["ok", "astray"]
+    assert [await verdict(history, version(amount)) for amount in (1, 2)] == ["undecided", "astray"]
 
 
 @pytest.mark.parametrize("is_deleted", [True, False])
@@ -337,19 +356,20 @@ async def test_cancellation_does_nothing_once_the_function_has_ended(history):
 
 @pytest.mark.parametrize("outcome", ["cancelled", "NonRetryable"])
 @in_virtual_time
-async def test_compensation_of_the_guide_outlasts_a_cancellation_and_reports_its_failure(history, outcome):
+async def test_compensation_of_the_guide_outlasts_cancellations_and_reports_its_failure(history, outcome):
     async def undo():
         await wf.sleep(5)
         await wf.step(history.do, "refund")
         if outcome != "cancelled":
             await wf.step(fail)
 
+    guide = (Path(__file__).parents[4] / "docs/guides/workflows.md").read_text()
+    names = {"asyncio": asyncio, "suppress": suppress}
+    exec(guide[guide.index("async def finish(") :].partition("\n\n\n")[0], names)
+
     async def main():
-        task = asyncio.create_task(undo())
-        try:
-            await asyncio.shield(task)
-        finally:
-            await task
+        async with asyncio.timeout(1), asyncio.timeout(3):
+            await names["finish"](undo())
 
     history.is_strict = True
     history.cancel_at = 3

@@ -1,0 +1,73 @@
+"""Tells a call that new code has added to the past from one that a crash has interrupted. Neither has a record.
+
+So each entry is stamped with how far the run had come, and with the calls that were in progress.
+"""
+
+from math import inf
+from typing import Final, final
+
+from kvstore.tasks.workflows.deliveries import Deliveries
+from kvstore.tasks.workflows.journal import NOTE, Journal, Kind
+from kvstore.tasks.workflows.lenient.replay import LenientOperation, LenientReplay, Stamp, operation_of
+
+UNRECORDED_MAX: Final = 16  # with more operations in progress, a stamp gives no evidence
+SIGNALLED_MAX: Final = 16  # further waits go into the next stamp
+
+
+@final
+class Stamps:
+    def __init__(self, journal: Journal, replay: LenientReplay, deliveries: Deliveries) -> None:
+        self._journal = journal
+        self._replay = replay
+        self._deliveries = deliveries
+        self._last_unstamped = 0  # version 0.3 and strict code write such entries
+        self._is_suspension_exact = False
+
+    def read(self) -> None:
+        for entry in self._journal.unseen_records:
+            if entry.kind == Kind.CANCELLING or entry.key == NOTE:
+                continue
+            stamp = Stamp.of(entry)
+            self._is_suspension_exact = stamp is not None and not stamp.place
+            if stamp is None:
+                self._last_unstamped = entry.number
+            elif entry.number > self._journal.rewound:
+                self._replay.signalled.update(stamp.signalled)
+                if stamp.settled_until >= self._replay.stamp.settled_until:
+                    self._replay.stamp = stamp
+
+    def make(self, operation: LenientOperation, *, is_late: bool) -> Stamp:
+        """is_late: the operation ends although it was cancelled, and must not look like the winner of its race."""
+        replay = self._replay
+        if replay.is_placed(operation):
+            return Stamp(operation.place, operation.line)
+        if is_late or len(replay.unrecorded) > UNRECORDED_MAX:
+            return Stamp(0, operation.line)
+        others = [call.short_call for call in replay.unrecorded if call is not operation]
+        signalled = replay.newly_signalled[:SIGNALLED_MAX]
+        del replay.newly_signalled[:SIGNALLED_MAX]
+        return Stamp(0, operation.line, replay.blocked_at + 1, others, signalled)
+
+    def is_new(self, operation: LenientOperation) -> bool:
+        """Whether earlier attempts have certainly passed the current point without this unrecorded operation."""
+        point = self._replay.passed
+        if point < self._last_unstamped or operation.called_after != point:
+            return False
+        if self._replay.was_in_progress(operation):
+            return False
+        return point < self._replay.stamp.settled_until or self._was_suspended_without(operation)
+
+    def _was_suspended_without(self, operation: LenientOperation) -> bool:
+        suspended = self._journal.suspended_at
+        cancelled = min(self._journal.cancel_requests, default=inf)
+        if not (self._is_suspension_exact and self._journal.rewound < suspended < cancelled):
+            return False
+        if operation.called_after == suspended:
+            return operation.kind in ("step", "patch") and self._deliveries.was_waiting_at(suspended)
+        return operation.called_after < suspended and operation.kind == "step"  # others may lose a race unrecorded
+
+    def seen_at_hand_over(self) -> int:
+        """Return a `Suspension.seen` from which `is_new` does not conclude that the waiting steps are new."""
+        point = next((call.called_after for call in self._replay.unrecorded), self._replay.passed)
+        has_records = any(operation_of(want).is_matched for want in self._deliveries.wants)
+        return max(point - 1, 0) if has_records else point
