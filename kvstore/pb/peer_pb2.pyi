@@ -47,6 +47,7 @@ class FeaturesRequest(_message.Message):
 
     NEEDED_LEVEL_FIELD_NUMBER: _builtins.int
     ONLY_CHECK_FIELD_NUMBER: _builtins.int
+    LINEARIZABLE_FIELD_NUMBER: _builtins.int
     needed_level: _builtins.int
     """The feature level that the caller's next request needs. If the cluster is below it, the member checks that it can
     be raised, which that request then does. An older member ignores this field, so check the response. 0: none.
@@ -55,15 +56,18 @@ class FeaturesRequest(_message.Message):
     """Return the result of the check only in `usable_level`. This is implied if `needed_level` is above 5. Otherwise
     `level` is at least `needed_level`, as older clients expect.
     """
+    linearizable: _builtins.bool
+    """Respond only after a read round, which shows that this member makes progress."""
     def __init__(
         self,
         *,
         needed_level: _builtins.int = ...,
         only_check: _builtins.bool = ...,
+        linearizable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["needed_level", b"needed_level", "only_check", b"only_check"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["linearizable", b"linearizable", "needed_level", b"needed_level", "only_check", b"only_check"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -65,6 +65,8 @@ class PeersService(PeersServicer):
     async def Features(self, request: pb.FeaturesRequest, context: Any) -> pb.FeaturesResponse:
         server = self._server
         await server.features.catch_up()
+        if request.linearizable:
+            await server.linearizable()
         needed, usable = request.needed_level, 0
         if server.store.feature_level < needed <= schema.LEVEL_NEWEST:
             check(server.store.auth.refuse_user(identify(server, context)))

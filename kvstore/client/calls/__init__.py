@@ -14,7 +14,6 @@ from kvstore.client.calls.attempts import (
     Begun,
     Call,
     Headers,
-    IdentifiedWrite,
     LongPoll,
     Method,
     Q,
@@ -155,12 +154,6 @@ class Calls:
         Use this for frequent writes that already carry an ID, from which the cluster detects duplicates.
         """
         return self._call(Write, method, request, timeout, True)
-
-    def repeat_hedged(
-        self, method: Callable[[Endpoint], Method[Q, R]], request: Q, timeout: float | None
-    ) -> Coroutine[Any, Any, R]:
-        """Like `repeat_without_key`, for a write without conditions, of which any copy may be the one that counts."""
-        return self._call(IdentifiedWrite, method, request, timeout, True)
 
     async def put_batched(self, key: bytes, value: bytes, timeout: float | None) -> int:
         """Write a key as `mutate` does, and return the revision. While other such puts are in progress, the put joins a

@@ -23,7 +23,7 @@ from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.calls.credentials import error_of
 from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool, with_jitter
-from kvstore.client.calls.hedge import HEDGES_MAX, Hedge, slow_seconds
+from kvstore.client.calls.hedge import HEDGES_MAX, POLL_SECONDS, Hedge, slow_seconds
 from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.errors import (
     CLIENT_CLOSED,
@@ -44,7 +44,7 @@ Headers: TypeAlias = list[tuple[str, str]] | None
 
 # Timeouts are capped at about 30 years, because grpcio treats a deadline after the year 2262 as expired.
 _TIMEOUT_SECONDS_MAX: Final = 1e9
-LONG_POLL_SECONDS: Final = 3.0
+LONG_POLL_SECONDS: Final = 2.5
 _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
 # Error codes that are the final result of a write. Other errors can occur before the member looks up the idempotency
 # key, so they do not rule out that an earlier attempt was applied.
@@ -99,7 +99,8 @@ class Call(Generic[Q, R]):
     # If True, a failed login (as during an election) is retried until the deadline, not just for `dial_timeout`.
     waits_for_login = True
     is_prompt = False  # a healthy member responds at once, so a slow member is probably faulty
-    balanced_hedges_max = balancer.HEDGES_MAX
+    poll_seconds = POLL_SECONDS  # how often a slow attempt checks whether it can be hedged
+    probe_seconds = 0.0  # the least time between the probes of a load balancer meanwhile
 
     def __init__(
         self,
@@ -124,14 +125,11 @@ class Call(Generic[Q, R]):
     @classmethod
     def hedge_after(cls, pool: EndpointPool, timeout: float, hedges: int = 0) -> float | None:
         """Return the seconds after which an attempt that is safe to repeat is hedged, or None if it never is."""
-        has_several = len(pool.endpoints) > 1
-        hedges_max = HEDGES_MAX if has_several else cls.balanced_hedges_max
-        if hedges >= hedges_max or not pool.may_have_alternative:
-            return None
-        if cls.is_prompt:
-            return slow_seconds(timeout)
-        # Half of the remaining time. With several endpoints, the attempt is given up then (`_share`).
-        return None if has_several else timeout / 2.0 ** (hedges + 1)
+        if len(pool.endpoints) > 1:
+            is_hedged = cls.is_prompt and hedges < HEDGES_MAX
+        else:
+            is_hedged = pool.may_have_alternative and hedges < balancer.HEDGES_MAX
+        return slow_seconds(timeout) if is_hedged else None
 
     async def run(self, begun: Begun[R] | None = None) -> R:
         while True:
@@ -222,7 +220,7 @@ class Call(Generic[Q, R]):
                 hedge.task.cancel()
 
     def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
-        if 1 < len(self._pool.endpoints) <= len(self._busy) + 1 or not self._pool.has_alternative():
+        if 1 < len(self._pool.endpoints) <= len(self._busy) + 1 or not self._pool.has_alternative(self.probe_seconds):
             return None
         self._hedges += 1
         self._busy |= {slow}
@@ -255,33 +253,27 @@ class Call(Generic[Q, R]):
         return endpoint.call_with_login(partial(self._send_copies, endpoint, seconds), seconds, response)
 
     def _send_copies(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
-        if not self._needs_pair(endpoint):
-            return self._send_once(endpoint, seconds)
-        return self._send_pair(endpoint, seconds)
+        if self._is_repeatable and endpoint.balancer.has_hung_member():
+            return self._send_pair(endpoint, seconds)
+        return self._send_once(endpoint, seconds)
 
     async def _send_pair(self, endpoint: Endpoint, seconds: float) -> R:
         statuses: list[KvError] = []
 
-        async def send() -> R:
+        async def receive(response: Awaitable[R]) -> R:
             try:
-                return await self._send_once(endpoint, seconds)
+                return await response
             except grpc.aio.AioRpcError as failure:
                 statuses.append(error_of(failure))
                 raise
 
+        pair = [receive(self._send_once(endpoint, seconds)) for _ in range(2)]
         try:
-            return await balancer.first_success([send(), send()])
+            return await balancer.first_success(pair)
         except grpc.aio.AioRpcError as failure:
             if statuses != [error_of(failure)] * 2:  # this failure says nothing about the other copy
                 self._abandon(endpoint)
             raise
-
-    def _needs_pair(self, endpoint: Endpoint) -> bool:
-        if not (self._is_repeatable and endpoint.balancer.is_present):
-            return False
-        if self._hedges >= self.balanced_hedges_max:  # single hedges can meet the same member each time
-            return True
-        return self.is_prompt and endpoint.balancer.has_hung_member()
 
     @property
     def _is_repeatable(self) -> bool:
@@ -333,7 +325,8 @@ class SmallRead(Call[Q, R]):
 class LongPoll(Call[Q, R]):
     """A read that waits for an event. A member that hangs is just as silent, so a long wait is made at two members."""
 
-    balanced_hedges_max = 1
+    poll_seconds = 0.5
+    probe_seconds = LONG_POLL_SECONDS
 
     @classmethod
     def hedge_after(cls, pool: EndpointPool, timeout: float, hedges: int = 0) -> float | None:
@@ -367,10 +360,3 @@ class Write(Call[Q, R]):
             return self._doubt
         error.outcome_unknown = True
         return error
-
-
-@final
-class IdentifiedWrite(Write[Q, R]):
-    """A write that carries an id or a fencing token, and whose copies all have the same result."""
-
-    is_prompt = True

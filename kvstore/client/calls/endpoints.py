@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar, cast
 import grpc
 import grpc.aio
 
-from kvstore.client.calls.balancer import PROBE_SECONDS, SAMPLES, Balancer
+from kvstore.client.calls.balancer import SAMPLES, Balancer
 from kvstore.client.calls.credentials import Credentials, TokenChannel, error_of
 from kvstore.client.calls.statuses import not_connected, to_client_error
 from kvstore.client.errors import ClientError, NotConnected, Unavailable
@@ -62,7 +62,7 @@ class Endpoint:
         self._make_channel = make_channel
 
     async def _query_member(self) -> FeaturesResponse:
-        return await self.peers.Features(FeaturesRequest(), timeout=PROBE_SECONDS)
+        return await self.peers.Features(FeaturesRequest(linearizable=True))
 
     @cached_property
     def channel(self) -> grpc.aio.Channel:
@@ -286,12 +286,12 @@ class EndpointPool:
         """False if every attempt is known to reach the same member."""
         return len(self.endpoints) > 1 or self.endpoints[0].balancer.may_be_present
 
-    def has_alternative(self) -> bool:
-        """Return whether a second attempt can reach another member. A sole endpoint is probed meanwhile."""
+    def has_alternative(self, probe_seconds: float = 0.0) -> bool:
+        """Return whether a second attempt may reach a better member. A sole endpoint is probed meanwhile."""
         if len(self.endpoints) > 1:
             return True
-        self.preferred.balancer.probe()
-        return self.preferred.balancer.is_present
+        self.preferred.balancer.probe(probe_seconds)
+        return self.preferred.balancer.has_hung_member()
 
     @property
     def wants_diversion(self) -> bool:

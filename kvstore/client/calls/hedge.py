@@ -2,8 +2,8 @@
 
 A paused or partitioned member never responds, so the next member gets the request as well, and the first outcome
 counts. The slow attempt is not cancelled, because then a cluster that is merely slow would complete no attempt at all.
-Each member has at most one attempt of a call at a time. A single endpoint gets further attempts only if it has
-turned out to be a load balancer, since a member that is busy gains nothing from the same request twice.
+Each member has at most one attempt of a call at a time. A single endpoint gets further attempts only while a
+member hangs behind it (balancer.py), since a busy cluster gains nothing from the same request twice.
 
 The slow attempt stays in its caller's task, and all hedges of a client share one timer. A task and a timer for each
 attempt would cost more than the attempt itself, and hardly any attempt is slow.
@@ -18,7 +18,7 @@ from kvstore.rpc.wire.deadlines import Deadlines
 ATTEMPT_SECONDS: Final = 1.0  # delay before trying the next member; equal to the shortest election timeout
 ATTEMPTS_MIN: Final = 4  # an attempt that has used 1/ATTEMPTS_MIN of the call's timeout counts as slow
 HEDGES_MAX: Final = 100  # maximum number of hedged attempts per call; they nest, so this bounds the recursion depth
-POLL_SECONDS: Final = 0.1  # polling interval while every member already has a pending attempt of this call
+POLL_SECONDS: Final = 0.1  # polling interval while no other member can take an attempt of this call
 
 
 def slow_seconds(timeout: float) -> float:
@@ -28,6 +28,8 @@ def slow_seconds(timeout: float) -> float:
 
 
 class Hedged(Protocol):
+    poll_seconds: float
+
     def start_hedge(self, slow: Endpoint) -> "asyncio.Task[Any] | None":
         """Continue with the other members in a new task, or return None if none of them is free."""
 
@@ -57,7 +59,7 @@ class Hedge:
     def expire(self) -> None:
         self.task = self._call.start_hedge(self._endpoint)
         if self.task is None:
-            self._grain = self._timers.add(self, self._caller.get_loop().time() + POLL_SECONDS)
+            self._grain = self._timers.add(self, self._caller.get_loop().time() + self._call.poll_seconds)
         else:
             self.task.add_done_callback(self._done)
 

@@ -1,9 +1,9 @@
 """Batches the completions of attempts, so that a busy worker needs few requests."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from dataclasses import dataclass
-from typing import Any, Final, final
+from typing import Final, final
 
 from kvstore.client.calls import Calls
 from kvstore.client.errors import Unavailable, from_status
@@ -20,27 +20,21 @@ class CompletionBatcher:
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
+        self._write = calls.repeat_without_key  # no idempotency key is needed: the fencing token identifies a retry
         self._waiting: list[_Completion] = []
         self._sending: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
 
-    def complete(
-        self, request: pb.TaskCompleteRequest, timeout: float | None, *, is_plain: bool = False
-    ) -> Awaitable[pb.TaskCompleteResponse]:
-        """is_plain: the completion has no condition and no effect besides its result."""
-        if self._calls.meets_hung_member():  # an idempotency key gives the copies of any completion the same result
+    def complete(self, request: pb.TaskCompleteRequest, timeout: float | None) -> Awaitable[pb.TaskCompleteResponse]:
+        if self._calls.meets_hung_member():  # only an idempotency key gives both copies of a pair the same result
             return self._calls.repeat(lambda e: e.tasks.Complete, request, timeout)
         if timeout is not None or request.ByteSize() > COMPLETION_BYTES_MAX:
-            return self._sender(is_plain)(lambda e: e.tasks.Complete, request, timeout)
+            return self._write(lambda e: e.tasks.Complete, request, timeout)
         loop = asyncio.get_running_loop()
         if not self._waiting:
             loop.call_soon(self._flush)
-        one = _Completion(request, is_plain, loop.create_future())
+        one = _Completion(request, loop.create_future())
         self._waiting.append(one)
         return one.future
-
-    def _sender(self, is_plain: bool) -> Callable[..., Awaitable[Any]]:
-        """No idempotency key is needed, since the fencing token identifies a retry."""
-        return self._calls.repeat_hedged if is_plain else self._calls.repeat_without_key
 
     def _flush(self) -> None:
         waiting, self._waiting = self._waiting, []
@@ -54,9 +48,8 @@ class CompletionBatcher:
             await self._send_one(batch[0])
             return
         request = pb.TaskCompleteManyRequest(attempts=[one.request for one in batch])
-        send = self._sender(all(completion.is_plain for completion in batch))
         try:
-            response = await send(lambda e: e.tasks.CompleteMany, request, None)
+            response = await self._write(lambda e: e.tasks.CompleteMany, request, None)
         except Unavailable as error:
             for one in batch:
                 one.fail(type(error)(error.message, error.code, outcome_unknown=error.outcome_unknown))
@@ -76,7 +69,7 @@ class CompletionBatcher:
 
     async def _send_one(self, one: "_Completion") -> None:
         try:
-            one.succeed(await self._sender(one.is_plain)(lambda e: e.tasks.Complete, one.request, None))
+            one.succeed(await self._write(lambda e: e.tasks.Complete, one.request, None))
         except Exception as error:  # re-raised in the caller
             one.fail(error)
 
@@ -84,7 +77,6 @@ class CompletionBatcher:
 @dataclass(slots=True)
 class _Completion:
     request: pb.TaskCompleteRequest
-    is_plain: bool
     future: "asyncio.Future[pb.TaskCompleteResponse]"
 
     def succeed(self, response: pb.TaskCompleteResponse) -> None:

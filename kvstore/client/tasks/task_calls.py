@@ -65,7 +65,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         run. Nor does `txn` run if a task's unique key is taken.
         """
         await require_features(self._calls, tasks, txn, timeout)
-        write = self._calls.repeat_hedged if txn is None else self._write
+        write = self._write_without_key if txn is None else self._write
         for task in tasks:
             if not task.id:
                 task.id = new_id()
@@ -142,9 +142,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             request = pb.TaskCompleteRequest(
                 id=id_, token=token, result=result, received_signals=received_signals, took_ms=took_ms
             )
-            unread = (
-                await self._completions.complete(request, timeout, is_plain=received_signals is None)
-            ).unread_signals
+            unread = (await self._completions.complete(request, timeout)).unread_signals
             return Completed(True, None, (), unread) if unread else _COMPLETED  # no comparison can have failed
         await require_features(self._calls, tasks, txn, timeout)
         for task in tasks:
@@ -181,7 +179,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         for id_, token in attempts:
             request.attempts.add(id=id_, token=token)
         with suppress(Unimplemented):  # the member predates CompleteMany
-            response = await self._calls.repeat_hedged(lambda e: e.tasks.CompleteMany, request, None)
+            response = await self._write_without_key(lambda e: e.tasks.CompleteMany, request, None)
             attempts = [one for one, found in zip(attempts, response.attempts, strict=False) if found.code]
         for id_, token in attempts:
             with suppress(PreconditionFailed):

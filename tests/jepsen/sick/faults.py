@@ -77,6 +77,8 @@ def throttled_cpu(share: float, system: System, member: Member) -> Iterator[None
     group.mkdir(parents=True, exist_ok=True)
     if not is_version_1:
         (parent / "cgroup.subtree_control").write_text("+cpu")
+    # With a high weight, the quota is the only limit, also on a busy machine.
+    (parent / ("cpu.shares" if is_version_1 else "cpu.weight")).write_text("100000" if is_version_1 else "10000")
     quota = group / ("cpu.cfs_quota_us" if is_version_1 else "cpu.max")
     before = _throttled_periods(group)
     quota.write_text(str(round(share * CPU_PERIOD_US)))

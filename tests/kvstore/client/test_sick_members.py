@@ -27,6 +27,7 @@ PATIENT = {"timeout": 3600, "dial_timeout": 3600}
 CALLS = {
     "put": lambda client: client.put("key", "value"),
     "get": lambda client: client.get("key"),
+    "range": lambda client: client.get("key", prefix=True),
     "submit": lambda client: client.tasks.submit([Task(name="job")]),
 }
 
@@ -96,13 +97,13 @@ async def test_read_fails_over_from_a_learner():
         assert voter.arrived
 
 
-@pytest.mark.parametrize(("call", "user"), [("put", ""), ("get", ""), ("submit", ""), ("get", "root")])
+@pytest.mark.parametrize(("call", "user"), [("put", ""), ("range", ""), ("submit", ""), ("get", "root")])
 async def test_calls_pass_a_hung_member_behind_a_load_balancer(call, user, monkeypatch):
     monkeypatch.setattr("kvstore.client.calls.balancer.MEMORY_SECONDS", 3600)
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
     async with Balancer(HUNG, 1, 2) as balancer, Client(balancer.url, user=user, password=user, **PATIENT) as client:
         await CALLS[call](client)
-        await until(lambda: client._pool.has_alternative() and client._pool.preferred.balancer.has_hung_member())
+        await until(client._pool.has_alternative)
         monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 3600)
         for _ in range(6):
             await CALLS[call](client)
@@ -132,6 +133,17 @@ async def test_call_is_not_hedged_at_a_single_member(monkeypatch):
         reading = asyncio.create_task(client.get("key"))
         await until(lambda: member.arrived and not client._pool.may_have_alternative)
         assert len(member.arrived) == 1
+        reading.cancel()
+
+
+async def test_call_is_not_hedged_through_a_load_balancer_if_all_members_are_slow(monkeypatch):
+    monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
+    async with Balancer(HUNG) as proxy, Client(proxy.url, **PATIENT) as client:
+        balancer = client._pool.preferred.balancer
+        balancer.is_present = True
+        reading = asyncio.create_task(client.get("key"))
+        await until(lambda: proxy.arrived and balancer._slow_rounds > 1)
+        assert len(proxy.arrived) == 1
         reading.cancel()
 
 
