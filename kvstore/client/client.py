@@ -27,6 +27,7 @@ from kvstore.client.calls.credentials import Credentials, TokenFile
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.membership import Membership
 from kvstore.client.cluster import ClusterCalls
+from kvstore.client.fixed_settings import FixedSettings
 from kvstore.client.history import HistoryCalls
 from kvstore.client.history.erasure import ErasureCalls
 from kvstore.client.kv import DIAL_TIMEOUT_SECONDS, TIMEOUT_SECONDS, KeysAndLeases
@@ -52,6 +53,7 @@ class Client(
     TopicCalls,  # publish, topics, append
     SubscriptionCalls,  # subscribe, consume, set_subscription, dead_letters
     ClusterCalls,  # member_list, member_add, status, snapshot, backup, alarms...
+    FixedSettings,
 ):
     """An asyncio client for kvstore or etcd. Use it as an async context manager, on one event loop.
 

@@ -252,6 +252,10 @@ class SessionExpired(ClientError):
     """The session's lease was not renewed in time, so its keys and locks may be gone."""
 
 
+class LockTimeout(ClientError, TimeoutError):
+    """Another client held the lock for the whole `timeout`. It is also a `TimeoutError`."""
+
+
 class NotLeader(ClientError):
     """The caller is not the leader of the election."""
 

@@ -32,7 +32,9 @@ from kvstore.client.blocking import (
 )
 from kvstore.client.client import Client
 from kvstore.client.consumer import Consumer
+from kvstore.client.durations import Duration
 from kvstore.client.errors import WatchCanceled
+from kvstore.client.fixed_settings import FixedSettings
 from kvstore.client.history import Difference, Differences, Past, PastKeys
 from kvstore.client.kv import DIAL_TIMEOUT_SECONDS, TIMEOUT_SECONDS
 from kvstore.client.lease import KeepAlive
@@ -358,7 +360,7 @@ def _get(thread: LoopThread, client: Client, /, *args: Any, timeout: float | Non
     return thread.run(client.get(*args, timeout=timeout, **options))
 
 
-class SyncClient(Blocking[Client]):
+class SyncClient(Blocking[Client], FixedSettings):
     """The blocking form of `Client`, with the same arguments and methods.
 
     Use `with` and `for` where `Client` needs `async with` and `async for`. Threads can share a client, and a forked
@@ -488,9 +490,11 @@ class SyncClient(Blocking[Client]):
     parked = dead_letters
     sync = refresh_endpoints
 
-    def lock(self, name: Bytes, ttl: int = LOCK_TTL, *, session: SyncSession | None = None) -> SyncLock:
+    def lock(
+        self, name: Bytes, ttl: int = LOCK_TTL, *, session: SyncSession | None = None, timeout: Duration | None = None
+    ) -> SyncLock:
         """Return a distributed lock, which a `with` block acquires. The arguments are those of `Client.lock`."""
-        return SyncLock(self._reach()[1].lock(name, ttl, session=_shared(session)))
+        return SyncLock(self._reach()[1].lock(name, ttl, session=_shared(session), timeout=timeout))
 
     def election(self, name: Bytes, ttl: int = SESSION_TTL, *, session: SyncSession | None = None) -> SyncElection:
         """Return a leader election. The arguments are those of `Client.election`."""

@@ -14,6 +14,7 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, final
 
 from kvstore.client.blocking import Blocking, blocking
 from kvstore.client.durations import Duration
+from kvstore.client.fixed_settings import FixedSettings
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks.app import App, Handle, Transaction
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction
@@ -51,12 +52,14 @@ class SyncHandle(Blocking[Handle[R]], Generic[R]):
 
 
 @final
-class SyncApp(Blocking[App]):
+class SyncApp(Blocking[App], FixedSettings):
     """Submits an app's tasks from blocking code. It has the app's methods for submitting, without `await`.
 
-    It opens its own connections on first use, and a `with` block closes them. Threads and forked processes can share
-    it.
+    It starts the client's thread and opens its own connections on first use, and a `with` block closes the connections.
+    Threads and forked processes can share it.
     """
+
+    _settings_advice = "a SyncApp uses the settings of its App"
 
     def __init__(self, app: App) -> None:
         def make() -> App:

@@ -77,10 +77,14 @@ class _Handover(Generic[R]):
 
 @final
 class LoopThread:
-    def __init__(self) -> None:
+    def __init__(self, *, start: bool = True) -> None:
         self.loop = new_loop()
         self._parking = Parking(self.loop)
         self._thread = threading.Thread(target=self.loop.run_forever, name="kvstore client", daemon=True)
+        if start:
+            self.start()
+
+    def start(self) -> None:
         self._thread.start()
 
     def run(self, call: Coroutine[Any, Any, R]) -> R:
@@ -161,7 +165,14 @@ if sys.platform != "win32":
 def loop_thread() -> LoopThread:
     with _Process.lock:
         if _Process.thread is None:
-            _Process.thread = LoopThread()
+            # Publish the thread first. Under gevent, starting it runs other greenlets, and a lock that was made before
+            # the monkey-patching does not keep them out.
+            _Process.thread = LoopThread(start=False)
+            try:
+                _Process.thread.start()
+            except RuntimeError:
+                _Process.thread = None
+                raise
         return _Process.thread
 
 
@@ -170,7 +181,8 @@ class Blocking(Generic[A_co]):
 
     # `make` recreates `target` in a forked child. Without `make`, only the parent process can use this wrapper.
     def __init__(self, target: A_co, make: Callable[[], A_co] | None = None) -> None:
-        self._thread = loop_thread()
+        # With `make`, the thread can wait for the first use, so that a program can fork before it has any.
+        self._thread = loop_thread() if make is None else _Process.thread
         self._target = target
         self._make = make
 
@@ -179,7 +191,7 @@ class Blocking(Generic[A_co]):
         return self._thread is not _Process.thread
 
     def _reach(self) -> tuple[LoopThread, A_co]:
-        if self._is_inherited:
+        if self._thread is None or self._is_inherited:
             if self._make is None:
                 raise RuntimeError(
                     f"cannot use the parent's {type(self).__name__} in a forked process; create a new one"
@@ -189,6 +201,7 @@ class Blocking(Generic[A_co]):
                 if self._thread is not thread:
                     _Process.inherited.append(self._target)
                     self._target, self._thread = self._make(), thread
+            return thread, self._target
         return self._thread, self._target
 
 
@@ -197,14 +210,27 @@ class BlockingContext(Blocking[C_co]):
 
     def __enter__(self) -> Self:
         thread, target = self._reach()
-        thread.run(target.__aenter__())
+        is_entered = False
+
+        async def enter() -> None:
+            nonlocal is_entered
+            await target.__aenter__()
+            is_entered = True
+
+        try:
+            thread.run(enter())
+        except BaseException as error:
+            # A task's time limit interrupts a thread only after its wait, when it has just got the lock, for example.
+            if is_entered:
+                self.__exit__(type(error), error, error.__traceback__)
+            raise
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if not self._is_inherited:  # a forked child leaves the cleanup to its parent
-            self._thread.clean_up(self._target.__aexit__(kind, error, traceback))
+            loop_thread().clean_up(self._target.__aexit__(kind, error, traceback))
 
 
 # Decorators that wrap an asynchronous method

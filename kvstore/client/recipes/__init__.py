@@ -2,6 +2,7 @@
 
 from typing import cast
 
+from kvstore.client.durations import Duration
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.election import Election
 from kvstore.client.recipes.lock import LOCK_TTL, Lock
@@ -23,17 +24,20 @@ class RecipeCalls:
         session._logs_loss = True
         return session
 
-    def lock(self, name: Bytes, ttl: int = LOCK_TTL, *, session: Session | None = None) -> Lock:
+    def lock(
+        self, name: Bytes, ttl: int = LOCK_TTL, *, session: Session | None = None, timeout: Duration | None = None
+    ) -> Lock:
         """Return a distributed lock, which is granted to one client at a time in order of arrival.
 
-        `async with` waits for the lock without a timeout, and releases it at the end of the block. It raises
-        `SessionExpired` if the lease is lost while waiting.
+        `async with` waits for the lock, and releases it at the end of the block. It raises `SessionExpired` if the
+        lease is lost while waiting.
 
         name: the name of the lock. `etcdctl lock` and other etcd clients contend for the same lock.
         ttl: the seconds after which the lock is released if its holder becomes unreachable.
         session: an existing session whose lease to use instead of a new lease with `ttl`.
+        timeout: how long to wait for other holders before raising `LockTimeout`. 0 tries once, and None has no limit.
         """
-        return Lock(cast(KeysAndLeases, self), name, ttl, session)
+        return Lock(cast(KeysAndLeases, self), name, ttl, session, timeout=timeout)
 
     def election(self, name: Bytes, ttl: int = SESSION_TTL, *, session: Session | None = None) -> Election:
         """Return a leader election, in which one candidate leads at a time.

@@ -13,6 +13,7 @@ from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Final, Self
 
+from kvstore.client.durations import Duration, duration_ms
 from kvstore.client.errors import ClientError
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import Logger, warn
@@ -26,13 +27,23 @@ log = Logger(__name__)
 
 
 class Lock(LockBase):
-    """A distributed lock, returned by `Client.lock`. Entering acquires it, without a timeout, and leaving releases it.
+    """A distributed lock, returned by `Client.lock`. Entering acquires it, and leaving releases it.
 
-    Entering raises `SessionExpired` if the session is lost while waiting. Each contender needs a session of its own.
+    Entering raises `LockTimeout` after `timeout`, and `SessionExpired` if the session is lost while waiting. Each
+    contender needs a session of its own.
     """
 
-    def __init__(self, client: KeysAndLeases, name: Bytes, ttl: int = LOCK_TTL, session: Session | None = None) -> None:
+    def __init__(
+        self,
+        client: KeysAndLeases,
+        name: Bytes,
+        ttl: int = LOCK_TTL,
+        session: Session | None = None,
+        *,
+        timeout: Duration | None = None,
+    ) -> None:
         super().__init__(client, name, ttl, session)
+        self._timeout = None if timeout is None else duration_ms("timeout", timeout) / 1000
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -47,7 +58,7 @@ class Lock(LockBase):
                 await stack.enter_async_context(self._session)
             contender = self._contender = Contender(self._session, self._name)
             stack.push_async_callback(_release, contender)
-            await contender.win()
+            await contender.win(timeout=self._timeout)
             self._stack = stack.pop_all()
         return self
 

@@ -8,13 +8,14 @@ The server's Lock and Election services use the same queue (services/lock_queue.
 contender. Here, each step is retried until the session is lost, which is safe because a key's name shows its owner.
 """
 
+import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
 
 from kvstore.client import txn
-from kvstore.client.errors import CLIENT_CLOSED, Compacted, SessionExpired
+from kvstore.client.errors import CLIENT_CLOSED, Compacted, LockTimeout, SessionExpired
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.session import Session
 from kvstore.client.types import Bytes, GetResult, Header, KeyValue, to_bytes
@@ -33,16 +34,25 @@ class Contender:
         self.revision = 0
         self.header: Header | None = None  # header of the response that confirmed first place in the queue
 
-    async def win(self, value: Bytes = b"") -> None:
-        """Wait until this contender is first in the queue. Raises SessionExpired. Call `delete` when giving up."""
-        await self._session.run(self._win(to_bytes(value)))
+    async def win(self, value: Bytes = b"", timeout: float | None = None) -> None:
+        """Wait until this contender is first in the queue. Call `delete` when giving up.
 
-    async def _win(self, value: bytes) -> None:
+        Raises `SessionExpired`, or `LockTimeout` after `timeout` seconds behind other contenders. Joining the queue is
+        never cut short, because a write that is still on its way could create the key after `delete`.
+        """
+        await self._session.run(self._win(to_bytes(value), timeout))
+
+    async def _win(self, value: bytes, timeout: float | None) -> None:
         joined, holder = await self._join(value)
         if holder.key == self.key:
             self.header = joined
             return
-        await self._wait_first()
+        try:
+            async with asyncio.timeout(timeout):
+                await self._wait_first()
+        except TimeoutError:
+            name = self._prefix.removesuffix(b"/").decode(errors="replace")
+            raise LockTimeout(f"the lock {name!r} was not free within {timeout:g} s") from None
         found = await self._session.retry(partial(self._client.get, self.key))
         if not found.kvs or found.kvs[0].create_revision != self.revision:
             raise SessionExpired("the session expired while waiting")

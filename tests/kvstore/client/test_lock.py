@@ -223,3 +223,17 @@ async def test_proclaim_raises_not_leader_after_the_leaders_key_is_deleted(clust
         await client.delete(election.key)
         with pytest.raises(errors.NotLeader):
             await election.proclaim("two")
+
+
+@pytest.mark.parametrize("seconds", [0, 0.05])
+async def test_lock_with_a_timeout_leaves_the_queue_unless_it_is_free(cluster: Cluster, seconds: float) -> None:
+    async with Client(cluster.endpoints) as client, client.session() as session:
+        lock = client.lock("l/timed", session=session, timeout=seconds)
+        async with client.lock("l/timed", timeout=seconds):
+            with pytest.raises(errors.LockTimeout, match="'l/timed' was not free"):
+                await lock.__aenter__()
+            assert (await client.get("l/timed/", prefix=True)).count == 1
+        async with lock:
+            assert await queued(client, "l/timed/", 1) == [lock.key]
+        with pytest.raises(ValueError, match="timeout must be"):
+            client.lock("l/timed", timeout=-1)

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -24,6 +25,19 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.slow
 
 ASYNC_ONLY = {"work"}  # there is no blocking version of a worker's stream
+PRELOADED = """
+import sys, threading, gevent.monkey
+from kvstore.tasks import App, SyncApp
+
+app = App(sys.argv[1], timeout=30)
+task = app.task(name="task", queue="preloaded")(lambda: None)
+jobs = SyncApp(app)
+assert threading.active_count() == 1
+
+gevent.monkey.patch_all(ssl=False)
+gevent.joinall([gevent.spawn(jobs.submit, task) for _ in range(5)], raise_error=True)
+assert [thread.name for thread in threading.enumerate()].count("kvstore client") == 1
+"""
 
 
 @pytest.fixture(scope="module")
@@ -198,3 +212,23 @@ print(next(changes).event.type)
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False, cwd=tmp_path
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "PUT\n", "")
+
+
+def test_lock_can_be_tried(client: SyncClient) -> None:
+    with client.lock("tried", timeout=0), pytest.raises(TimeoutError), client.lock("tried", timeout=0):
+        pass
+
+
+def test_assigning_endpoints_warns_unless_a_subclass_may_use_them(client: SyncClient, endpoint: str) -> None:
+    class Own(SyncClient):
+        pass
+
+    for target in (client, Client(endpoint), SyncApp(App(endpoint))):
+        with pytest.warns(UserWarning, match="assigning `endpoints` has no effect"):
+            target.endpoints = endpoint
+    with warnings.catch_warnings(action="error"):
+        Own(endpoint).endpoints = endpoint
+
+
+def test_preloaded_app_has_no_thread_and_its_first_greenlets_share_one(endpoint: str) -> None:
+    subprocess.run([sys.executable, "-c", PRELOADED, endpoint], timeout=60, check=True)
