@@ -35,7 +35,7 @@ SECTIONS: Final = {
     },
     "Tasks": {
         "kvstore.tasks": "App SyncApp TaskFunction Handle current Attempt Change Worker TaskFailed TaskCancelled "
-        "FailedTask Retry NonRetryable InvalidOption InlineAttempt AttemptOutcome",
+        "FailedTask Retry NonRetryable TimeLimitExceeded InvalidOption InlineAttempt AttemptOutcome",
         "kvstore.tasks.function": "TaskOptions",
         "kvstore.tasks.app": "ScheduleOptions Transaction",
     },
@@ -160,9 +160,13 @@ def lineage(cls: type) -> list[type]:
     return [*(one for base in cls.__bases__ for one in lineage(base)), cls]
 
 
+def is_setter(function: Function) -> bool:
+    return any(ast.unparse(decorator).endswith(".setter") for decorator in function.decorator_list)
+
+
 def describe_class(path: str, cls: type) -> Iterator[str]:
     own = [base for base in lineage(cls) if base.__module__.startswith("kvstore")]
-    if issubclass(cls, Exception):
+    if issubclass(cls, BaseException):
         own = [cls]
         yield f"Subclass of `{cls.__bases__[0].__name__}`."
     items: list[str] = []
@@ -170,7 +174,8 @@ def describe_class(path: str, cls: type) -> Iterator[str]:
     for base in own:
         nodes, lines = definitions(base.__module__)
         items += attributes(nodes[base.__name__], lines)
-        methods |= {one.name: one for one in nodes[base.__name__].body if isinstance(one, Function)}
+        functions = [node for node in nodes[base.__name__].body if isinstance(node, Function)]
+        methods |= {function.name: function for function in functions if not is_setter(function)}
     if path in CONSTRUCTED:
         yield signature(cls.__name__, cls, methods["__init__"])
     yield markdown(inspect.getdoc(cls) or "")

@@ -55,6 +55,9 @@ def worker(
         int,
         typer.Option(min=0, max=1000, help="Number of additional tasks to prefetch. This speeds up very short tasks."),
     ] = 0,
+    isolated: Annotated[
+        bool, typer.Option("--isolated", help="Run all plain functions in child processes, which can be killed.")
+    ] = False,
     max_tasks_per_child: Annotated[
         int, typer.Option(min=0, help="Replace a child process after this many isolated tasks. 0: never.")
     ] = 0,
@@ -89,16 +92,18 @@ def worker(
     makes it exit immediately, and other workers take over its tasks.
     """
     from kvstore.cli import worker_log, worker_process, worker_tasks
-    from kvstore.cli.reload import Sources
     from kvstore.tasks import Worker
+    from kvstore.tasks.processes.loading import import_app
+    from kvstore.tasks.worker.reload import Sources
 
     if reload and until_empty:
         raise typer.BadParameter("--reload and --until-empty cannot be combined")
-    set_up_log = partial(worker_log.set_up, log_level, app.partition(":")[0].partition(".")[0])
+    module, _, variable = app.partition(":")
+    set_up_log = partial(worker_log.set_up, log_level, module.partition(".")[0])
     standard_log = set_up_log()
     worker_tasks.isolate()
     gc.set_threshold(GC_THRESHOLD)  # before the app is imported, which may set its own
-    sources = Sources() if reload else None
+    sources = Sources(["-P", "-m", "kvstore", *sys.argv[1:]]) if reload else None
     found = find_app(app) if sources is None else sources.restart_on_error(partial(find_app, app))
     worker_log.enable()
     found.around_worker(worker_log.enable)  # runs after the app's hooks, which may disable kvstore's loggers
@@ -112,15 +117,17 @@ def worker(
         concurrency=concurrency,
         grace=grace,
         prefetch=prefetch,
+        isolated=isolated,
         max_tasks_per_child=max_tasks_per_child,
         max_memory_per_child=max_memory_per_child,
         child_initializer=set_up_log,
+        entry_point=partial(import_app, module, variable or "app"),
         task_logger=worker_log.fast_logger(standard_log),
         until_empty=until_empty,
         sync_schedules=sync_schedules,
         metrics_address=metrics_address,
     )
-    raise typer.Exit(worker_process.run(found, made, sources))
+    raise typer.Exit(worker_process.run(made, sources))
 
 
 def find_app(where: str) -> "App":

@@ -1,23 +1,23 @@
-"""Runs a `kvstore worker` process: its event loop, its signal handling and its exit."""
+"""Runs a `kvstore worker` process: its event loop and its exit."""
 
 import asyncio
 import os
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NoReturn, ParamSpec, TypeVar, final
+from typing import Final, NoReturn, ParamSpec, TypeVar, final
 
 from kvstore.cli.process import end
-from kvstore.cli.reload import Sources, restart
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import ClientError
 from kvstore.common.event_loop import loop_factory
-from kvstore.tasks import App, Worker
-from kvstore.tasks.attempt.signals import on_stop_signals
+from kvstore.tasks import Worker
+from kvstore.tasks.worker.command import run_until_done, run_worker
+from kvstore.tasks.worker.reload import Sources
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -48,31 +48,17 @@ class Threads(ThreadPoolExecutor):
             return await asyncio.wrap_future(super().submit(function))
 
 
-def run(app: App, worker: Worker, sources: Sources | None) -> int:
+def run(worker: Worker, sources: Sources | None) -> int:
     """Run the worker until a signal stops it, and return the exit code. Restart the process if `sources` change."""
     loop = (loop_factory() or asyncio.new_event_loop)()
     loop.set_default_executor(Threads(loop))
-    is_signalled = False
-
-    def stop() -> None:
-        nonlocal is_signalled
-        if is_signalled:
-            os._exit(1)
-        is_signalled = True
-        with suppress(RuntimeError):  # the loop may be closed already
-            loop.call_soon_threadsafe(worker.stop)
-
-    async def work() -> None:
-        async with app:
-            await worker.run()
-
-    on_stop_signals(stop)
-    if sources is not None:
-        sources.on_change(lambda: loop.call_soon_threadsafe(worker.stop))
-    code = _exit_code(_run_until_done(loop, work()))
-    if sources is not None and not (is_signalled or code):
-        restart()
-    if worker.has_running_threads or worker.abandoned or not _run_until_done(loop, _clean_up()).result():
+    code = 0
+    try:
+        run_worker(loop, worker, sources)
+    except BaseException as error:
+        _print_error(error)
+        code = 1
+    if worker.has_running_threads or worker.abandoned or not run_until_done(loop, _clean_up()):
         _end(code)  # a normal exit would wait forever for a task function that hangs
     loop.close()
     watchdog = threading.Timer(EXIT_SECONDS, _end_despite_threads, [code])
@@ -97,28 +83,15 @@ def _end(code: int) -> NoReturn:
         os._exit(code)  # reached if a task has closed stdout or stderr, which makes `end` raise SystemExit
 
 
-def _exit_code(working: "asyncio.Task[None]") -> int:
-    if working.cancelled():
+def _print_error(error: BaseException) -> None:
+    if isinstance(error, asyncio.CancelledError):
         print("kvstore: a hook or library cancelled the worker's own asyncio tasks", file=sys.stderr)
-        return 1
-    error = working.exception()
-    if isinstance(error, InvalidOption):
+    elif isinstance(error, InvalidOption):
         print(f"kvstore: {error.message}", file=sys.stderr)
     elif isinstance(error, ClientError):
         print(f"kvstore: the cluster rejected this worker: {error.message}", file=sys.stderr)
-    elif error is not None:
+    else:
         traceback.print_exception(error)
-    return 1 if error else 0
-
-
-def _run_until_done(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
-    task = loop.create_task(work)
-    task.add_done_callback(lambda _: loop.stop())
-    while not task.done():
-        # A `sys.exit` in the app's callbacks or asyncio tasks stops the event loop. If so, restart the loop.
-        with suppress(SystemExit, KeyboardInterrupt):
-            loop.run_forever()
-    return task
 
 
 async def _clean_up() -> bool:

@@ -22,6 +22,7 @@ from kvstore.pb.keys_pb2 import ExpireRequest, IncrementRequest, KeysOp, KeysPut
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import Failure
+from kvstore.tasks.attempt.time_limit import TimeLimit
 from kvstore.tasks.connections import Connected, is_outage
 from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import BY_KEYWORD, TaskFunction, given_function
@@ -388,6 +389,7 @@ class Attempt(Change):
 
     _task = Task()  # the source of `headers`, which are decoded only on demand
     _journal: TaskJournalResponse | None = None  # of a workflow run, if it has come with the assignment
+    _time_limit: TimeLimit | None = None  # set if the task has a `run_timeout`, unless it runs on the worker's loop
 
     def __init__(
         self,
@@ -409,7 +411,7 @@ class Attempt(Change):
         self.failure: FailedTask | None = None  # in a failure handler, the task that was dead-lettered
         self.number = number  # the attempt's number, starting at 1
         self.token = token  # the fencing token: higher than that of any earlier attempt of any task
-        self.is_cancelled = False  # the attempt was stopped; threads cannot be interrupted and should poll this
+        self._is_cancelled = False
         self._report_progress = tell
         self._on_outage = on_outage
         self._on_append: Callable[[], object] = bool
@@ -418,6 +420,17 @@ class Attempt(Change):
         self._payload = b""
         self._is_stopping: Callable[[], bool] = bool  # whether the worker is stopping
         self._run_cache: Any = None  # the worker's `RunCache`
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the attempt was stopped. A function that polls this stops itself, and gets no `TimeLimitExceeded`."""
+        if self._time_limit is not None:
+            self._time_limit.is_waived = True
+        return self._is_cancelled
+
+    @is_cancelled.setter
+    def is_cancelled(self, value: bool) -> None:
+        self._is_cancelled = value
 
     @cached_property
     def headers(self) -> dict[str, str]:
@@ -437,7 +450,7 @@ class Attempt(Change):
                 try:
                     return await super()._read(call)
                 except ClientError as error:
-                    if self.is_cancelled or not is_outage(error):
+                    if self._is_cancelled or not is_outage(error):
                         raise
                 await asyncio.sleep(RETRY_SECONDS)
         finally:

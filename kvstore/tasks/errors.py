@@ -26,6 +26,10 @@ class NonRetryable(Exception):
     """Raise this, or a subclass, in a task to dead-letter the task at once, whatever `retries` it has left."""
 
 
+class TimeLimitExceeded(BaseException):
+    """Raised inside a plain task function when its `run_timeout` has passed. `except Exception` does not catch it."""
+
+
 class TaskFailed(Exception):
     """The task was dead-lettered. The message is the error of its last attempt."""
 

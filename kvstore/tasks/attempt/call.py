@@ -1,10 +1,11 @@
 """Calls a task function inside its hooks, on the event loop, in a thread or in a child process."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from contextvars import Context, copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from kvstore.client.calls.context import on_rate_limit
@@ -27,6 +28,7 @@ class Call:
     payload: bytes
     results: Sequence[GroupResult]
     context: Context | None = None  # the context variables inside the task hooks, for the outcome hooks
+    is_result_invalid: bool = False
 
     def run(self) -> Outcome:
         """Call an ordinary function."""
@@ -36,14 +38,10 @@ class Call:
         try:
             with fresh_connections(), around(hooks, self.function, self.attempt) if hooks else nullcontext():
                 self.context = copy_context() if hooks else None
-                args, kwargs = self._decode()
-                result = self.function.function(*args, **kwargs)
-                if result is not None and asyncio.iscoroutine(result):  # a decorator has hidden the `async def`
-                    result = asyncio.run(result)
-                encoded = self.function.encode_result(result)
+                encoded = self._encode(self._call())
             return Success(encoded, self.attempt.request(), self.attempt.tasks)
         except BaseException as error:
-            return Failure.of(error)
+            return self._failure(error)
 
     async def run_async(self) -> Outcome:
         """Call a coroutine function."""
@@ -56,10 +54,38 @@ class Call:
             async with around_async(hooks, self.function, self.attempt) if hooks else nullcontext():
                 self.context = copy_context() if hooks else None
                 args, kwargs = self._decode()
-                encoded = self.function.encode_result(await self.function.function(*args, **kwargs))
+                function = partial(self.function.function, *args, **kwargs)
+                encoded = self._encode(await self._limited(function))
             return attempt._failure or Success(encoded, attempt.request(), attempt.tasks, attempt._received_signals)
         except BaseException as error:
-            return self.attempt._failure or Failure.of(error)
+            return self.attempt._failure or self._failure(error)
+
+    def _call(self) -> object:
+        args, kwargs = self._decode()
+        function = partial(self.function.function, *args, **kwargs)
+        limit = self.attempt._time_limit
+        result = function() if limit is None else limit.run(function)
+        if result is not None and asyncio.iscoroutine(result):  # a decorator has hidden the `async def`
+            return asyncio.run(self._limited(lambda: result))
+        return result
+
+    def _limited(self, function: Callable[[], Any]) -> Any:
+        """Return the function's coroutine, within the time limit if there is one."""
+        limit = self.attempt._time_limit
+        return function() if limit is None else limit.run_async(function)
+
+    def _encode(self, result: object) -> bytes:
+        try:
+            return self.function.encode_result(result)
+        except Exception:
+            self.is_result_invalid = True
+            raise
+
+    def _failure(self, error: BaseException) -> Failure:
+        failure = Failure.of(error)
+        if self.is_result_invalid and not failure.is_requested:
+            return replace(failure, is_final=True)  # a retry would only repeat the function's effects
+        return failure
 
     def _decode(self) -> tuple[list[Any], dict[str, Any]]:
         if self.results:

@@ -3,7 +3,8 @@
 import os
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
@@ -34,3 +35,15 @@ def on_stop_signals(handler: Callable[[], object]) -> None:
     for number in STOP_SIGNALS:
         signal.signal(number, lambda *_: handler())
     os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
+
+
+@contextmanager
+def restoring_stop_signals() -> Iterator[None]:
+    """Give the program its own handlers back after the block."""
+    handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+    try:
+        yield
+    finally:
+        if threading.current_thread() is threading.main_thread():
+            for number, handler in handlers.items():
+                signal.signal(number, handler)

@@ -1,6 +1,7 @@
 """The worker's pool of child processes, in which a hung task can be killed and a crash affects no other task."""
 
 import asyncio
+import inspect
 import multiprocessing.spawn
 import os
 import pickle
@@ -10,7 +11,6 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import closing, suppress
-from functools import partial
 from typing import Any, Final, final
 
 from kvstore.client import tracing
@@ -21,8 +21,9 @@ from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.processes import guard
-from kvstore.tasks.processes.child_main import LENGTH, Finished, Load, Outage, Run, Setup, Stopping, encode
+from kvstore.tasks.processes.child_main import LENGTH, Finished, Outage, Run, Setup, Stopping, encode
 from kvstore.tasks.processes.child_output import ChildOutput
+from kvstore.tasks.processes.loading import Load
 
 LOAD_SECONDS: Final = 600.0  # the time that a child has to import the app and run the process hooks
 EXIT_SECONDS: Final = 5.0  # the time that an idle child has to finish its hooks and exit
@@ -37,6 +38,7 @@ class Child:
         self.attempts = 0
         self.memory = 0
         self.is_ready = False  # the child has responded to the last request, and can take another
+        self._is_interrupted = False
         self._socket, theirs = socket.socketpair()
         self._socket.setblocking(False)
         self._unsent = encode(setup)
@@ -55,15 +57,9 @@ class Child:
 
     async def load(self, function: TaskFunction[..., Any]) -> Failure | None:
         """Have the child import the function, which also proves that the child is alive. Return a failure, or None."""
-        inner = function.function
-        module, qualified_name = inner.__module__, getattr(inner, "__qualname__", function.name)
-        # A `partial` cannot be imported by name. Instead, the child imports the wrapped function's module, and looks
-        # there for the app that registered the task.
-        if isinstance(inner, partial) and module == "functools":
-            module, qualified_name = getattr(inner.func, "__module__", None) or module, f"app with {function.name!r}"
         try:
             async with asyncio.timeout(LOAD_SECONDS):
-                await self._send(Load(function.name, module, qualified_name))
+                await self._send(Load.of(function))
                 failure: Failure | None = await self._receive()
                 return failure
         except TimeoutError:
@@ -83,14 +79,11 @@ class Child:
         try:
             await self._send(
                 Run(
-                    attempt.id,
+                    attempt._task.SerializeToString(),
                     attempt.number,
                     attempt.token,
-                    call.payload,
                     call.results,
                     attempt._limits,
-                    attempt.failure,
-                    attempt.headers,
                     {} if tracing.tracer() is None else tracing.carrier(),
                 )
             )
@@ -105,7 +98,9 @@ class Child:
         finally:
             if telling is not None:
                 telling.cancel()
-        self.attempts, self.memory, self.is_ready = self.attempts + 1, message.memory, True
+        self.attempts += 1
+        self.memory = message.memory
+        self.is_ready = not self._is_interrupted
         if isinstance(message.outcome, Failure):
             return message.outcome
         request = TaskCompleteRequest.FromString(message.outcome)
@@ -131,6 +126,12 @@ class Child:
             async with asyncio.timeout(EXIT_SECONDS):
                 while not self._output.is_drained:  # noqa: ASYNC110 (asyncio cannot wait for a thread)
                     await asyncio.sleep(POLL_SECONDS)
+
+    def interrupt(self) -> None:
+        """Tell the function that its time is up. The child is not reused, so that what the task has started dies."""
+        self._is_interrupted = True
+        self.is_ready = False
+        self._guard.send_signal(guard.TIME_LIMIT_SIGNAL)
 
     def kill(self) -> None:
         self._guard.send_signal(guard.KILL_SIGNAL)
@@ -170,13 +171,37 @@ class Child:
 class Children:
     """Starts child processes on demand, reuses them, and replaces those that have died or reached a limit."""
 
-    def __init__(self, app: App, max_tasks: int, max_memory: int, initializer: Callable[[], object] | None) -> None:
+    def __init__(
+        self,
+        app: App,
+        *,
+        runs_plain_functions: bool,
+        max_tasks: int,
+        max_memory: int,
+        initializer: Callable[[], object] | None,
+        entry_point: Callable[[], App] | None,
+    ) -> None:
         self._app = app
+        self._runs_plain_functions = runs_plain_functions
         self._max_tasks = max_tasks
         self._max_memory = max_memory
         self._initializer = pickle.dumps(initializer)
+        self._entry_point = pickle.dumps(entry_point)
         self._idle: list[Child] = []
         self._ending: set[asyncio.Task[None]] = set()
+
+    def runs(self, function: TaskFunction[..., Any]) -> bool:
+        """Return whether the function runs in a child process."""
+        if function.isolated:
+            return True
+        return self._runs_plain_functions and not inspect.iscoroutinefunction(function.function)
+
+    @property
+    def has_unused_limits(self) -> bool:
+        """Whether children have a limit, although no function runs in one."""
+        if self._runs_plain_functions or any(map(self.runs, self._app.functions.values())):
+            return False
+        return bool(self._max_tasks or self._max_memory)
 
     async def take(self, function: TaskFunction[..., Any]) -> Child | Failure:
         """Return a child that has loaded the function, or the reason why a new child could not load it."""
@@ -216,4 +241,4 @@ class Children:
     def _setup(self) -> Setup:
         preparation = multiprocessing.spawn.get_preparation_data("task")
         preparation["authkey"] = bytes(preparation["authkey"])
-        return Setup(preparation, self._initializer, self._app.hooks.modules, self._app.endpoints)
+        return Setup(preparation, self._initializer, self._entry_point, self._app.hooks.modules, self._app.endpoints)

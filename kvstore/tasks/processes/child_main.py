@@ -7,13 +7,13 @@ The worker first sends a `Setup`. For each attempt it then sends a `Load`, to wh
 
 import asyncio
 import copyreg
-import importlib
 import inspect
 import multiprocessing
 import multiprocessing.spawn
 import os
 import pickle
 import resource
+import signal
 import socket
 import struct
 import sys
@@ -28,17 +28,20 @@ from kvstore.client import tracing
 from kvstore.client.calls.idempotency import Limits
 from kvstore.client.commits import txn_field
 from kvstore.client.logs import Logger
-from kvstore.pb.tasks_pb2 import Suspension, TaskCompleteRequest
+from kvstore.pb.tasks_pb2 import Suspension, Task, TaskCompleteRequest
 from kvstore.tasks.app import App
 from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.group_results import GroupResult
 from kvstore.tasks.attempt.log_context import label_records
 from kvstore.tasks.attempt.outcome import Failure, Outcome
 from kvstore.tasks.attempt.signals import on_stop_signals
+from kvstore.tasks.attempt.time_limit import TimeLimit
 from kvstore.tasks.change import Attempt
 from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.hooks import around
+from kvstore.tasks.processes.guard import TIME_LIMIT_SIGNAL
+from kvstore.tasks.processes.loading import Load, Loader
 from kvstore.tasks.workflows.cache import RunCache
 
 LENGTH: Final = struct.Struct("!Q")  # the length prefix of each message
@@ -48,27 +51,18 @@ LENGTH: Final = struct.Struct("!Q")  # the length prefix of each message
 class Setup:
     preparation: dict[str, Any]  # multiprocessing's data for reproducing the worker's main module and argv
     initializer: bytes  # a pickled function or None
+    entry_point: bytes  # a pickled function that returns the app, or None
     hook_modules: Sequence[str]
     endpoints: str | Sequence[str]
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
-    name: str
-    module: str
-    qualified_name: str
-
-
-@dataclass(frozen=True, slots=True)
 class Run:
-    id: str
+    task: bytes  # an encoded Task
     number: int
     token: int
-    payload: bytes
     results: Sequence[GroupResult]
     limits: Limits
-    failure: FailedTask | None
-    headers: dict[str, str]
     trace_context: dict[str, str]
 
 
@@ -117,6 +111,7 @@ class _Server:
         self._sending = threading.Lock()  # a task may report progress from several threads
         self._pid = os.getpid()
         self._setup: Setup = self._receive()
+        self._loader: Loader | None = None
         self._app: App | None = None
         self._functions: dict[str, TaskFunction[..., Any]] = {}
         self._stack = ExitStack()
@@ -141,13 +136,18 @@ class _Server:
             return
         self._send(None)
         run: Run = self._receive()
+        task = Task.FromString(run.task)
         attempt = Attempt(
-            run.id, run.number, self._send, token=run.token, app=app, on_outage=lambda: self._send(Outage())
+            task.id, run.number, self._send, token=run.token, app=app, on_outage=lambda: self._send(Outage())
         )
         attempt._limits = run.limits
-        attempt.name, attempt.failure, attempt.headers = load.name, run.failure, run.headers
+        attempt._task = task
+        attempt.name = load.name
+        attempt.failure = FailedTask.of(task)
         attempt._is_stopping, attempt._run_cache = self._has_message, self._run_cache
-        outcome = self._run(Call(app, function, attempt, run.payload, run.results), run.trace_context)
+        if task.run_timeout_ms:
+            _interrupt_on_signal(attempt)
+        outcome = self._run(Call(app, function, attempt, task.payload, run.results), run.trace_context)
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
                 stream.flush()
@@ -172,10 +172,11 @@ class _Server:
         return context.run(call.run)
 
     def _load(self, load: Load) -> tuple[App, TaskFunction[..., Any]]:
-        if self._app is None:
+        if self._loader is None:
             self._prepare()
+            self._loader = Loader(pickle.loads(self._setup.entry_point), self._setup.hook_modules)
         if load.name not in self._functions:
-            self._functions[load.name] = _find(load, self._setup.hook_modules)
+            self._functions[load.name] = self._loader.find(load)
         function = self._functions[load.name]
         if self._app is None:
             self._app = function.app or App()
@@ -212,20 +213,14 @@ class _Server:
             self._connection.sendall(encode(message))
 
 
-def _find(load: Load, hook_modules: Sequence[str]) -> TaskFunction[..., Any]:
-    """Import a task function. Prefer the `TaskFunction` registered with an app in one of the imported modules."""
-    modules = [importlib.import_module(name) for name in (load.module, *hook_modules)]
-    found: Any = modules[0]
-    for name in load.qualified_name.split("."):
-        found = getattr(found, name, None)
-    if isinstance(found, TaskFunction):
-        return found.app.functions.get(load.name, found) if found.app else found
-    for value in [value for module in modules for value in vars(module).values()]:
-        if type(value) is App and load.name in value.functions:
-            return value.functions[load.name]
-    if found is None:
-        raise LookupError(f"an isolated task must be importable, but {load.module} has no {load.qualified_name}")
-    return TaskFunction(found, load.name, options={})
+def _interrupt_on_signal(attempt: Attempt) -> None:
+    limit = attempt._time_limit = TimeLimit()
+
+    def expire(*_: object) -> None:
+        attempt.is_cancelled = True
+        limit.expire()
+
+    signal.signal(TIME_LIMIT_SIGNAL, expire)
 
 
 def _resident_bytes() -> int:

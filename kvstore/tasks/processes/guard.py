@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Final, NoReturn
 
 KILL_SIGNAL: Final = signal.SIGUSR1
+TIME_LIMIT_SIGNAL: Final = signal.SIGURG  # the guard passes it on to the child
 POLL_SECONDS: Final = 0.2  # how often the guard checks that the worker is alive
 SIGNALLED: Final = 128  # as in a shell, the exit code after a signal is this plus the signal's number
 _PR_SET_PDEATHSIG: Final = 1
@@ -41,6 +42,11 @@ def _guard(worker: int, child: int) -> NoReturn:
             with suppress(OSError):
                 os.kill(child, signal.SIGKILL)
 
+    def pass_on(number: int, _: object) -> None:
+        with suppress(OSError):
+            os.kill(child, number)
+
+    signal.signal(TIME_LIMIT_SIGNAL, pass_on)
     signal.signal(KILL_SIGNAL, check)
     signal.signal(signal.SIGALRM, check)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [KILL_SIGNAL])
@@ -48,7 +54,7 @@ def _guard(worker: int, child: int) -> NoReturn:
     exited = status = 0
     while exited != child:
         exited, status = os.wait()
-    signal.pthread_sigmask(signal.SIG_BLOCK, [KILL_SIGNAL, signal.SIGALRM])
+    signal.pthread_sigmask(signal.SIG_BLOCK, [KILL_SIGNAL, TIME_LIMIT_SIGNAL, signal.SIGALRM])
     with suppress(OSError):
         os.killpg(child, signal.SIGKILL)
     while killed := [orphan for orphan in _children() if _kill(orphan)]:

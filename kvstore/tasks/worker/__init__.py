@@ -66,9 +66,12 @@ class Worker:
     ttl: the seconds after which the tasks of an unreachable worker are reassigned.
     grace: the seconds that running tasks have to finish after `stop`.
     prefetch: the number of extra tasks to hold, so that the next one can start while a completion is being committed.
+    isolated: run all plain functions in child processes. Coroutine functions and workflows are not affected.
     max_tasks_per_child, max_memory_per_child: replace a child process after it has run this many attempts, or when it
         has this many resident bytes after an attempt. 0 means no limit.
     child_initializer: a picklable function that each child process calls before it imports the app.
+    entry_point: a picklable function that returns the app in a child process. Without it, a child imports the module
+        of its task's function.
     task_logger: the structlog logger for the start and the completion of each attempt.
     until_empty: stop when the queues have no running task, and no waiting or delayed one unless they are paused.
     sync_schedules: call `App.sync_schedules` at the start, if the app has a name.
@@ -84,9 +87,11 @@ class Worker:
         ttl: Duration = TTL_SECONDS,
         grace: Duration = GRACE_SECONDS,
         prefetch: int = 0,
+        isolated: bool = False,
         max_tasks_per_child: int = 0,
         max_memory_per_child: int = 0,
         child_initializer: Callable[[], object] | None = None,
+        entry_point: Callable[[], App] | None = None,
         task_logger: Any = None,
         until_empty: bool = False,
         sync_schedules: bool = True,
@@ -112,9 +117,16 @@ class Worker:
         self._beaten_at = 0.0  # the monotonic time of the last heartbeat
         self._outage_since: float | None = None
         task_log = TaskLog(task_logger)
-        children = Children(app, max_tasks_per_child, max_memory_per_child, child_initializer)
+        self._children = Children(
+            app,
+            runs_plain_functions=isolated,
+            max_tasks=max_tasks_per_child,
+            max_memory=max_memory_per_child,
+            initializer=child_initializer,
+            entry_point=entry_point,
+        )
         self._keeper = Keeper(app, self._queues)
-        self._runner = Runner(app, concurrency, children, self._keeper, task_log, self._stopping)
+        self._runner = Runner(app, concurrency, self._children, self._keeper, task_log, self._stopping)
         self._reporter = Reporter(task_log)
         self._outcome_hooks: list[Hook] = []
         self._metrics = self._new_metrics(metrics_address) if metrics_address else None
@@ -163,12 +175,21 @@ class Worker:
         with serving, around(self._app.hooks.process), self._runner.interrupting():
             async with around_async(self._app.hooks.worker):
                 log.info("worker started", queues=self._queues, concurrency=self._concurrency)
+                self._warn_of_ineffective_options()
                 try:
                     while not self.is_stopping:
                         await self._run_session()
                 finally:
                     self._keeper.close()
                     await self._runner.close()
+
+    def _warn_of_ineffective_options(self) -> None:
+        declared = {function.queue for function in self._app.functions.values()}
+        for queue in self._queues:
+            if "*" in queue and queue not in declared:
+                log.warning("a queue's name is not a pattern; list each queue", queue=queue)
+        if self._children.has_unused_limits:
+            log.warning("the limits per child have no effect, because no function runs in a child; add --isolated")
 
     async def _run_session(self) -> None:
         try:

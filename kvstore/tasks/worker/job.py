@@ -75,6 +75,10 @@ class Job:
     def time_out(self) -> None:
         self.stop(self.timeout_failure())
 
+    @property
+    def has_timed_out(self) -> bool:
+        return self.stopped == self.timeout_failure()
+
     def timeout_failure(self) -> Failure:
         error = f"the attempt took longer than {self.task.run_timeout_ms / 1000:g} s"
         if self.has_met_outage:

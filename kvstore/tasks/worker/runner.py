@@ -20,7 +20,9 @@ from kvstore.tasks.app import App
 from kvstore.tasks.attempt.call import Call
 from kvstore.tasks.attempt.group_results import group_results
 from kvstore.tasks.attempt.outcome import Failure, Outcome, Success
+from kvstore.tasks.attempt.time_limit import TimeLimit
 from kvstore.tasks.change import Attempt, running
+from kvstore.tasks.django import close_connections
 from kvstore.tasks.errors import FailedTask
 from kvstore.tasks.function import TaskFunction
 from kvstore.tasks.processes.child import Child, Children
@@ -33,6 +35,7 @@ from kvstore.tasks.worker.task_log import TaskLog
 from kvstore.tasks.workflows.cache import RunCache
 
 CANCEL_SECONDS: Final = 3.0  # the time that a cancelled coroutine has to return, before the worker stops waiting
+KILL_SECONDS: Final = 1.0  # the time that a function has to clean up after its time limit, before its process is killed
 
 
 @final
@@ -109,7 +112,7 @@ class Runner:
                 call.results = await session.retry(lambda: group_results(job.client.tasks, task))
             except (ClientError, PermissionError) as error:
                 return Failure.of(error)
-        child = await self._children.take(function) if function.isolated else None
+        child = await self._children.take(function) if self._children.runs(function) else None
         if isinstance(child, Failure):
             return child
         try:
@@ -133,14 +136,32 @@ class Runner:
             self._keeper.announce(math.inf, True)
         try:
             if child is not None:
-                return await child.run(call, job.note_outage, self._stopping if task.is_workflow else None)
+                return await self._run_in_child(job, call, child)
             if inspect.iscoroutinefunction(call.function.function):
                 return await self._run_on_loop(job, call)
-            return await self._run_in_thread(call)
+            return await self._run_in_thread(job, call)
         finally:
             job.seconds = time.monotonic() - job.started_at
             if timer is not None:
                 timer.cancel()
+
+    async def _run_in_child(self, job: Job, call: Call, child: Child) -> Outcome:
+        if job.task.is_workflow:  # a run goes on in its next attempt, so it has nothing to clean up
+            return await child.run(call, job.note_outage, self._stopping)
+        calling = asyncio.create_task(child.run(call, job.note_outage))
+        try:
+            return await asyncio.shield(calling)
+        except asyncio.CancelledError:
+            if not job.has_timed_out:
+                raise
+            child.interrupt()
+            await asyncio.wait([calling], timeout=KILL_SECONDS)
+            outcome = calling.result() if calling.done() else None
+            if isinstance(outcome, Failure):  # its traceback shows where the function was when it was stopped
+                return replace(job.timeout_failure(), traceback=outcome.traceback)
+            raise
+        finally:
+            calling.cancel()
 
     async def _run_on_loop(self, job: Job, call: Call) -> Outcome:
         def forget(_: object) -> None:
@@ -163,12 +184,17 @@ class Runner:
             found = calling.result()  # its traceback shows where the function was when it was stopped
             return found if isinstance(found, Success) else replace(job.stopped, traceback=found.traceback)
 
-    async def _run_in_thread(self, call: Call) -> Outcome:
+    async def _run_in_thread(self, job: Job, call: Call) -> Outcome:
         loop, attempt, context = asyncio.get_running_loop(), call.attempt, copy_context()
         outcome: asyncio.Future[Outcome] = loop.create_future()
+        limit = attempt._time_limit = TimeLimit() if job.task.run_timeout_ms else None
 
         def run() -> "Callable[[], None]":  # without the quotes, it would be evaluated for each task
-            found = NOT_STARTED if attempt.is_cancelled else context.run(call.run)
+            found = NOT_STARTED if attempt._is_cancelled else context.run(call.run)
+            if limit is not None and limit.has_expired:
+                # The exception may have left a connection or other thread-local state half changed.
+                close_connections()
+                self._threads.retire()
             self.in_threads.discard(attempt)
             return partial(_call_on_loop, loop, finish, found)
 
@@ -189,6 +215,8 @@ class Runner:
             attempt.is_cancelled = True
             if attempt in self.in_threads:
                 self.abandoned.add(attempt)
+                if limit is not None:
+                    _enforce(limit, job)
             raise
 
     @contextmanager
@@ -212,6 +240,14 @@ class Runner:
             yield
         finally:
             signal.signal(INTERRUPT_SIGNAL, signal.SIG_DFL)
+
+
+def _enforce(limit: TimeLimit, job: Job) -> None:
+    """Interrupt an abandoned thread at its deadline, even if its attempt was stopped earlier for another reason."""
+    if job.has_timed_out:
+        limit.expire()
+    else:
+        asyncio.get_running_loop().call_later(job.deadline - time.monotonic(), limit.expire)
 
 
 def _call_on_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[Outcome], None], outcome: Outcome) -> None:

@@ -413,3 +413,36 @@ async def test_short_heartbeat_timeout_makes_heartbeats_more_frequent(
     async with working(app):
         handle = await app.submit(patient)
         await until(has_progress)
+
+
+async def test_result_that_cannot_be_encoded_is_not_retried(app: App) -> None:
+    @app.task
+    def in_thread() -> object:
+        return object()
+
+    @app.task
+    async def on_loop() -> object:
+        return object()
+
+    async with working(app):
+        for function in (in_thread, on_loop):
+            handle = await app.submit(function)
+            assert "must be JSON-serializable" in await error_of(handle)
+            assert (await handle.info()).attempt == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "warnings"),
+    [
+        ({"queues": "default,t.*"}, ["a queue's name is not a pattern"]),
+        ({"queues": "default,literal*"}, []),
+        ({"max_tasks_per_child": 1}, ["the limits per child have no effect, because no function runs in a child"]),
+        ({"max_tasks_per_child": 1, "isolated": True}, []),
+    ],
+)
+async def test_worker_warns_of_options_without_effect(app: App, options: dict[str, Any], warnings: list[str]) -> None:
+    app.task(name="starred", queue="literal*")(lambda: None)
+    with capture_logs() as lines:
+        async with working(app, **options):
+            pass
+    assert [line["event"].partition(";")[0] for line in lines if line["log_level"] == "warning"] == warnings

@@ -1,16 +1,27 @@
 """Child processes of isolated tasks."""
 
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import psutil
 import pytest
 
-from kvstore.tasks import TaskFailed
+from kvstore.tasks import App, TaskFailed
+from kvstore.tasks.processes.loading import Load, Loader
 from tests.kvstore.services.member import RunningMember
-from tests.kvstore.tasks.unruly_app import app, describe_child, exit_in_child, start_family, use_multiprocessing
+from tests.kvstore.tasks.unruly_app import (
+    app,
+    describe_child,
+    exit_in_child,
+    ignore_time_limit,
+    ping,
+    ping_on_loop,
+    start_family,
+    use_multiprocessing,
+)
 from tests.kvstore.tasks.workers import family, is_alive, working
-from tests.support.waiting import until
+from tests.support.waiting import growing_timeouts, until
 
 
 @pytest.fixture(autouse=True)
@@ -66,3 +77,40 @@ async def test_child_warns_of_a_hook_that_is_not_registered_on_import(
     async with working(app):
         await child_pid()
     assert "not registered on import" in capfd.readouterr().err
+
+
+async def test_isolated_worker_interrupts_a_plain_function_and_then_kills_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "pid"
+    path.touch()
+    async with working(app, isolated=True):
+        assert await (await app.submit(ping_on_loop)).result(60) == os.getpid()
+        assert await (await app.submit(ping)).result(60) != os.getpid()
+        for seconds in growing_timeouts(0.3):
+            monkeypatch.setattr("kvstore.tasks.worker.runner.KILL_SECONDS", seconds)
+            handle = await app.submit(ignore_time_limit.using(run_timeout=seconds), str(path))
+            with pytest.raises(TaskFailed, match="took longer"):
+                await handle.result(60)
+            if path.read_text():
+                break
+        await until(lambda: not psutil.pid_exists(int(path.read_text())))
+
+
+def test_child_takes_a_function_that_is_not_importable_from_the_entry_point() -> None:
+    own = App()
+    local = own.task(name="local")(lambda: None)
+    loader = Loader(lambda: own, [])
+    assert loader.find(Load.of(local)) is local
+    with pytest.raises(LookupError, match="no task named 'ping'"):
+        loader.find(Load.of(ping))
+
+
+def test_isolated_function_is_imported_if_the_entry_point_cannot_run_twice() -> None:
+    def entry_point() -> App:
+        raise OSError("address in use")
+
+    loader = Loader(entry_point, [])
+    assert loader.find(Load.of(describe_child)) is describe_child
+    with pytest.raises(OSError, match="address in use"):
+        loader.find(Load.of(ping))

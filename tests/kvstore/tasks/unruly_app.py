@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kvstore.rpc import ChannelTls
-from kvstore.tasks import App, current
+from kvstore.tasks import App, TimeLimitExceeded, current
 
 _TLS = dict(
     zip(("ca_file", "cert_file", "key_file"), map(Path, os.environ.get("UNRULY_TLS", "").split()), strict=False)
@@ -100,4 +100,19 @@ def terminate_fork() -> int | None:
 
 @app.task
 def ping() -> int:
+    return os.getpid()
+
+
+@app.task(retries=0)
+def ignore_time_limit(path: str) -> None:
+    """Write this process's id to the file when the time is up, and go on."""
+    try:
+        time.sleep(3600)
+    except TimeLimitExceeded:
+        Path(path).write_text(str(os.getpid()))
+        time.sleep(3600)
+
+
+@app.task
+async def ping_on_loop() -> int:
     return os.getpid()

@@ -1,4 +1,4 @@
-"""`kvstore worker --reload`: restart the process when the source code changes.
+"""`--reload`: restart a worker's process when the source code changes.
 
 The files are polled, because file system events are not reliable in containers or on network mounts.
 """
@@ -8,13 +8,13 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, NoReturn, TypeVar, final
 
-import structlog
+from kvstore.client.logs import Logger
 
-log = structlog.get_logger(__name__)
+log = Logger(__name__)
 
 T = TypeVar("T")
 
@@ -28,7 +28,9 @@ _DIRECTORY: Final = os.getcwd()  # saved at startup, because a task may change t
 class Sources:
     """The Python files under the directory in which the worker was started."""
 
-    def __init__(self) -> None:
+    def __init__(self, arguments: Sequence[str]) -> None:
+        """`arguments` are those with which Python starts the worker again."""
+        self._arguments = arguments
         self._stamps = _stamps()
 
     def restart_on_error(self, load: Callable[[], T]) -> T:
@@ -39,7 +41,13 @@ class Sources:
             traceback.print_exc()
         log.error("cannot load the app; waiting for a change")
         self._wait_for_change()
-        restart()
+        self.restart()
+
+    def restart(self) -> NoReturn:
+        """Replace this process with a new run of the same command."""
+        sys.stdout.flush()
+        os.chdir(_DIRECTORY)
+        os.execv(sys.executable, [sys.executable, *self._arguments])
 
     def on_change(self, callback: Callable[[], object]) -> None:
         """Call `callback` once, in another thread, when a file has changed."""
@@ -54,13 +62,6 @@ class Sources:
         while not (changed := _stamps() ^ self._stamps):
             time.sleep(POLL_SECONDS)
         log.info("source code changed; restarting", file=min(changed)[0])
-
-
-def restart() -> NoReturn:
-    """Replace this process with a new run of the same command."""
-    sys.stdout.flush()
-    os.chdir(_DIRECTORY)
-    os.execv(sys.executable, [sys.executable, "-P", "-m", "kvstore", *sys.argv[1:]])
 
 
 def _stamps() -> set[tuple[str, int]]:

@@ -1,0 +1,94 @@
+"""Interrupts a task function that has exceeded its `run_timeout` in a thread or in a child process."""
+
+import asyncio
+import ctypes
+import logging
+import sys
+import threading
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeVar, final
+
+from kvstore.tasks.errors import TimeLimitExceeded
+
+T = TypeVar("T")
+
+
+@final
+class TimeLimit:
+    """Interrupts a function at most once, and only while it runs, so that hooks and later tasks are never hit."""
+
+    def __init__(self) -> None:
+        self.is_waived = False  # the function polls `is_cancelled`, and an exception would skip its own cleanup
+        self.has_expired = False
+        self._lock = threading.RLock()  # reentrant, because a signal handler may call `expire`
+        self._interrupt: Callable[[], object] | None = None
+
+    def run(self, function: Callable[[], T]) -> T:
+        """Call a function, in which `expire` raises `TimeLimitExceeded`."""
+        try:
+            self._arm(partial(_interrupt_thread, threading.get_ident()))
+            return function()
+        finally:
+            self._disarm()
+            if self.has_expired:
+                _release_logging_locks()
+
+    async def run_async(self, function: Callable[[], Awaitable[T]]) -> T:
+        """Call a coroutine function, which `expire` cancels. Within `run`, that replaces the exception."""
+        task = asyncio.current_task()
+        assert task is not None
+        try:
+            self._arm(partial(task.get_loop().call_soon_threadsafe, task.cancel))
+            return await function()
+        finally:
+            self._disarm()
+
+    def expire(self) -> None:
+        """Interrupt the function, or keep it from starting. Call this from another thread or a signal handler."""
+        with self._lock:
+            if self.is_waived or self.has_expired:
+                return
+            self.has_expired = True
+            if self._interrupt is not None:
+                self._interrupt()
+
+    def _arm(self, interrupt: Callable[[], object]) -> None:
+        with self._lock:
+            self._interrupt = interrupt
+            if self.has_expired:
+                raise TimeLimitExceeded
+
+    def _disarm(self) -> None:
+        with self._lock:
+            self._interrupt = None
+
+
+def _interrupt_thread(thread: int) -> None:
+    """Raise `TimeLimitExceeded` in the thread when that next runs Python code."""
+    this_thread = threading.get_ident()
+    if thread == this_thread:
+        raise TimeLimitExceeded
+    raise_in = ctypes.pythonapi.PyThreadState_SetAsyncExc
+    exception = ctypes.py_object(TimeLimitExceeded)
+    with suppress(TimeLimitExceeded):
+        raise_in(ctypes.c_ulong(thread), exception)
+        if sys.version_info < (3, 12):
+            # One flag tells all threads of a pending exception. While it is set, a thread under a profiler or coverage
+            # hangs in its next call of a Python function. Taking an exception here clears the flag, and the other
+            # thread sets it again when it wakes.
+            raise_in(ctypes.c_ulong(this_thread), exception)
+
+
+def _release_logging_locks() -> None:
+    """Release the locks of `logging` that this thread holds. Otherwise the worker would hang at its next log line.
+
+    Before Python 3.13, the exception can arrive between the `acquire` of such a lock and the `try` that releases it.
+    """
+    internals: Any = logging
+    handlers = [reference() for reference in internals._handlerList.copy()]
+    locks: list[Any] = [getattr(handler, "lock", None) for handler in handlers]
+    for lock in (internals._lock, *locks):
+        while hasattr(lock, "_is_owned") and lock._is_owned():
+            lock.release()
