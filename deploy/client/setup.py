@@ -11,7 +11,7 @@ from setuptools.command.build_py import build_py
 CLIENT_MODULES = {
     "kvstore": "discovery errors version",
     "kvstore.common": "client_urls descriptors durations idempotency key_ranges levels offsets redaction reserved "
-    "task_rules topics transactions urls",
+    "sizes task_rules topics transactions urls",
     "kvstore.pb": "auth_pb2 command_pb2 history_pb2 history_pb2_grpc keys_pb2 keys_pb2_grpc "
     "kv_pb2 peer_pb2 peer_pb2_grpc rpc_pb2 "
     "quota_pb2 quota_pb2_grpc rpc_pb2_grpc tasks_pb2 tasks_pb2_grpc",

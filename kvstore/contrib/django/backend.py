@@ -6,9 +6,10 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
+from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
@@ -31,8 +32,10 @@ from kvstore.contrib.django.api import (
 )
 from kvstore.contrib.django.options import Options
 from kvstore.contrib.django.records import Enqueued, Run
+from kvstore.contrib.django.transactions import defer_until_commit
 from kvstore.contrib.errors import also_as
 from kvstore.pb.tasks_pb2 import Task
+from kvstore.tasks.app import App
 from kvstore.tasks.errors import TaskCancelled, TaskFailed
 from kvstore.tasks.function import make_task
 from kvstore.tasks.options import task_template
@@ -67,16 +70,22 @@ class KvstoreBackend(BaseTaskBackend):
     def enqueue(
         self, task: "base.Task[..., T]", args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> "base.TaskResult[T]":
-        message = self._message(task := _with_absolute_time(task), args, kwargs)
-        result = self._ready(task, loop_thread().run(self._submit(message)), message)
-        signals.task_enqueued.send(type(self), task_result=result)
+        message, result = self._prepare(task, args, kwargs)
+        send = partial(self._send, message, result)
+        is_deferred = self.settings.enqueue_on_commit and defer_until_commit(send)
+        if not is_deferred:
+            send()
         return result
 
     async def aenqueue(
         self, task: "base.Task[..., T]", args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> "base.TaskResult[T]":
-        message = self._message(task := _with_absolute_time(task), args, kwargs)
-        result = self._ready(task, await loop_thread().run_async(self._submit(message)), message)
+        message, result = self._prepare(task, args, kwargs)
+        send = partial(self._send, message, result)
+        # A transaction belongs to the thread that runs this coroutine's queries.
+        if self.settings.enqueue_on_commit and await sync_to_async(defer_until_commit)(send):
+            return result
+        await loop_thread().run_async(self._submit(message))
         await signals.task_enqueued.asend(type(self), task_result=result)
         return result
 
@@ -94,6 +103,7 @@ class KvstoreBackend(BaseTaskBackend):
             found.append(checks.Error("The command kvstore_worker is not installed.", hint=hint, id="kvstore.E001"))
         try:
             own = Options(self.alias, self.options)
+            self._declare_schedules(own.new_app())
             for other in task_backends.all():
                 shares_queues = not (self.queues and other.queues) or set(self.queues) & set(other.queues)
                 if isinstance(other, KvstoreBackend) and shares_queues and own.conflicts_with(other.settings):
@@ -108,7 +118,40 @@ class KvstoreBackend(BaseTaskBackend):
                 found.append(checks.Error(f"TASKS[{self.alias!r}]['QUEUES']: {error}", id="kvstore.E003"))
         return found
 
-    def _message(self, task: "base.Task[..., Any]", args: Sequence[Any], kwargs: Mapping[str, Any]) -> Task:
+    def _declare_schedules(self, app: App) -> None:
+        for name, entry in self.settings.schedules.items():
+            try:
+                self._declare_schedule(app, name, dict(entry))
+            except (ImportError, InvalidTask, SuspiciousOperation, TypeError, ValueError) as error:
+                raise ImproperlyConfigured(
+                    f"TASKS[{self.alias!r}]['OPTIONS']['schedules'][{name!r}]: {error}"
+                ) from error
+
+    def _declare_schedule(self, app: App, name: str, entry: dict[str, Any]) -> None:
+        path = entry.pop("task", None)
+        args = entry.pop("args", [])
+        kwargs = dict(entry.pop("kwargs", {}))
+        if not isinstance(path, str):
+            raise TypeError("'task' must be the path of a task, such as 'shop.tasks.report'")
+        if not isinstance(args, list | tuple):
+            raise TypeError("'args' must be a list")
+        if ("cron" in entry) == ("every" in entry):
+            raise ValueError("give either 'cron' or 'every'")
+        message = self._message(records.find_task(path, name), args, kwargs, enqueued_at=None)
+        app.declare_schedule(name, message, **entry)
+
+    def _prepare(
+        self, task: "base.Task[..., T]", args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> "tuple[Task, base.TaskResult[T]]":
+        task = _with_absolute_time(task)
+        message = self._message(task, args, kwargs, enqueued_at=time.time())
+        stored_args, keywords = json.loads(message.payload)
+        enqueued, stored_kwargs = records.split(self.alias, keywords)
+        return message, records.task_result(task, message.id, enqueued, stored_args, stored_kwargs)
+
+    def _message(
+        self, task: "base.Task[..., Any]", args: Sequence[Any], kwargs: Mapping[str, Any], enqueued_at: float | None
+    ) -> Task:
         self.validate_task(task)
         options, priority = self.settings.task.copy(), int(task.priority)
         options["queue"], options["priority"] = task.queue_name, priority - base.TASK_MIN_PRIORITY
@@ -117,23 +160,22 @@ class KvstoreBackend(BaseTaskBackend):
             raise also_as(InvalidTask, InvalidOption(f"run_after must be before December 2069, not {task.run_after}"))
         if run_after is not None and run_after > time.time():
             options["start_time"] = math.ceil(1000 * run_after) / 1000
-        enqueued = Enqueued(self.alias, time.time(), task.queue_name, priority, run_after, options.get("retries"))
+        enqueued = Enqueued(self.alias, enqueued_at, task.queue_name, priority, run_after, options.get("retries"))
         keywords = {**normalize_json(kwargs), records.ENQUEUED: asdict(enqueued)}
         try:
             return make_task(task.module_path, normalize_json(args), keywords, options)
         except InvalidRequest as error:
             raise also_as(InvalidTask, error) from None
 
-    async def _submit(self, message: Task) -> str:
+    def _send(self, message: Task, result: "base.TaskResult[Any]") -> None:
+        loop_thread().run(self._submit(message))
+        signals.task_enqueued.send(type(self), task_result=result)
+
+    async def _submit(self, message: Task) -> None:
         try:
-            return (await self.settings.client.tasks.submit([message])).ids[0]
+            await self.settings.client.tasks.submit([message])
         except RequestTooLarge as error:
             raise also_as(InvalidTask, error) from None
-
-    def _ready(self, task: "base.Task[..., T]", id_: str, message: Task) -> "base.TaskResult[T]":
-        args, keywords = json.loads(message.payload)
-        enqueued, kwargs = records.split(self.alias, keywords)
-        return records.task_result(task, id_, enqueued, args, kwargs)
 
     async def _read(self, id_: str) -> tuple[TaskInfo, list[Run]]:
         client, runs = self.settings.client, []

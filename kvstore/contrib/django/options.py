@@ -16,7 +16,8 @@ from kvstore.tasks.options import TaskOptions, task_template
 
 CLIENT_OPTIONS: Final = tuple(ClientOptions.__annotations__)
 TASK_OPTIONS: Final = ("retries", "backoff", "backoff_max", "run_timeout", "start_timeout", "keep")
-OPTIONS: Final = ("endpoints", *CLIENT_OPTIONS, "prefix", "hooks", *TASK_OPTIONS)
+BACKEND_OPTIONS: Final = ("prefix", "hooks", "enqueue_on_commit", "name", "schedules")
+OPTIONS: Final = ("endpoints", *CLIENT_OPTIONS, *BACKEND_OPTIONS, *TASK_OPTIONS)
 FAILED_KEEP_SECONDS: Final = 7 * 86400  # how long the cluster keeps a dead-lettered task by default
 
 _APPS: Final[dict[str, App]] = {}  # the shared apps, by their endpoints and client options
@@ -34,6 +35,15 @@ class Options:
         endpoints = given.get("endpoints", os.environ.get("KVSTORE_ENDPOINTS") or default_endpoints())
         self.prefix = str(given.get("prefix", DJANGO_KEYS))
         self.hooks = str(given.get("hooks", ""))  # a function's path, which only the worker imports
+        self.enqueue_on_commit = given.get("enqueue_on_commit", False)
+        if not isinstance(self.enqueue_on_commit, bool):
+            raise ImproperlyConfigured(f"{where}: enqueue_on_commit must be True or False")
+        self.name = str(given.get("name", ""))  # the owner of the schedules
+        self.schedules = given.get("schedules", {})
+        if not isinstance(self.schedules, Mapping):
+            raise ImproperlyConfigured(f"{where}: schedules must be a dict, with the schedules' names as its keys")
+        if self.schedules and not self.name:
+            raise ImproperlyConfigured(f"{where}: schedules need an owner; add a 'name' that is unique in the cluster")
         self.task = cast(TaskOptions, {name: given[name] for name in TASK_OPTIONS if name in given})
         self._client = {name: given[name] for name in CLIENT_OPTIONS if name in given}
         try:
@@ -60,7 +70,7 @@ class Options:
         return self._endpoints == other._endpoints and self.prefix != other.prefix
 
     def new_app(self) -> App:
-        return App(self._endpoints, **self._client)
+        return App(self._endpoints, name=self.name, **self._client)
 
     @property
     def client(self) -> Client:

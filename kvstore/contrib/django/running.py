@@ -1,7 +1,7 @@
 """Runs Django's tasks on a kvstore worker.
 
-Every task runs in a thread of the worker, and an asynchronous task also gets its own event loop. So each task has its
-own database connections, which the worker checks before the task and closes after it.
+Every task runs in a thread or a child process, and an asynchronous task also gets its own event loop. So each task has
+its own database connections, which the worker checks before the task and closes after it.
 """
 
 import json
@@ -11,11 +11,14 @@ import threading
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, replace
+from functools import partial
 from typing import Any, Final, cast, final
 
+import django
+from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
-from django.utils.module_loading import import_string
+from django.utils.module_loading import autodiscover_modules, import_string
 
 from kvstore.client import txn
 from kvstore.client.blocking import loop_thread
@@ -25,7 +28,7 @@ from kvstore.client.tasks.deleting import django_prefix
 from kvstore.client.types import GetResult
 from kvstore.common.task_rules import RETRIES
 from kvstore.contrib.django import records
-from kvstore.contrib.django.api import base, normalize_json, signals
+from kvstore.contrib.django.api import base, normalize_json, signals, task_backends
 from kvstore.contrib.django.backend import KvstoreBackend
 from kvstore.contrib.django.options import Options
 from kvstore.contrib.django.records import Run
@@ -39,10 +42,16 @@ log = Logger(__name__)
 RUN_SLACK_SECONDS: Final = 86400
 
 
+def load_in_child(alias: str) -> App:
+    """The worker's entry point in a child process, which inherits DJANGO_SETTINGS_MODULE."""
+    django.setup()
+    return worker_app(cast(KvstoreBackend, task_backends[alias]))
+
+
 def worker_app(backend: KvstoreBackend) -> App:
     """Return an app with which a `Worker` runs the backend's tasks."""
     app = backend.settings.new_app()
-    app.functions = _Functions(backend)
+    app.functions = _Functions(backend, app)
 
     def send_finished(id_: str) -> None:
         try:
@@ -64,6 +73,8 @@ def worker_app(backend: KvstoreBackend) -> App:
         except ImportError as error:
             raise ImproperlyConfigured(f"TASKS[{backend.alias!r}]['OPTIONS']['hooks']: {error}") from None
         register(app)
+    autodiscover_modules("tasks")  # import them now, so that a broken module fails at start-up
+    backend._declare_schedules(app)
     return app
 
 
@@ -71,8 +82,9 @@ def worker_app(backend: KvstoreBackend) -> App:
 class _Functions(dict[str, TaskFunction[..., Any]]):
     """Imports each task when it first arrives, because Django has no registry of tasks."""
 
-    def __init__(self, backend: KvstoreBackend) -> None:
+    def __init__(self, backend: KvstoreBackend, app: App) -> None:
         super().__init__()
+        self._app = app
         self._backend = backend
 
     def __contains__(self, name: object) -> bool:
@@ -83,7 +95,7 @@ class _Functions(dict[str, TaskFunction[..., Any]]):
             except (Exception, SystemExit) as error:
                 log.warning("could not import task", name=name, error=repr(error))
                 return False
-            self[name] = TaskFunction(_Function(self._backend, task).run, name, options={})
+            self[name] = TaskFunction(_Function(self._backend, task).run, name, options={}, app=self._app)
         return super().__contains__(name)
 
 
@@ -96,7 +108,7 @@ class _Function:
     def run(self, /, *args: Any, **keywords: Any) -> Any:
         attempt, sender = current(), type(self._backend)
         enqueued, kwargs = records.split(self._backend.alias, keywords)
-        if enqueued.time is None:  # submitted by a schedule or by kvctl, which do not read Django's settings
+        if enqueued.time is None and enqueued.queue is None:  # submitted without Django's settings, as by kvctl
             enqueued = replace(enqueued, retries=self._check_options(attempt._task))
         task = records.as_enqueued(self._task, enqueued)
         runs = _Runs(self._backend.settings, attempt)
@@ -107,19 +119,23 @@ class _Function:
         started = result("RUNNING")
         signals.task_started.send_robust(sender, task_result=started)
         context = [base.TaskContext(task_result=started)] if task.takes_context else []
+        has_returned = False
         try:
-            value = normalize_json(task.call(*context, *args, **kwargs))
+            value = _call(task, [*context, *args], kwargs)
+            has_returned = True
+            value = normalize_json(value)
         except BaseException as error:
-            if attempt.is_cancelled:  # the worker has already decided this attempt's outcome
+            if attempt._is_cancelled:  # the worker has already decided this attempt's outcome
                 raise
             failure = Failure.of(error)
             runs.fail(error, failure)
-            if not _is_final(failure, attempt, enqueued.retries):
+            # A retry cannot cure a result that is not JSON.
+            if not has_returned and not _is_final(failure, attempt, enqueued.retries):
                 raise
             # Send the signal inside `except`, because its receivers look for the exception in `sys.exc_info()`.
             signals.task_finished.send_robust(sender, task_result=result("FAILED", time.time()))
             raise NonRetryable(failure.error.rstrip().rpartition("\n")[2]) from error
-        if not attempt.is_cancelled:
+        if not attempt._is_cancelled:
             signals.task_finished.send_robust(sender, task_result=result("SUCCESSFUL", time.time(), value))
         return {"value": value, "runs": [asdict(run) for run in runs.complete()]}
 
@@ -130,6 +146,14 @@ class _Function:
             event = "OPTIONS apply only to tasks that Django enqueues; repeat them in the schedule or submission"
             log_once(log, event, name=task.name, options=lacking)
         return task.retries if "retries" in own else None
+
+
+def _call(task: "base.Task[..., Any]", args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    limit = current()._time_limit
+    if limit is None or not iscoroutinefunction(task.func):
+        return task.call(*args, **kwargs)
+    # The coroutine runs in another thread, where an exception in this one would not stop it.
+    return async_to_sync(limit.run_async)(partial(task.acall, *args, **kwargs))
 
 
 def _is_final(failure: Failure, attempt: Attempt, retries: float | None) -> bool:

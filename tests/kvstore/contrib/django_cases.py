@@ -1,31 +1,61 @@
 """The Django backend with a real store and worker. test_django.py runs these tests, with the example's settings."""
 
 import asyncio
+import inspect
+import json
+import logging
 import os
 import signal
+import subprocess
 import sys
+import threading
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
-from asgiref.sync import sync_to_async
+import structlog
+from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
-from django.core.management import CommandError, call_command
-from django.db import connections
+from django.core.management import CommandError, call_command, load_command_class
+from django.db import ConnectionHandler, connections, transaction
 from django.test import override_settings
 from django.utils import timezone
 from structlog.testing import capture_logs
 
+from kvstore.cli.worker import worker
 from kvstore.client import SyncClient
 from kvstore.contrib.django import KvstoreBackend, records
 from kvstore.contrib.django.api import InvalidTask, base, exceptions, signals, task_backends
-from kvstore.tasks import NonRetryable, Retry, TaskCancelled, TaskFailed, current
+from kvstore.tasks import NonRetryable, Retry, TaskCancelled, TaskFailed, TimeLimitExceeded, current
 from kvstore.tasks.function import make_task
-from tests.support.waiting import wait_for
+from tests.support.waiting import growing_timeouts, wait_for
 
 seen = []
+
+PROJECT = """
+import django
+INSTALLED_APPS = ["django.contrib.contenttypes", "kvstore.contrib.django"]
+if django.VERSION < (6, 0):
+    INSTALLED_APPS += ["django_tasks"]
+TASKS = {"default": {"BACKEND": "kvstore.contrib.django.KvstoreBackend", "OPTIONS": {"hooks": "jobs.register"}}}
+"""
+JOBS = """
+import os
+from django.contrib.contenttypes import models  # this needs django.setup()
+from kvstore.contrib.django.api import base
+
+hooked = []
+
+def register(app):
+    app.around_process(lambda: hooked.append(os.getpid()))
+
+@base.task(takes_context=True)
+def second_attempt(context):
+    assert context.attempt == 2
+    return hooked
+"""
 
 
 @base.task
@@ -68,6 +98,27 @@ def query():
 @base.task
 async def query_async():
     await sync_to_async(query.func)()
+
+
+@base.task
+def return_object():
+    return object()
+
+
+@base.task
+def slow():
+    try:
+        wait_for(lambda: False)
+    finally:
+        seen.append(sys.exc_info()[0])
+
+
+@base.task
+async def slow_async():
+    try:
+        await asyncio.sleep(60)
+    finally:
+        await sync_to_async(seen.append)(sys.exc_info()[0])
 
 
 @pytest.fixture
@@ -321,3 +372,126 @@ def test_hooks_option_registers_an_outcome_hook(configure):
 def test_dropped_traceback_leaves_a_note():
     runs = records.shortened([records.Run("worker", 0, "ValueError", "text")] * 21)
     assert [run.traceback for run in runs] == ["(traceback not kept)", *["text"] * 20]
+
+
+@pytest.fixture
+def databases(monkeypatch):
+    """Provide the databases `default` and `other`."""
+    sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+    handler = ConnectionHandler({"default": dict(sqlite), "other": dict(sqlite)})
+    monkeypatch.setattr(transaction, "connections", handler)
+    monkeypatch.setattr("kvstore.contrib.django.transactions.connections", handler)
+
+
+def stored(store):
+    return {task.id for task in store.tasks.find_all()}
+
+
+@pytest.mark.parametrize("enqueue", [note.enqueue, async_to_sync(note.aenqueue)], ids=["sync", "async"])
+def test_enqueue_on_commit_waits_for_every_open_transaction(configure, store, databases, request, enqueue):
+    def receive(task_result, **kwargs):
+        seen.append(task_result.id)
+
+    signals.task_enqueued.connect(receive)
+    request.addfinalizer(partial(signals.task_enqueued.disconnect, receive))
+    with transaction.atomic():
+        without_option = enqueue()
+        assert stored(store) == {without_option.id}
+    configure(enqueue_on_commit=True)
+    outside = enqueue()
+    with transaction.atomic():
+        with transaction.atomic("other"):
+            deferred = enqueue()
+        for alias in ("default", "other"):
+            with transaction.atomic(alias):
+                enqueue()
+                transaction.set_rollback(True, alias)
+        assert stored(store) == set(seen) == {without_option.id, outside.id}
+    assert stored(store) == set(seen) == {without_option.id, outside.id, deferred.id}
+    assert note.get_result(deferred.id) == deferred
+
+
+def test_result_that_is_not_json_is_not_retried(configure):
+    configure(retries=2, backoff=0)
+    work(result := return_object.enqueue())
+    assert [error.exception_class for error in result.errors] == [TypeError]
+
+
+@pytest.mark.parametrize(("task", "error"), [(slow, TimeLimitExceeded), (slow_async, asyncio.CancelledError)])
+def test_time_limit_stops_the_task(configure, task, error):
+    for seconds in growing_timeouts():
+        configure(run_timeout=seconds, retries=0)
+        work(task.enqueue())
+        wait_for(lambda: not any(thread.name.startswith("task_") for thread in threading.enumerate()))
+        if seen:
+            break
+    assert seen == [error]
+
+
+def test_worker_stores_the_declared_schedules_and_deletes_former_ones(configure, store):
+    hourly = {"task": note.module_path, "args": ["tick"], "every": 3600}
+    configure(name="shop", retries=5, schedules={"hourly": hourly})
+    work(sync_schedules=False)
+    assert not store.tasks.schedules()
+    work()
+    [schedule] = store.tasks.schedules()
+    work()
+    assert list(store.tasks.schedules()) == [schedule]
+    configure(name="shop", schedules={"often": hourly | {"every": 1}})
+    wait_for(lambda: work() or seen)
+    assert seen[0] == "tick"
+    assert [schedule.name for schedule in store.tasks.schedules()] == ["often"]
+
+
+def test_check_names_a_mistake_in_a_schedule(configure):
+    valid = {"task": note.module_path, "every": 60}
+    for change, text in [
+        ({"task": "shop.tasks.gone"}, "gone"),
+        ({"task": None}, "'task' must be"),
+        ({"args": "text"}, "'args' must be"),
+        ({"cron": "* * * * *"}, "either"),
+        ({"zone": "UTC"}, "no option zone"),
+    ]:
+        configure(name="shop", schedules={"broken": valid | change})
+        [error] = checks.run_checks()
+        assert "['broken']" in error.msg
+        assert text in error.msg
+    configure(schedules={"ownerless": valid})
+    assert "'name'" in checks.run_checks()[0].msg
+
+
+def test_task_lines_are_printed_unless_logging_is_configured(capsys, caplog, monkeypatch, request):
+    def printed():
+        note.enqueue()
+        call_command("kvstore_worker", batch=True)
+        return capsys.readouterr().out
+
+    request.addfinalizer(partial(structlog.configure, **structlog.get_config()))
+    structlog.reset_defaults()
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [])
+        assert "task succeeded" in printed()
+    caplog.set_level(logging.INFO, "kvstore")
+    assert not printed()
+    assert "task succeeded" in caplog.text
+
+
+def test_command_has_the_flags_of_kvstore_worker_except_those_that_are_settings():
+    parser = load_command_class("kvstore.contrib.django", "kvstore_worker").create_parser("", "")
+    flags = vars(parser.parse_args(["--grace=2m"]))
+    assert inspect.signature(worker).parameters.keys() - flags.keys() == {"app", "endpoints", "log_level"}
+    assert flags["grace"] == 120
+
+
+def test_isolated_task_has_django_its_hooks_and_its_options_in_a_child(kvstore, store, tmp_path):
+    (tmp_path / "project.py").write_text(PROJECT)
+    (tmp_path / "jobs.py").write_text(JOBS)
+    [id_] = store.tasks.submit([make_task("jobs.second_attempt", [], {}, {"retries": 1, "backoff": 0})]).ids
+    command = [sys.executable, "-m", "django", "kvstore_worker", "--settings=project", "--isolated", "--until-empty"]
+    process = subprocess.Popen(command, cwd=tmp_path, env=os.environ | {"KVSTORE_ENDPOINTS": kvstore})
+    try:
+        assert process.wait(60) == 0
+    finally:
+        process.kill()
+    [child] = json.loads(store.tasks.get(id_).result)["value"]
+    assert child != process.pid

@@ -1,62 +1,95 @@
 """`manage.py kvstore_worker`: run the tasks of a kvstore backend."""
 
 import asyncio
+import logging
 import os
-import signal
 import sys
-import threading
 from argparse import ArgumentParser
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from typing import Any, Final
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, TypeVar
 
 import structlog
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import BaseCommand, CommandError
-from django.utils.module_loading import autodiscover_modules
 
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import ClientError
+from kvstore.common.durations import parse_seconds
+from kvstore.common.sizes import parse_bytes
 from kvstore.contrib.django.api import task_backends
 from kvstore.contrib.django.backend import KvstoreBackend
-from kvstore.contrib.django.running import worker_app
-from kvstore.tasks import App, Worker
-from kvstore.tasks.attempt.signals import STOP_SIGNALS, on_stop_signals
+from kvstore.contrib.django.running import load_in_child, worker_app
+from kvstore.tasks import Worker
+from kvstore.tasks.attempt.signals import restoring_stop_signals
 from kvstore.tasks.worker import CONCURRENCY, GRACE_SECONDS
+from kvstore.tasks.worker.command import run_worker
+from kvstore.tasks.worker.reload import Sources
 
-POLL_SECONDS: Final = 0.05
+T = TypeVar("T")
+
 CONCURRENCY_MAX: Final = 1000
+LOGGER: Final = "kvstore.tasks.worker"
+WORKER_OPTIONS: Final = (
+    "concurrency",
+    "grace",
+    "prefetch",
+    "isolated",
+    "max_tasks_per_child",
+    "max_memory_per_child",
+    "until_empty",
+    "sync_schedules",
+    "metrics_address",
+)
 
 
 class Command(BaseCommand):  # type: ignore[misc]
     help = "Runs tasks until SIGTERM or Ctrl-C, and then lets the running ones finish. A second signal exits at once."
+
+    _sources: Sources | None = None  # set with --reload
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
         add("--backend", default="default", help="The backend's alias in TASKS.")
         add("--queues", default="", help="Queues to consume, comma-separated. Default: the backend's QUEUES.")
         add("--concurrency", type=int, default=CONCURRENCY, help="Number of tasks to run concurrently.")
-        add("--grace", type=float, default=GRACE_SECONDS, help="Seconds for running tasks to finish after SIGTERM.")
+        add("--grace", type=duration, default=GRACE_SECONDS, help="Time for running tasks to finish after SIGTERM.")
+        add("--prefetch", type=int, default=0, help="Number of additional tasks to prefetch.")
+        add("--isolated", action="store_true", help="Run all tasks in child processes, which can be killed.")
+        add("--max-tasks-per-child", type=int, default=0, help="Replace a child process after this many tasks.")
+        add("--max-memory-per-child", type=parse_bytes, default=0, help="Replace a child of this size, such as 500MB.")
+        add("--no-sync-schedules", dest="sync_schedules", action="store_false", help="Do not store the schedules.")
         add("--metrics-address", default="", help="HOST:PORT for Prometheus metrics and a liveness probe.")
-        add("--batch", action="store_true", help="Exit when the queues have no task that is due or running.")
+        mode = parser.add_mutually_exclusive_group().add_argument
+        mode("--batch", action="store_true", help="Exit when the queues have no task that is due or running.")
+        mode("--until-empty", action="store_true", help="Exit when they have no delayed task either.")
+        mode("--reload", action="store_true", help="Restart when a Python file under the current directory changes.")
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        if options.get("reload"):
+            self._sources = Sources(sys.orig_argv[1:])
+        return super().execute(*args, **options)
+
+    def check(self, *args: Any, **options: Any) -> None:
+        self._load(partial(super().check, *args, **options))
 
     def handle(self, *args: Any, **options: Any) -> None:
-        if not 1 <= options["concurrency"] <= CONCURRENCY_MAX:
-            raise CommandError(f"--concurrency must be from 1 to {CONCURRENCY_MAX}")
-        if not options["grace"] >= 0:
-            raise CommandError("--grace must be 0 or more seconds")
+        _check_ranges(options)
         try:
             backend = _backend(options["backend"])
-            app = worker_app(backend)
+            app = self._load(partial(worker_app, backend))
         except ImproperlyConfigured as error:
             raise CommandError(error) from None
-        queues = _queues(backend, options["queues"])
-        autodiscover_modules("tasks")  # import them now, so that a broken module fails at start-up
-        logger = structlog.get_logger("kvstore.tasks.worker") if options["verbosity"] else None
-        settings = {name: options[name] for name in ("concurrency", "grace", "metrics_address")}
         try:
-            worker = Worker(app, queues, task_logger=logger, **settings)
-            asyncio.run(_work(app, worker, queues if options["batch"] else ()))
+            worker = Worker(
+                app,
+                _queues(backend, options["queues"]),
+                entry_point=partial(load_in_child, backend.alias),
+                task_logger=_task_logger(options["verbosity"]),
+                **{name: options[name] for name in WORKER_OPTIONS if name in options},
+            )
+            with asyncio.Runner() as runner, restoring_stop_signals():
+                run_worker(runner.get_loop(), worker, self._sources, is_batch=options["batch"])
         except InvalidOption as error:
             raise CommandError(error.message) from None
         except ClientError as error:
@@ -64,6 +97,35 @@ class Command(BaseCommand):  # type: ignore[misc]
         if worker.has_running_threads and self._called_from_command_line:
             sys.stdout.flush()
             os._exit(0)  # a normal exit would wait forever for a task's thread that hangs
+
+    def _load(self, load: Callable[[], T]) -> T:
+        """Call a function that imports the project's code."""
+        return load() if self._sources is None else self._sources.restart_on_error(load)
+
+
+def duration(text: str) -> float:
+    try:
+        return float(text)
+    except ValueError:
+        return parse_seconds(text)
+
+
+def _check_ranges(options: dict[str, Any]) -> None:
+    if not 1 <= options["concurrency"] <= CONCURRENCY_MAX:
+        raise CommandError(f"--concurrency must be from 1 to {CONCURRENCY_MAX}")
+    if not options["grace"] >= 0:
+        raise CommandError("--grace must be 0 or more seconds")
+    if options.get("max_tasks_per_child", 0) < 0:
+        raise CommandError("--max-tasks-per-child must be 0 or more")
+
+
+def _task_logger(verbosity: int) -> Any:
+    """Return a logger that prints the start and the completion of each task, unless LOGGING says where they go."""
+    has_level = any(logging.getLogger(name).level for name in ("kvstore", "kvstore.tasks", LOGGER))
+    is_configured = has_level or logging.getLogger(LOGGER).hasHandlers()
+    if is_configured or not verbosity:
+        return None
+    return structlog.get_logger(LOGGER)
 
 
 def _backend(alias: str) -> KvstoreBackend:
@@ -80,43 +142,3 @@ def _queues(backend: KvstoreBackend, text: str) -> list[str]:
     if backend.queues and (unknown := set(queues) - backend.queues):
         raise CommandError(f"the queue {min(unknown)!r} is not in the QUEUES of the backend {backend.alias!r}")
     return queues
-
-
-async def _work(app: App, worker: Worker, batch: Sequence[str]) -> None:
-    """Run the worker until a signal stops it, or until the queues in `batch` are drained."""
-    async with app:
-        with _stopped_by_signals(worker):
-            working = asyncio.create_task(worker.run())
-            try:
-                while batch and not working.done() and await _has_work(app, batch):
-                    await asyncio.wait([working], timeout=POLL_SECONDS)
-            finally:
-                if batch:
-                    worker.stop()
-                await working
-
-
-async def _has_work(app: App, queues: Sequence[str]) -> bool:
-    found = await app.client.tasks.queues()
-    return any(one.running or (one.waiting and not one.paused) for one in found if one.name in queues)
-
-
-@contextmanager
-def _stopped_by_signals(worker: Worker) -> Iterator[None]:
-    loop, before = asyncio.get_running_loop(), [signal.getsignal(number) for number in STOP_SIGNALS]
-
-    def stop() -> None:
-        if worker.is_stopping:
-            os._exit(1)
-        loop.call_soon_threadsafe(worker.stop)
-
-    # Only the main thread can set signal handlers. A test may use `call_command` in another thread.
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    on_stop_signals(stop)
-    try:
-        yield
-    finally:
-        for number, handler in zip(STOP_SIGNALS, before, strict=True):
-            signal.signal(number, handler)
