@@ -29,11 +29,12 @@ RECOVERY_SECONDS = 3.0
 
 
 class SickRun(Run):
-    def __init__(self, options: Options, path: Path, cases: list[tuple[str, str]]) -> None:
+    def __init__(self, options: Options, path: Path, cases: list[tuple[str, str]], language: str) -> None:
         super().__init__(options, path)
         self._cases = cases
         self._is_ours = options.server == SERVERS[0]
-        self._results = {"python": {}, "go": {}} if self._is_ours else {"go": {}}
+        self._language = language
+        self._results = {}
 
     def _make_system(self, network, able):
         system = make_system(network, self.options.members, self.path, disks=True, ours=self._is_ours)
@@ -62,31 +63,26 @@ class SickRun(Run):
         followers = [member for member in system.cluster.members if member is not leader]
         victim = leader if role == "leader" else self.rng.choice(followers)
         healthy = [member.target for member in system.cluster.members if member is not victim]
-        direct = {"sick": [victim.target, *healthy], "healthy": [*healthy, victim.target]}
-        proxied = {f"nginx{number}": [NGINX] for number in range(3)}  # so that some streams reach the victim
-        routes = {"python": direct | proxied, "go": direct}
-        programs = {language: Probes(system, language, routes[language], healthy) for language in self._results}
-        for probes in programs.values():
-            probes.wait_ready()
+        routes = {"sick": [victim.target, *healthy], "healthy": [*healthy, victim.target]}
+        if self._language == "python":
+            routes |= {f"nginx{number}": [NGINX] for number in range(3)}  # so that some streams reach the victim
+        probes = Probes(system, self._language, routes, healthy)
+        probes.wait_ready()
 
         case = f"{fault} at the {role}"
         began = time.time()
         with FAULTS[fault](system, victim):
-            time.sleep(HELD_SECONDS - 0.1)
-            for language, probes in programs.items():
-                self._results[language][case] = probes.finish(began)
+            time.sleep(HELD_SECONDS)
+            clients = self._results[case] = probes.finish(began)
         print(f"{case} ({victim.name}, {time.strftime('%X', time.localtime(began))})")
-        self._print(case)
-
-    def _print(self, case: str) -> None:
-        if self._is_ours:
-            clients = self._results["python"][case]
+        if self._language == "python":
             print("  direct:", describe([client for client in clients if "nginx" not in client.name]))
-            print("  nginx: ", describe([client for client in clients if "nginx" in client.name]))
-        print("  Go:    ", describe(self._results["go"][case], without=("feed", "lock")), flush=True)
+            print("  nginx: ", describe([client for client in clients if "nginx" in client.name]), flush=True)
+        else:
+            print(" ", describe(clients, without=("feed", "lock")), flush=True)
 
     def _availability(self, faults):
-        return availability(self._results["python"]) if self._is_ours else super()._availability(faults)
+        return availability(self._results) if self._language == "python" else super()._availability(faults)
 
 
 def _delete_subscriptions(system: System) -> None:
@@ -107,6 +103,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.jepsen.sick", description=__doc__)
     parser.add_argument("--faults", nargs="+", choices=list(FAULTS), default=list(FAULTS))
     parser.add_argument("--roles", nargs="+", choices=ROLES, default=ROLES)
+    parser.add_argument("--clients", choices=("python", "go"), default="python", help="etcd needs go")
     parser.add_argument("--members", type=int, default=3)
     parser.add_argument("--server", choices=SERVERS, default=SERVERS[0])
     parser.add_argument("--code", default="", help="the checkout of another release, for members and Python clients")
@@ -124,7 +121,8 @@ def main() -> int:
         code=given.code,
         server=given.server,
     )
-    return SickRun(options, given.out.resolve() / f"{given.server}-{given.members}", cases).run()
+    path = given.out.resolve() / f"{given.server}-{given.members}-{given.clients}"
+    return SickRun(options, path, cases, given.clients).run()
 
 
 if __name__ == "__main__":
