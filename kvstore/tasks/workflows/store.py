@@ -9,7 +9,7 @@ from kvstore.client import errors
 from kvstore.client.commits import txn_field
 from kvstore.client.logs import Logger
 from kvstore.common.transactions import AnyTxn
-from kvstore.errors import JOURNAL_FULL, RATE_LIMITED
+from kvstore.errors import RATE_LIMITED, Reason
 from kvstore.pb.tasks_pb2 import Checkpoint, Task, TaskCompleteRequest, TaskCompleteResponse, TaskJournalResponse
 from kvstore.tasks.attempt.outcome import STOPPED, Failure
 from kvstore.tasks.change import RETRY_SECONDS, Attempt
@@ -81,7 +81,7 @@ class Store:
             except errors.StaleAttempt:
                 raise RunStopped(STOPPED) from None
             except errors.ClientError as error:
-                if error.message.startswith(JOURNAL_FULL):
+                if error.reason_code == Reason.JOURNAL_FULL:
                     raise RunStopped(Failure(error.message, is_final=True)) from None
                 is_passing = is_outage(error) or isinstance(error, errors.DataLoss) or error.outcome_unknown
                 if not is_passing or isinstance(error, errors.QuotaExceeded | errors.RequestTooLarge):
