@@ -57,7 +57,7 @@ class FeaturesRequest(_message.Message):
     `level` is at least `needed_level`, as older clients expect.
     """
     linearizable: _builtins.bool
-    """Respond only after a read round, which shows that this member makes progress."""
+    """Respond only after a read round, which shows that this member makes progress. Like /readyz, this needs no login."""
     def __init__(
         self,
         *,

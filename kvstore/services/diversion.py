@@ -100,6 +100,8 @@ class FitnessDiversion:
             self._close_streams(has_become_slow)
 
     def _diverts(self, condition: Condition, caller: Caller) -> bool:
+        if condition is Condition.LEADERLESS and caller.text(LEADER_WANTED):
+            return False  # "no leader" moves this caller too, and does not make it give up asking for a fit member
         if caller.text(FAILOVER):
             return condition is not Condition.FIT
         return condition is Condition.STALLED and self._has_started

@@ -153,6 +153,8 @@ class Calls:
 
         Use this for frequent writes that already carry an ID, from which the cluster detects duplicates.
         """
+        if self.meets_hung_member():  # only an idempotency key gives both copies of a pair the same response
+            return self.repeat(method, request, timeout)
         return self._call(Write, method, request, timeout, True)
 
     async def put_batched(self, key: bytes, value: bytes, timeout: float | None) -> int:

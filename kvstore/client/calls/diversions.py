@@ -51,7 +51,7 @@ class Diversions:
         for _ in range(1 + int(seconds / POLL_SECONDS)):
             if self._pool.is_closed:
                 break
-            for endpoint in self._pool.in_turn(avoid=[unfit]):
+            for endpoint in sorted(self._pool.in_turn(avoid=[unfit]), key=lambda other: other.failures):
                 if endpoint.channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY:
                     return endpoint
             await asyncio.sleep(POLL_SECONDS)

@@ -10,7 +10,7 @@ import grpc.aio
 from kvstore.client.calls.attempts import is_wrong_member
 from kvstore.client.calls.credentials import TokenFile
 from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
-from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool, wait_for_quota, with_jitter
+from kvstore.client.calls.endpoints import EOF, LOGIN_SECONDS, Endpoint, EndpointPool, wait_for_quota, with_jitter
 from kvstore.client.calls.silence import POLLS_PER_HEARTBEAT, Silence
 from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.errors import (
@@ -67,12 +67,17 @@ class Resumption:
         while True:
             endpoint = self.pick()
             try:
-                await endpoint.connect(dial_timeout)
+                await self.connect(dial_timeout)
                 await follow(endpoint)
                 raise Unavailable(f"{endpoint.url} closed the stream")
             except ClientError as error:
                 if not await self.may_resume(error):
                     return error
+
+    async def connect(self, dial_timeout: float) -> None:
+        """Connect to the endpoint of the last `pick`. Like a call, the first login leaves time for a second member."""
+        has_second_chance = len(self._pool.endpoints) > 1 and not isinstance(self.last_failure, NotConnected)
+        await self._endpoint.connect(dial_timeout, LOGIN_SECONDS / 2 if has_second_chance else LOGIN_SECONDS)
 
     async def messages(self, call: Any) -> AsyncGenerator[Any, None]:
         """Yield the messages of a call that was made with `metadata`, and cancel it at the end. Raises ClientError."""

@@ -25,9 +25,7 @@ class CompletionBatcher:
         self._sending: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
 
     def complete(self, request: pb.TaskCompleteRequest, timeout: float | None) -> Awaitable[pb.TaskCompleteResponse]:
-        if self._calls.meets_hung_member():  # only an idempotency key gives both copies of a pair the same result
-            return self._calls.repeat(lambda e: e.tasks.Complete, request, timeout)
-        if timeout is not None or request.ByteSize() > COMPLETION_BYTES_MAX:
+        if timeout is not None or request.ByteSize() > COMPLETION_BYTES_MAX or self._calls.meets_hung_member():
             return self._write(lambda e: e.tasks.Complete, request, timeout)
         loop = asyncio.get_running_loop()
         if not self._waiting:

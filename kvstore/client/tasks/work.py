@@ -88,7 +88,7 @@ class WorkStream:
             while True:
                 endpoint = self.resumption.pick()
                 try:
-                    await endpoint.connect(CONNECT_SECONDS)
+                    await self.resumption.connect(CONNECT_SECONDS)
                     async for message in self._follow(endpoint):
                         self._resolve(message.cancelled, False)
                         self._resolve(message.started, True)

@@ -1,6 +1,7 @@
 """How calls and streams leave a member that is not fit or that hangs, directly and through a load balancer."""
 
 import asyncio
+from collections import defaultdict
 from itertools import count, cycle
 
 import grpc
@@ -39,16 +40,16 @@ async def slow(member, request, context):
 
 
 class Balancer(FakeMember, peer_pb2_grpc.PeersServicer, rpc_pb2_grpc.AuthServicer):
-    """Responds as each of the members in turn."""
+    """Responds as each of the members in turn, for each kind of request by itself, since grpcio may reorder them."""
 
     def __init__(self, *member_ids):
         super().__init__(self._respond)
-        self._member_ids = cycle(member_ids)
+        self._member_ids = defaultdict(lambda: cycle(member_ids))
         peer_pb2_grpc.add_PeersServicer_to_server(self, self.server)
         rpc_pb2_grpc.add_AuthServicer_to_server(self, self.server)
 
-    async def _route(self, response):
-        response.header.member_id = next(self._member_ids)
+    async def _route(self, response, is_probe=False):
+        response.header.member_id = next(self._member_ids[type(response), is_probe])
         if response.header.member_id == HUNG:
             await asyncio.Event().wait()
         return response
@@ -57,7 +58,7 @@ class Balancer(FakeMember, peer_pb2_grpc.PeersServicer, rpc_pb2_grpc.AuthService
         return await self._route(await answer(member, request, context))
 
     async def Features(self, request, context):
-        return await self._route(FeaturesResponse(retention_ms=RETENTION_MS))
+        return await self._route(FeaturesResponse(retention_ms=RETENTION_MS), request.linearizable)
 
     async def Authenticate(self, request, context):
         return await self._route(rpc_pb2.AuthenticateResponse(token="token"))
@@ -127,7 +128,7 @@ async def test_refusal_of_a_pair_is_certain_only_if_both_copies_get_it(is_other_
 
 
 async def test_call_is_not_hedged_at_a_single_member(monkeypatch):
-    monkeypatch.setattr("kvstore.client.calls.balancer.PROBES", 16)
+    monkeypatch.setattr("kvstore.client.calls.balancer.PROBES", 20)
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
     async with Balancer(HUNG, *[1] * 100) as member, Client(member.url, **PATIENT) as client:
         reading = asyncio.create_task(client.get("key"))
@@ -138,11 +139,13 @@ async def test_call_is_not_hedged_at_a_single_member(monkeypatch):
 
 async def test_call_is_not_hedged_through_a_load_balancer_if_all_members_are_slow(monkeypatch):
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
+    monkeypatch.setattr("kvstore.client.calls.balancer.BURST_ROUNDS", 0)
     async with Balancer(HUNG) as proxy, Client(proxy.url, **PATIENT) as client:
         balancer = client._pool.preferred.balancer
         balancer.is_present = True
         reading = asyncio.create_task(client.get("key"))
-        await until(lambda: proxy.arrived and balancer._slow_rounds > 1)
+        await until(lambda: proxy.arrived and balancer._round and balancer._round.done())
+        assert not balancer.has_hung_member()
         assert len(proxy.arrived) == 1
         reading.cancel()
 
