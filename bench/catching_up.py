@@ -39,7 +39,6 @@ WAYS: Final = {  # the new member's flags for each source of the snapshot
 Numbers = dict[str, float]
 
 
-@final
 class Growing(Members):
     """A cluster that further members can join."""
 

@@ -221,7 +221,8 @@ async def _open(reader: Reader, request: RangeRequest, may_walk: bool, budget: B
             stored = await _walk(reader, request, budget)
         known = None if stored is None else stored - expired
         if known is not None and needs_last_keys:
-            source = Latest(reader, await _start_of_last(reader, low, high, request.limit + 1 + expired, budget), high)
+            start = await _start_of_last(reader, low, high, request.limit + 1 + expired, budget)
+            source = Latest(reader, start, high)
     elif isinstance(reader, ReadView):
         known = reader.page_counts.count(request.revision, low, high)
     return source if expired == 0 else Unexpired(source, reader), known

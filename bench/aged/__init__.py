@@ -1,0 +1,1 @@
+"""The cost of reads in a store that has been used for long."""
