@@ -240,6 +240,10 @@ kubernetes-storage: $(DEV_READY) ## suite: Kubernetes' storage tests on kvstore 
 	$(BIN)/python -m tests.compat.suites.kubernetes_storage $(ARGS)
 backend-tests: $(DEV_READY) ## suite: other frameworks' tests on our backends and on theirs (micromamba; ARGS="--suite django")
 	$(BIN)/python -m tests.compat.backends $(ARGS)
+celery-tests: $(DEV_READY) ## suite: Celery's integration tests on kvstore, and once on Redis (micromamba, unshare; ARGS="-k chord")
+	$(SCRATCH) $(BIN)/python -m tests.compat.celery $(ARGS)
+celery-faults: $(DEV_READY) ## suite: 10,000 tasks on Celery workers with Flower, through killed members and workers and partitions
+	$(SCRATCH) $(BIN)/uv run --no-project --python $(BIN)/python --with flower==2.2.0,celery==5.7.0 python -m tests.compat.celery.faults $(ARGS)
 pydantic-ai: $(DEV_READY) ## suite: Pydantic AI's tests of durable engines, with the MCP case that `make test` leaves out
 	$(BIN)/uv run --no-project --python $(BIN)/python --with 'fastmcp-slim[client,server]==4.2.11' \
 		python -m pytest -rA tests/kvstore/contrib/test_pydantic_ai_conformance.py $(ARGS)
@@ -286,6 +290,8 @@ bench-backlog: $(DEV_READY) ## bench: the cost of a million waiting tasks to put
 	$(BIN)/python -m bench.backlog $(ARGS)
 bench-workflows: $(DEV_READY) ## bench: workflows beside DBOS, Absurd and Temporal; sleeping runs; replay (TEMPORAL=PROGRAM; ARGS=--quick)
 	$(BIN)/python -m bench.workflows $(ARGS)
+bench-celery: $(DEV_READY) ## bench: a Celery worker on Redis and on kvstore (ARGS=memory: beside 100,000 countdowns)
+	$(BIN)/uv run --no-project --python $(BIN)/python --with redis==8.2.1 python -m bench.celery $(ARGS)
 bench-keeping: $(DEV_READY) ## bench: the cost of a long history and 10,000 idle subscriptions to puts (ARGS=--quick)
 	$(BIN)/python -m bench.keeping $(ARGS)
 bench-shipping: $(DEV_READY) ## bench: the cost of log shipping to put-50 (ARGS=--every-member)

@@ -1,0 +1,1 @@
+"""The same Celery app on Redis and on kvstore."""

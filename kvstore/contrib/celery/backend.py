@@ -1,0 +1,209 @@
+"""The result backend. A result is a key with a TTL, and a caller watches it for as long as it waits."""
+
+import math
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import closing
+from functools import partial
+from typing import Any, Final, TypeAlias, TypeVar
+from urllib.parse import quote
+
+from celery import exceptions, states
+from celery.backends.base import KeyValueStoreBackend
+from celery.canvas import maybe_signature
+from celery.result import ResultSet, allow_join_result, result_from_tuple
+from celery.utils.functional import _regen
+from kombu.utils.functional import retry_over_time
+
+from kvstore.client import Client
+from kvstore.client.errors import ClientError, Overloaded, Unavailable
+from kvstore.client.logs import Logger
+from kvstore.contrib.celery import clients, results, urls
+from kvstore.contrib.celery.chords import Chord, Header
+from kvstore.contrib.celery.options import Options
+
+R = TypeVar("R")
+Meta: TypeAlias = dict[str, Any]  # Celery's record of a task's state and result
+
+CHORD_SECONDS: Final = 7 * 86_400  # how long an unfinished chord is kept by default
+
+log = Logger(__name__)
+
+
+class Backend(KeyValueStoreBackend):  # type: ignore[misc]
+    """Celery's result backend for kvstore. Celery finds it by the scheme of the setting `result_backend`."""
+
+    supports_autoexpire = True
+    supports_failure_expires = True
+    supports_native_join = True
+    supports_result_compression = True
+    is_async = True  # lets a group call its `then` callbacks
+
+    def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
+        super().__init__(app, url=urls.check_url(url, "result_backend"), **kwargs)
+        settings = app.conf.result_backend_transport_options
+        self._retry_policy = self.retry_policy | settings.get("retry_policy", {})
+        self._prefix = Options.of(settings).key_prefix
+        self.task_keyprefix = f"{self._prefix}results/".encode()
+        self.group_keyprefix = f"{self._prefix}groups/".encode()
+
+    def __reduce__(self) -> Any:
+        return super().__reduce__((), {"url": self.url, "expires": self.expires})
+
+    def as_uri(self, include_password: bool = False) -> str:
+        return str(self.url) if include_password else urls.masked(self.url)
+
+    def exception_safe_to_retry(self, exc: BaseException) -> bool:
+        return clients.is_outage(exc)
+
+    def _call(self, call: Callable[[Client], Coroutine[Any, Any, R]]) -> R:
+        """Run an idempotent call of the client, and repeat it during an outage as the retry policy says."""
+
+        def pause(error: ClientError, intervals: Iterator[float], _retries: int) -> float:
+            if not clients.is_outage(error):
+                raise error
+            log.warning("result backend is unreachable; retrying", reason=error.message)
+            return next(intervals)
+
+        errors = (Unavailable, Overloaded)
+        result: R = retry_over_time(clients.run, errors, (self.url, call), errback=pause, **self._retry_policy)
+        return result
+
+    def _ttl(self, setting: object = None) -> float | None:
+        """Return a setting in seconds, or None if nothing expires. The default is `result_expires`."""
+        seconds = self.expires if setting is None else self.prepare_expires(setting)
+        return float(seconds or 0) or None
+
+    # Keys
+
+    def get(self, key: bytes) -> bytes | None:
+        return self._call(lambda client: client.get(key)).value
+
+    def mget(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        values, _revision = self._call(lambda client: results.read(client, keys))
+        return [values.get(self.key_t(key)) for key in keys]
+
+    def set(self, key: bytes, value: bytes | str) -> None:
+        self._call(lambda client: client.put(key, value, ttl=self._ttl()))
+
+    def delete(self, key: bytes) -> None:
+        self._call(lambda client: client.delete(key))
+
+    def expire(self, key: bytes, value: float | None) -> None:
+        self._call(lambda client: client.expire(key, value or None))
+
+    def _store_result(
+        self, task_id: str, result: R, state: str, traceback: str | None = None, request: Any = None, **_: Any
+    ) -> R:
+        """Store a task's state, unless it has succeeded. The first state takes one request."""
+        key = self.get_key_for_task(task_id)
+        meta = self._get_result_meta(result, state, traceback, request) | {"task_id": self._strip_prefix(key)}
+        ttl = self._ttl(self.app.conf.result_failure_expires if state == states.FAILURE else None)
+        replace = partial(results.replace, key=key, value=self.encode(meta), ttl=ttl)
+        current = self._call(partial(replace, revision=0))
+        while current is not None and self.decode(current.value)["status"] != states.SUCCESS:
+            current = self._call(partial(replace, revision=current.mod_revision))
+        return result
+
+    # Waiting
+
+    def wait_for_pending(self, result: Any, callback: Any = None, propagate: bool = True, **options: Any) -> Any:
+        for _id, meta in self._as_completed([result.id], **options):
+            result._maybe_set_cache(meta)
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
+        pending = {}
+        for member in result.results:
+            if isinstance(member, ResultSet):
+                yield member.id, list(member.results)
+            elif member._cache:
+                yield member.id, member._cache
+            else:
+                pending[member.id] = member
+        for id_, meta in self._as_completed(pending, **options):
+            yield id_, pending[id_]._maybe_set_cache(meta)
+
+    def _as_completed(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = None,
+        on_message: Callable[[Meta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        **_: Any,
+    ) -> Iterator[tuple[str, Meta]]:
+        """Yield the id and the record of each task when it has finished."""
+        self._ensure_not_eager()
+        pending = {self.get_key_for_task(id_): id_ for id_ in task_ids}
+        with closing(results.updates(self.url, pending, timeout, interval, on_interval)) as changes:
+            for key, value in changes:
+                meta = self.decode_result(value)
+                if on_message is not None:
+                    on_message(meta)
+                if meta["status"] in states.READY_STATES:
+                    yield pending.pop(key), meta
+
+    # Chords
+
+    def _chord(self, group_id: str) -> Chord:
+        setting = self.app.conf.result_chord_expires
+        ttl = self._ttl(setting)
+        if setting is None and ttl is not None:
+            ttl = max(ttl, CHORD_SECONDS)
+        return Chord(f"{self._prefix}chords/{quote(str(group_id), safe='')}/", ttl)
+
+    def apply_chord(self, header_result_args: Sequence[Any], body: Any, **_: Any) -> None:
+        group_id, members = header_result_args[:2]
+        if isinstance(members, _regen):  # reading a generator here would hold back its first tasks
+            return
+        if any(isinstance(member, ResultSet) for member in members):
+            shape = self.encode(self.app.GroupResult(group_id, members).as_tuple())
+            self._call(partial(self._chord(group_id).set_shape, shape=shape))
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        self._call(partial(self._chord(group_id).set_size, size=chord_size))
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        self._call(partial(self._chord(chord_id).add_task, task_id=result.id))
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        if not (request.group and request.id):
+            return
+        chord = self._chord(request.group)
+        part = {
+            "task_id": request.id,
+            "index": request.group_index,
+            "status": state,
+            "result": self.encode_result(result, state),
+        }
+        is_last = self._call(partial(chord.finish_task, task_id=request.id, outcome=self.encode(part)))
+        if is_last and (header := self._call(chord.read)):
+            self._send_body(maybe_signature(request.chord, app=self.app), header)
+            self._call(chord.delete)
+
+    def _send_body(self, body: Any, header: Header) -> None:
+        try:
+            body.delay(self._header_results(header))
+        except Exception as error:  # whatever has failed, those who wait for the body must learn of it
+            log.exception("chord failed", body=body.id)
+            failure = error if isinstance(error, exceptions.ChordError) else _chord_error("The chord", error)
+            self.chord_error_from_stack(body, failure)
+
+    def _header_results(self, header: Header) -> Any:
+        """Return the argument of a chord's body. Raises ChordError if a task of the header has failed."""
+        parts = [self.decode_result(part) for part in header.parts]
+        parts.sort(key=lambda part: math.inf if part["index"] is None else part["index"])
+        for part in parts:
+            if part["status"] in states.PROPAGATE_STATES:
+                raise _chord_error(f"Dependency {part['task_id']}", part["result"])
+        if header.shape is None:
+            return [part["result"] for part in parts]
+        group = result_from_tuple(self.decode(header.shape), self.app)
+        with allow_join_result():
+            return group.get(timeout=self.app.conf.result_chord_join_timeout)
+
+
+def _chord_error(subject: str, cause: Exception) -> Exception:
+    error: Exception = exceptions.ChordError(f"{subject} raised {cause!r}")
+    error.__cause__ = cause
+    return error

@@ -1,0 +1,243 @@
+"""Kombu's channel. Its methods and their arguments are those of AMQP."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NoReturn
+from uuid import uuid4
+
+from amqp.protocol import queue_declare_ok_t
+from kombu.exceptions import OperationalError
+from kombu.message import Message
+from kombu.transport.base import StdChannel
+
+from kvstore.client import Client
+from kvstore.client.blocking import loop_thread
+from kvstore.client.errors import PermissionDenied
+from kvstore.client.logs import Logger
+from kvstore.common.task_rules import CAPACITY_MAX
+from kvstore.contrib.celery import queues
+from kvstore.contrib.celery.connection import Connection
+from kvstore.contrib.celery.exchanges import EXCHANGE_TYPES, Binding, Exchange, unbind_everywhere
+from kvstore.contrib.celery.messages import Outgoing, decode
+from kvstore.contrib.celery.worker import Worker
+from kvstore.pb.tasks_pb2 import TaskAttempt
+
+log = Logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Consumer:
+    queue: str
+    callback: Callable[[Message], object]
+    no_ack: bool
+
+
+class Channel(StdChannel):  # type: ignore[misc]
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self.channel_id = next(connection.channel_ids)
+        self._options = connection.options
+        self._call = connection.call
+        self._consumers: dict[str, Consumer] = {}  # by consumer tag
+        self._task_consumers: dict[str, Consumer] = {}  # by the cluster's name of the queue
+        self._capacity = CAPACITY_MAX
+        self._worker: Worker | None = None
+        connection.open_channels.add(self)
+
+    def close(self) -> None:
+        self.connection.open_channels.discard(self)
+        worker = self._worker
+        self._worker = None
+        if self.connection.is_inherited:
+            return
+        for tag in list(self._consumers):
+            self.basic_cancel(tag)
+        if worker is not None:
+            loop_thread().clean_up(worker.close())
+
+    # Exchanges and queues
+
+    def exchange_declare(self, exchange: str, type: str = "direct", **_: Any) -> None:
+        if type not in EXCHANGE_TYPES:
+            raise OperationalError(f"the exchange {exchange!r} has the type {type!r}; use direct, topic or fanout")
+        self.connection.exchange_types[exchange] = type
+
+    def exchange_delete(self, exchange: str, **_: Any) -> None:
+        self._call(f"delete the exchange {exchange!r}", Exchange(exchange, self._options).delete)
+
+    def queue_declare(
+        self,
+        queue: str = "",
+        passive: bool = False,
+        durable: bool = True,
+        exclusive: bool = False,
+        auto_delete: bool = False,
+        **_: Any,
+    ) -> queue_declare_ok_t:
+        queue = queue or f"generated.{uuid4()}"
+        if temporary := self.connection.temporary_queues.get(queue):
+            return queue_declare_ok_t(queue, len(temporary.payloads), 0)
+        if (auto_delete or exclusive) and not passive:
+            self.connection.auto_deleted[queue] = durable
+            return queue_declare_ok_t(queue, 0, 0)
+        count = partial(queues.count, queue=self._options.task_queue(queue))
+        try:
+            return queue_declare_ok_t(queue, *self._call(f"read the queue {queue!r}", count))
+        except PermissionDenied:
+            if passive:
+                raise
+            return queue_declare_ok_t(queue, 0, 0)  # a producer needs no permission to read its queue
+
+    def _binding(self, queue: str, exchange: str, routing_key: str | None) -> Binding:
+        return Binding(queue, routing_key or "", self.connection.exchange_types.get(exchange, "direct"))
+
+    def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        if not exchange:
+            return
+        source = Exchange(exchange, self._options)
+        binding = self._binding(queue, exchange, routing_key)
+        action = f"bind the queue {queue!r} under the prefix {self._options.key_prefix!r}"
+        if temporary := self.connection.temporary_queue_for(binding):
+            self._call(action, lambda client: temporary.bind(client, source, binding))
+        else:
+            self._call(action, lambda client: source.bind(client, binding))
+
+    def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        source = Exchange(exchange, self._options)
+        binding = self._binding(queue, exchange, routing_key)
+        if temporary := self.connection.temporary_queues.get(queue):
+            temporary.unbind(source, binding)
+        else:
+            self._call(f"unbind the queue {queue!r}", lambda client: source.unbind(client, binding))
+
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        if temporary := self.connection.temporary_queues.get(queue):
+            count = len(temporary.payloads)
+            temporary.payloads.clear()
+            return count
+        return self._call(f"purge the queue {queue!r}", partial(queues.purge, queue=self._options.task_queue(queue)))
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
+        _name, messages, consumers = self.queue_declare(queue, passive=True)
+        if (if_empty and messages) or (if_unused and consumers):
+            return
+        self.connection.auto_deleted.pop(queue, None)
+        if temporary := self.connection.temporary_queues.pop(queue, None):
+            temporary.close()
+        else:
+            self._call(f"delete the queue {queue!r}", lambda client: unbind_everywhere(client, queue, self._options))
+            self.queue_purge(queue)
+
+    def after_reply_message_received(self, queue: str) -> None:
+        if queue in self.connection.temporary_queues:
+            self.queue_delete(queue)
+
+    # Publishing
+
+    def prepare_message(
+        self,
+        body: str | bytes,
+        priority: int | None = None,
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        headers: dict[str, Any] | None = None,
+        properties: dict[str, Any] | None = None,
+    ) -> Outgoing:
+        return Outgoing(body, priority, content_type, content_encoding, headers or {}, properties or {})
+
+    def basic_publish(self, message: Outgoing, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        """Return when the message is on the disks of a majority."""
+        payload = message.encode(exchange, routing_key)
+        if exchange:
+            target = Exchange(exchange, self._options)
+            action = f"publish {len(payload)} bytes to the exchange {exchange!r}"
+            self._call(action, lambda client: target.publish(client, message, payload, routing_key or ""))
+        elif routing_key in self.connection.temporary_queues:
+            raise OperationalError(f"the queue {routing_key!r} is temporary and takes only broadcasts; make it durable")
+        else:
+            task = message.as_task(routing_key, payload, self._options)
+            action = f"publish {len(payload)} bytes to the queue {task.queue!r}"
+            self._call(action, lambda client: queues.submit(client, [task]))
+
+    # Consuming
+
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
+        self._capacity = min(prefetch_count or CAPACITY_MAX, CAPACITY_MAX)
+        self._register()
+
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[Message], object], consumer_tag: str, **_: Any
+    ) -> None:
+        consumer = Consumer(queue, callback, no_ack)
+        self._consumers[consumer_tag] = consumer
+        if temporary := self.connection.temporary_queues.get(queue):
+            temporary.set_consumer(partial(self._deliver_broadcast, consumer))
+            return
+        self._task_consumers[self._options.task_queue(queue)] = consumer
+        if self._worker is None:
+            self._call(f"consume from the queue {queue!r}", self._start_worker)
+        else:
+            self._register()
+
+    async def _start_worker(self, client: Client) -> None:
+        worker = Worker(client, self._options.lease_ttl, self.connection.inbox, self._deliver_task)
+        await worker.start(list(self._task_consumers), self._capacity)
+        self._worker = worker
+
+    def basic_cancel(self, consumer_tag: str, **_: Any) -> None:
+        consumer = self._consumers.pop(consumer_tag, None)
+        if consumer is None:
+            return
+        if temporary := self.connection.temporary_queues.get(consumer.queue):
+            temporary.set_consumer(None)
+        elif self._task_consumers.pop(self._options.task_queue(consumer.queue), None):
+            self._register()
+
+    def basic_get(self, queue: str, **_: Any) -> NoReturn:
+        raise NotImplementedError("kvstore pushes messages, and a queue cannot be polled; use a consumer")
+
+    def basic_ack(self, delivery_tag: str | None, multiple: bool = False) -> None:
+        if multiple:
+            raise NotImplementedError("acknowledge each message by itself")
+        self._notify_worker(Worker.acknowledge, delivery_tag)
+
+    def basic_reject(self, delivery_tag: str | None, requeue: bool = False) -> None:
+        if requeue:
+            self._notify_worker(Worker.requeue, delivery_tag)
+        else:
+            self._notify_worker(Worker.dead_letter, delivery_tag, "Celery rejected the message; see the worker's log")
+
+    def _register(self) -> None:
+        self._notify_worker(Worker.register, list(self._task_consumers), self._capacity)
+
+    def _notify_worker(self, method: Callable[..., None], *arguments: object) -> None:
+        """Call a method of the worker without waiting for it. Calls keep their order."""
+        if self._worker is not None and not self.connection.is_inherited:
+            loop_thread().loop.call_soon_threadsafe(method, self._worker, *arguments)
+
+    def _deliver_task(self, attempt: TaskAttempt) -> bool:
+        task = attempt.task
+        consumer = self._task_consumers.get(task.queue)
+        if consumer is None:  # it was cancelled while the message was under way
+            self.basic_reject(task.id, requeue=True)
+            return False
+        try:
+            message = decode(task.payload, self, task.id, is_redelivered=attempt.number > 1 or attempt.releases > 0)
+        except ValueError as error:
+            log.error("task dead-lettered", task=task.id, queue=task.queue, reason=str(error))
+            self._notify_worker(Worker.dead_letter, task.id, str(error))
+            return False
+        if consumer.no_ack:
+            self.basic_ack(task.id)
+        consumer.callback(message)
+        return True
+
+    def _deliver_broadcast(self, consumer: Consumer, payload: bytes) -> bool:
+        try:
+            message = decode(payload, self, None, is_redelivered=False)
+        except ValueError as error:
+            log.error("broadcast skipped", queue=consumer.queue, reason=str(error))
+            return False
+        consumer.callback(message)
+        return True

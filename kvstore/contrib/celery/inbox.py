@@ -1,0 +1,62 @@
+"""Hands deliveries from the client's background loop to the thread that drains a connection's events."""
+
+import socket
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeAlias, final
+
+Delivery: TypeAlias = Callable[[], bool]  # returns whether a consumer has received a message
+
+
+@final
+class Inbox:
+    """A queue with a socket that is readable while it has deliveries, so that Kombu's event loop can wait for it."""
+
+    def __init__(self) -> None:
+        self._deliveries: deque[Delivery] = deque()
+        self._reader, self._writer = socket.socketpair()
+        self._is_signalled = False
+
+    def fileno(self) -> int:
+        return self._reader.fileno()
+
+    def put(self, *deliveries: Delivery) -> None:
+        self._deliveries.extend(deliveries)
+        self._signal()
+
+    def fail(self, error: Exception) -> None:
+        """Raise the error in the draining thread, ahead of all deliveries."""
+
+        def throw() -> bool:
+            raise error
+
+        self._deliveries.appendleft(throw)
+        self._signal()
+
+    def _signal(self) -> None:
+        if self._deliveries and not self._is_signalled:
+            self._is_signalled = True
+            with suppress(OSError):  # the connection has been closed
+                self._writer.send(b"\0")
+
+    def take(self, deadline: float | None) -> Delivery | None:
+        """Return the next delivery, or None if there is none by the monotonic time `deadline`."""
+        while not self._deliveries:
+            timeout = None if deadline is None else max(deadline - time.monotonic(), 0)
+            if timeout != self._reader.gettimeout():
+                self._reader.settimeout(timeout)
+            try:
+                self._reader.recv(64)
+            except (TimeoutError, BlockingIOError):
+                return None
+            self._is_signalled = False
+            self._signal()
+            if timeout == 0:
+                break
+        return self._deliveries.popleft() if self._deliveries else None
+
+    def close(self) -> None:
+        self._reader.close()
+        self._writer.close()

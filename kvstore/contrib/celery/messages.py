@@ -1,0 +1,106 @@
+"""How a Kombu message is stored: as one JSON object, in which a body of text stays readable and searchable."""
+
+import math
+from base64 import b64decode, b64encode
+from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
+from typing import Any, Final
+
+from kombu.message import Message
+from kombu.utils import json
+
+from kvstore.contrib.celery.options import Options
+from kvstore.pb.tasks_pb2 import Task
+
+PRIORITY_MAX: Final = 255
+# Celery retries a task by sending a new message, so the cluster retries only those of a worker that is gone.
+LOST_WORKERS_MAX: Final = 1000
+BACKOFF_MS: Final = 100
+BACKOFF_MAX_MS: Final = 60_000
+EARLIEST_ZONE: Final = timezone(timedelta(hours=14))
+
+
+@dataclass(slots=True)
+class Outgoing:
+    """A message that is about to be published."""
+
+    body: str | bytes
+    priority: int | None
+    content_type: str | None
+    content_encoding: str | None
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+
+    @property
+    def task_name(self) -> str:
+        """The name of Celery's task, or "" for any other message."""
+        return str(self.headers.get("task", ""))
+
+    def encode(self, exchange: str, routing_key: str) -> bytes:
+        is_binary = not isinstance(self.body, str)
+        record = {
+            "body": self.body if isinstance(self.body, str) else b64encode(self.body).decode(),
+            "is_base64": is_binary,
+            "content_type": self.content_type,
+            "content_encoding": self.content_encoding,
+            "headers": self.headers,
+            "properties": self.properties | {"priority": self.priority or 0},
+            "exchange": exchange,
+            "routing_key": routing_key,
+        }
+        text: str = json.dumps(record, separators=(",", ":"))
+        return text.encode()
+
+    def as_task(self, queue: str, payload: bytes, options: Options) -> Task:
+        priority = min(max(int(self.priority or 0), 0), PRIORITY_MAX)
+        return Task(
+            queue=options.task_queue(queue),
+            name=self.task_name or "message",
+            payload=payload,
+            priority=PRIORITY_MAX - priority if options.lowest_priority_first else priority,
+            start_time_ms=self._start_time_ms(),
+            retries=LOST_WORKERS_MAX,
+            backoff_ms=BACKOFF_MS,
+            backoff_max_ms=BACKOFF_MAX_MS,
+        )
+
+    def _start_time_ms(self) -> int:
+        eta = _unix_ms(self.headers.get("eta"))
+        expires = _unix_ms(self.headers.get("expires"))
+        # Only a worker can record that a task has expired.
+        return min(eta, expires or eta)
+
+
+def _unix_ms(header: object) -> int:
+    """Return the time in a header, or 0 if it has none."""
+    if not isinstance(header, str):
+        return 0
+    try:
+        time = datetime.fromisoformat(header)
+    except ValueError:  # the worker reports this
+        return 0
+    if time.tzinfo is None:  # only the worker knows the zone, and it waits for the remaining hours
+        time = time.replace(tzinfo=EARLIEST_ZONE)
+    return max(math.ceil(time.timestamp() * 1000), 0)
+
+
+def decode(payload: bytes, channel: object, delivery_tag: str | None, *, is_redelivered: bool) -> Message:
+    """Return the message in a payload. Raises ValueError if another program has written it."""
+    try:
+        record = json.loads(payload)
+        return Message(
+            body=b64decode(record["body"]) if record["is_base64"] else record["body"].encode(),
+            content_type=record["content_type"],
+            content_encoding=record["content_encoding"],
+            headers=record["headers"],
+            properties=record["properties"],
+            delivery_info={
+                "exchange": record["exchange"],
+                "routing_key": record["routing_key"],
+                "redelivered": is_redelivered,
+            },
+            delivery_tag=delivery_tag,
+            channel=channel,
+        )
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        raise ValueError(f"the payload is not a message of Celery: {error!r}") from None

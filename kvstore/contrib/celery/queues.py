@@ -1,0 +1,67 @@
+"""Adds messages to the cluster's task queues, counts them and removes them."""
+
+import asyncio
+from contextlib import suppress
+from hashlib import sha256
+from typing import Final
+
+from kvstore.client import Client
+from kvstore.client.errors import ClientError, NotFound
+from kvstore.client.task_ids import is_generated, new_id
+from kvstore.pb.tasks_pb2 import Task
+
+UNCONFIRMED_MAX: Final = 10_000
+RETRY_NS_MAX: Final = 600 * 10**9  # an equal message that comes later than this is no retry
+PURGE_BATCH: Final = 100
+
+# The ids of the tasks whose submission has failed, by a digest of their content. Kombu publishes such a message again
+# on a new connection. With the same id, the task is created once even if the first submission was applied.
+# Celery's own id would not do, because retries and replacements are new messages with the same id.
+_unconfirmed: Final[dict[bytes, str]] = {}
+
+
+async def submit(client: Client, tasks: list[Task]) -> None:
+    for task in tasks:
+        task.id = _unconfirmed_id(task) or new_id()
+    try:
+        await client.tasks.submit(tasks)
+    except ClientError:
+        for task in tasks:
+            _unconfirmed[_digest(task)] = task.id
+        while len(_unconfirmed) > UNCONFIRMED_MAX:
+            del _unconfirmed[next(iter(_unconfirmed))]
+        raise
+
+
+def _unconfirmed_id(task: Task) -> str:
+    if not _unconfirmed:
+        return ""
+    id_ = _unconfirmed.pop(_digest(task), "")
+    return id_ if is_generated(id_, RETRY_NS_MAX) else ""
+
+
+def _digest(task: Task) -> bytes:
+    return sha256(task.queue.encode() + b"\0" + task.payload).digest()
+
+
+async def count(client: Client, queue: str) -> tuple[int, int]:
+    """Return the numbers of a queue's due messages and of its consumers."""
+    for info in await client.tasks.queues(queue):
+        return info.waiting, info.workers
+    return 0, 0
+
+
+async def purge(client: Client, queue: str) -> int:
+    """Cancel the messages that no worker holds, including countdowns, and return their number."""
+
+    async def cancel(id_: str) -> bool:
+        with suppress(NotFound):
+            return await client.tasks.cancel(id_, exact=True) == "cancelled"
+        return False
+
+    purged = 0
+    for state in ("delayed", "waiting"):
+        ids = [task.id async for task in client.tasks.find_all(queue=queue, state=state)]
+        for start in range(0, len(ids), PURGE_BATCH):
+            purged += sum(await asyncio.gather(*map(cancel, ids[start : start + PURGE_BATCH])))
+    return purged

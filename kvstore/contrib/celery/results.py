@@ -1,0 +1,110 @@
+"""Reads, writes and watches the keys that hold results."""
+
+import asyncio
+import math
+import queue
+import time
+from collections.abc import Callable, Collection, Generator, Iterable, Sequence
+from typing import Final, cast
+
+from celery import exceptions
+
+from kvstore.client import Client, txn
+from kvstore.client.blocking import loop_thread
+from kvstore.client.errors import ClientError, Compacted
+from kvstore.client.types import GetResult, KeyValue
+from kvstore.contrib.celery.clients import RETRY_SECONDS, client_on, is_outage
+
+INTERVAL_SECONDS: Final = 0.5
+READ_BATCH: Final = 64  # below the limit on the operations of a transaction
+
+
+async def read(client: Client, keys: Sequence[bytes]) -> tuple[dict[bytes, bytes], int]:
+    """Return the values of the keys that exist, and a revision that is no newer than any of the reads."""
+    values = {}
+    revision = 0
+    for start in range(0, len(keys), READ_BATCH):
+        batch = await client.txn(then=[txn.get(key) for key in keys[start : start + READ_BATCH]])
+        revision = revision or batch.header.revision
+        for response in batch.responses:
+            for stored in cast(GetResult, response).kvs:
+                values[stored.key] = stored.value
+    return values, revision
+
+
+async def replace(client: Client, key: bytes, value: bytes | str, ttl: float | None, revision: int) -> KeyValue | None:
+    """Write the key unless it has changed after `revision`. Otherwise return its current state."""
+    is_unchanged = txn.mod_revision(key).less(revision + 1)
+    outcome = await client.txn([is_unchanged], [txn.put(key, value, ttl=ttl)], [txn.get(key)])
+    return None if outcome.succeeded else cast(GetResult, outcome.responses[0]).kvs[0]
+
+
+def updates(
+    url: str,
+    pending: Collection[bytes],
+    timeout: float | None,
+    interval: float | None,
+    on_interval: Callable[[], object] | None,
+) -> Generator[tuple[bytes, bytes], None, None]:
+    """Yield each key with its current value and with all later ones, until the caller has emptied `pending`."""
+    deadline = math.inf if timeout is None else time.monotonic() + timeout
+    thread = loop_thread()
+    client = client_on(thread, url)
+    try:
+        values, revision = thread.run(read(client, list(pending)))
+    except ClientError as error:
+        if not is_outage(error):
+            raise
+        revision = 0
+    else:
+        yield from values.items()
+    if not pending:
+        return
+
+    arrivals: queue.Queue[KeyValue | ClientError] = queue.Queue()
+    following = asyncio.run_coroutine_threadsafe(_follow(client, list(pending), revision, arrivals.put), thread.loop)
+    try:
+        while pending:
+            remaining = deadline - time.monotonic()
+            if remaining <= 0 and arrivals.empty():
+                raise exceptions.TimeoutError(f"no result within {timeout} s")
+            try:
+                arrival = arrivals.get(timeout=min(max(remaining, 0), interval or INTERVAL_SECONDS))
+            except queue.Empty:
+                arrival = None
+            if isinstance(arrival, ClientError):
+                raise arrival
+            if arrival is not None and arrival.key in pending:
+                yield arrival.key, arrival.value
+            if on_interval is not None:
+                on_interval()
+    finally:
+        following.cancel()
+
+
+async def _follow(
+    client: Client, keys: Iterable[bytes], revision: int, receive: Callable[[KeyValue | ClientError], None]
+) -> None:
+    """Pass on what is written to the keys after `revision`, through any outage. With 0, begin with their values."""
+    await asyncio.gather(*[_follow_key(client, key, revision, receive) for key in keys])
+
+
+async def _follow_key(
+    client: Client, key: bytes, revision: int, receive: Callable[[KeyValue | ClientError], None]
+) -> None:
+    while True:
+        try:
+            if not revision:
+                current = await client.get(key)
+                revision = current.header.revision
+                for stored in current.kvs:
+                    receive(stored)
+            async with client.watch(key, start_revision=revision + 1, only="PUT") as watch:
+                async for event in watch.events():
+                    receive(event.kv)
+        except ClientError as error:
+            if not (is_outage(error) or isinstance(error, Compacted)):
+                receive(error)
+                return
+        revision = 0
+        await asyncio.sleep(RETRY_SECONDS)

@@ -1,0 +1,133 @@
+"""A consuming channel as the cluster sees it: a worker, whose lease holds the unacknowledged messages.
+
+All of this runs on the client's background loop, so a task that blocks Celery's own loop does not lose its message.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final, final
+
+from kvstore.client import Client
+from kvstore.client.errors import ClientError, NotFound, Overloaded, SessionExpired, StaleAttempt, Unavailable
+from kvstore.client.logs import Logger
+from kvstore.client.recipes.session import Session
+from kvstore.client.tasks.work import WorkStream
+from kvstore.common.task_rules import CAPACITY_MAX
+from kvstore.contrib.celery.clients import RETRY_SECONDS
+from kvstore.contrib.celery.errors import for_kombu
+from kvstore.contrib.celery.inbox import Inbox
+from kvstore.pb.tasks_pb2 import TaskAttempt
+
+SETTLED_MAX: Final = 2 * CAPACITY_MAX
+
+log = Logger(__name__)
+
+
+@final
+class Worker:
+    """Puts a call of `deliver` into the inbox for each message, and reports what the consumer does with it."""
+
+    _queues: list[str]
+    _stream: WorkStream
+    _reading: asyncio.Task[None]
+
+    def __init__(self, client: Client, ttl: int, inbox: Inbox, deliver: Callable[[TaskAttempt], bool]) -> None:
+        self._client = client
+        self._ttl = ttl
+        self._inbox = inbox
+        self._deliver = deliver
+        self._session = Session(client, ttl, outlasts_outages=True)
+        self._tokens: dict[str, int] = {}  # the fencing token of each unacknowledged message, by its task's id
+        # A new stream resends attempts, and may do so while their acknowledgements are under way.
+        self._settled: OrderedDict[int, None] = OrderedDict()
+        self._reports: set[asyncio.Task[None]] = set()
+        self._is_in_outage = False
+
+    async def start(self, queues: list[str], capacity: int) -> None:
+        await self._session.__aenter__()
+        self._stream = self._client.tasks.work(self._session.lease, queues, capacity)
+        self._stream.resumption.on_outage = self._log_outage
+        self._queues = queues
+        self._reading = asyncio.create_task(self._read_until_lost())
+
+    def register(self, queues: list[str], capacity: int) -> None:
+        self._queues = queues
+        self._stream.set_capacity(capacity if queues else 0, queues)
+
+    def _log_outage(self, error: ClientError | None) -> None:
+        if error is not None and not self._is_in_outage:
+            log.warning("cluster is unreachable; retrying", reason=error.message)
+        elif error is None and self._is_in_outage:
+            log.warning("cluster is reachable again")
+        self._is_in_outage = error is not None
+
+    async def _read_until_lost(self) -> None:
+        try:
+            await self._session.run(self._read())
+        except (SessionExpired, NotFound):
+            self._tokens.clear()
+            self._fail(SessionExpired("the worker's lease has expired, and its messages were requeued"))
+        except ClientError as error:
+            self._fail(error)
+
+    def _fail(self, error: ClientError) -> None:
+        self._inbox.fail(for_kombu(error, f"consume from the queues {self._queues}"))
+
+    async def _read(self) -> None:
+        async for response in self._stream:
+            deliveries = []
+            for attempt in response.attempts:
+                if attempt.token in self._settled:
+                    continue
+                # If a message that the consumer still holds is assigned again, only its token changes.
+                if attempt.task.id not in self._tokens:
+                    deliveries.append(partial(self._deliver, attempt))
+                self._tokens[attempt.task.id] = attempt.token
+            self._inbox.put(*deliveries)
+
+    def acknowledge(self, id_: str) -> None:
+        self._settle(id_, self._client.tasks.complete)
+
+    def requeue(self, id_: str) -> None:
+        # With a delay, the cluster counts the release, and so the next consumer learns that this is a redelivery.
+        self._settle(id_, partial(self._client.tasks.fail, is_released=True, delay=0.001))
+
+    def dead_letter(self, id_: str, reason: str) -> None:
+        self._settle(id_, partial(self._client.tasks.fail, error=reason, is_final=True))
+
+    def _settle(self, id_: str, send: Callable[[str, int], Awaitable[object]]) -> None:
+        token = self._tokens.pop(id_, None)
+        if token is None:
+            return
+        self._settled[token] = None
+        if len(self._settled) > SETTLED_MAX:
+            self._settled.popitem(last=False)
+        report = asyncio.create_task(self._report(id_, token, send))
+        self._reports.add(report)
+        report.add_done_callback(self._reports.discard)
+
+    async def _report(self, id_: str, token: int, send: Callable[[str, int], Awaitable[object]]) -> None:
+        while True:
+            try:
+                await send(id_, token)
+            except (Unavailable, Overloaded):
+                await asyncio.sleep(RETRY_SECONDS)
+                continue
+            except (StaleAttempt, NotFound):
+                log.warning("message was requeued while this worker was cut off; it may run twice", task=id_)
+            except ClientError as error:
+                self._fail(error)
+            return
+
+    async def close(self) -> None:
+        """Send the outstanding acknowledgements, and return all other messages to their queues."""
+        self.register([], 0)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._ttl):
+                await asyncio.gather(*self._reports)
+        self._tokens.clear()
+        self._reading.cancel()
+        await self._session.__aexit__(None, None, None)

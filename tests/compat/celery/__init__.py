@@ -1,0 +1,1 @@
+"""Celery on kvstore: its own integration tests, and real workers under faults."""

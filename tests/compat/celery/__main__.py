@@ -1,0 +1,141 @@
+"""`make suite WHAT=celery-tests`: run Celery's own integration tests on Redis and on kvstore, and compare the outcomes.
+
+The outcomes on Redis are kept for later runs. The run fails unless kvstore passes 95 % of the tests that Redis passes,
+and each other one has a reason.
+"""
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from tests.compat.backends.suite import ROOT, Source, Suite, conda, prepare
+
+OUTPUT = ROOT / "build/celery-tests"
+TARGET = 0.95
+# The tests' defaults name standard ports. In namespaces, a shard reaches only its own servers and leaves no process.
+ISOLATED = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
+INSPECTS_REDIS = "looks for the backend's keys or subscriptions in Redis"
+SUITE = Suite(
+    title="Celery 5.7.0",
+    requirements=[
+        "celery[redis]==5.7.0",
+        "Django~=5.2",
+        "SQLAlchemy~=2.0",
+        "pydantic~=2.14",
+        "kombu==5.7.0",
+        "flower==2.2.0",
+        "pytest==9.1.1",
+        "pytest-rerunfailures==16.7",
+    ],
+    sources=[Source("celery", "5.7.0", "6a5dfcf6662287204f009a02002b9e66c83d4105e47ebabdc7079108772fc6f0")],
+    arguments=[
+        "--verbose",
+        "--tb=short",
+        "--timeout=120",
+        "--force-reruns=1",  # instead of five
+        "-pno:cacheprovider",
+        "-pcelery.contrib.pytest",
+        "--ignore=t/integration/test_backend.py",  # for Azure
+        "--ignore=t/integration/test_mem_leak_in_exception_handling.py",  # slow, and uses no broker
+        # These use neither side: they connect to addresses at which they expect no server.
+        "--deselect=t/integration/test_worker.py::test_run_worker",
+        "--ignore=t/integration/test_request_backend_down.py",
+    ],
+    sides=["redis", "kvstore"],
+    not_applicable={
+        "test_Inspect::test_scheduled": "expects a countdown in the worker's memory",
+        "test_connection_recovery.py::*": "skips itself: it blocks the sockets of Redis's transport",
+        "test_fixture_teardown_releases_backend_connections": "skips itself: it counts the sockets of Redis's backend",
+        "test_chord::test_chord_on_error": INSPECTS_REDIS,
+        "test_asyncresult_*_cancels_subscription": INSPECTS_REDIS,
+        "test_redis_backend.py::test_failure_expires": INSPECTS_REDIS,
+        "test_redis_backend.py::test_chord_*": INSPECTS_REDIS,
+        "test_redis_backend.py::test_pubsub_*": INSPECTS_REDIS,
+        "test_decode_responses_disables_compression": "tests a parameter of Redis's URL",
+        "test_replaced_task_nesting_level_0": "a race: it fails if the worker has the task before `delay` returns",
+    },
+)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, epilog="Other arguments are passed to pytest on kvstore.")
+    parser.add_argument("--shards", type=int, default=8, help="how many run in parallel; the tests mostly wait")
+    parser.add_argument("--failed", action="store_true", help="on kvstore too, repeat only the tests that have failed")
+    options, arguments = parser.parse_known_args()
+    folder = prepare(SUITE)
+    if not shutil.which("redis-server"):
+        conda("redis-server")  # the shards cannot download it
+
+    kept_on_redis = folder.parent / f"celery-{SUITE.sources[0].version}-on-redis.json"
+    kept_on_kvstore = OUTPUT / "kvstore.json"
+    if not options.failed:
+        kept_on_kvstore.unlink(missing_ok=True)
+    with ThreadPoolExecutor() as threads:
+        on_redis = threads.submit(resume, "redis", kept_on_redis, folder, options.shards, ())
+        on_kvstore = resume("kvstore", kept_on_kvstore, folder, options.shards, arguments)
+    return 0 if report(on_redis.result(), on_kvstore) else 1
+
+
+def resume(side: str, kept: Path, folder: Path, shards: int, arguments: Sequence[str]) -> dict[str, str]:
+    """Run all tests, or if the file has their outcomes, those that have failed. A busy machine fails some."""
+    outcomes = json.loads(kept.read_text()) if kept.exists() else {}
+    failed = [test for test, outcome in outcomes.items() if outcome not in ("passed", "skipped")]
+    if not outcomes:
+        outcomes = run(side, folder, shards, ["t/integration", *arguments])
+    elif failed:  # in the order of their files, because the last one sets up Django for the whole process
+        outcomes |= run(side, folder, min(shards, 1 + len(failed) // 5), [*sorted(failed), *arguments])
+    kept.write_text(json.dumps(outcomes))
+    return outcomes
+
+
+def run(side: str, folder: Path, shards: int, arguments: Sequence[str]) -> dict[str, str]:
+    """Run all shards on one side, and return the outcome of each test."""
+    output = OUTPUT / side
+    shutil.rmtree(output, ignore_errors=True)
+    output.mkdir(parents=True)
+    print(f"{SUITE.title} on {side}; the logs are in {output.relative_to(ROOT)}", flush=True)
+    command = [*ISOLATED, sys.executable, "-m", f"{__package__}.shard", side, folder, *SUITE.arguments, *arguments]
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("CELERY_")}
+    processes = []
+    for shard in range(shards):
+        variables = {"SHARD": str(shard), "SHARDS": str(shards), "OUTCOMES": str(output / f"{shard}.tsv")}
+        with (output / f"{shard}.log").open("w") as log:
+            processes.append(subprocess.Popen(command, env=inherited | variables, stdout=log, stderr=log))
+    if not {process.wait() for process in processes} <= {0, 1, 5}:  # passed, failed, or had no tests
+        sys.exit("pytest could not run the tests; see the logs")
+
+    outcomes: dict[str, str] = {}
+    for shard in range(shards):
+        for line in (output / f"{shard}.tsv").read_text().splitlines():
+            test, outcome = line.split("\t")
+            if outcome == "rerun" or outcomes.get(test) != "failed":  # a failed subtest fails the whole try
+                outcomes[test] = outcome
+    return outcomes
+
+
+def report(on_redis: dict[str, str], on_kvstore: dict[str, str]) -> bool:
+    """Print the comparison, and return whether it meets the target."""
+    expected = sorted(test for test in on_kvstore if on_redis.get(test) == "passed")
+    missed = [test for test in expected if on_kvstore[test] != "passed"]
+    passed = len(expected) - len(missed)
+    print(f"Redis passes {len(expected)} of {len(on_kvstore)} tests.")
+    print(f"kvstore passes {passed} of those {len(expected)} ({passed / len(expected):.1%}).")
+    for test in missed:
+        print(f"  {on_kvstore[test]}: {test.removeprefix('t/integration/')}: {reason_for(test) or 'NO KNOWN REASON'}")
+    return passed >= TARGET * len(expected) and all(map(reason_for, missed))
+
+
+def reason_for(test: str) -> str:
+    reasons = (reason for pattern, reason in SUITE.not_applicable.items() if fnmatchcase(test, f"*{pattern}"))
+    return next(reasons, "")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

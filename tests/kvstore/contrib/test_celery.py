@@ -1,0 +1,304 @@
+"""Tests the broker and the result backend for Celery against real members. tests/compat/celery has the long runs."""
+
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from threading import Event
+
+import pytest
+from celery import chord, exceptions
+from celery.app.task import Context
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+from kombu.exceptions import OperationalError
+
+from kvstore.client import Client, SyncClient
+from kvstore.client.errors import DeadlineExceeded, NoSpace, PermissionDenied, RequestTooLarge
+from kvstore.client.tasks import TaskCalls
+from kvstore.contrib.celery import clients
+from kvstore.contrib.celery.exchanges import Binding
+from kvstore.pb.tasks_pb2 import Task
+from tests.compat.celery.app import ROOT, Program, make_app
+from tests.support.cluster import Cluster
+from tests.support.ports import free_ports
+from tests.support.waiting import WAIT_SECONDS, wait_for
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _own_clients(monkeypatch):
+    """Close the process's clients after each test, because the next store may have the same address."""
+    made = []
+    make = clients.Client
+    monkeypatch.setattr(clients, "Client", lambda url: made.append(make(url)) or made[-1])
+    yield
+    for client in made:
+        clients.loop_thread().run(client.close())
+    clients.client_on.cache_clear()
+
+
+@pytest.fixture
+def url(kvstore):
+    return f"kvstore://{kvstore}"
+
+
+@pytest.fixture
+def app(url):
+    with make_app(url) as app:
+        yield app
+
+
+@pytest.fixture
+def client(url):
+    with SyncClient(url) as client:
+        yield client
+
+
+class Receiver:
+    """A consumer on a connection of its own."""
+
+    def __init__(self, app, queue=None, prefetch=10):
+        self.connection = app.connection_for_read()
+        self._messages = []
+        queues = [queue or app.amqp.default_queue]
+        self.connection.Consumer(queues, on_message=self._messages.append, prefetch_count=prefetch).consume()
+
+    def next(self):
+        self.connection.drain_events(timeout=WAIT_SECONDS)
+        return self._messages.pop()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.connection.close()
+
+
+def states(client):
+    return {task.name: task.state for task in client.tasks.find_all()}
+
+
+def test_example_project_passes_its_test(kvstore):
+    # Celery's test worker changes the logging and the current app of its process.
+    program = f"import test_orders; test_orders.test_bill('{kvstore}')"
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT / "examples/celery", check=True)
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent", pytest.param("threads", marks=pytest.mark.long)])
+def test_real_worker(app, url, client, tmp_path, pool):
+    tasks = app.tasks
+    flags = [f"--pool={pool}", "--concurrency=3", "--hostname=w@test", "--without-mingle", "--max-tasks-per-child=4"]
+    with Program(url, tmp_path, "worker", "worker", *flags) as worker:
+        canvas = chord([tasks["add"].s(1, 2), tasks["second_try"].s()], tasks["total"].s(), app=app)
+        assert (canvas | tasks["add"].s(10)).delay().get(WAIT_SECONDS) == 14
+        with pytest.raises(Exception, match=r"too large|larger than"):
+            tasks["text"].delay(2_000_000).get(WAIT_SECONDS)
+
+        wait_for(lambda: app.control.ping(["w@test"]), worker.log)
+        app.control.revoke("unwanted", destination=["w@test"], reply=True, timeout=WAIT_SECONDS)
+        with pytest.raises(exceptions.TaskRevokedError):
+            tasks["add"].apply_async(task_id="unwanted").get(WAIT_SECONDS)
+
+        # A task that finishes during a warm shutdown is acknowledged.
+        tasks["record"].delay(1, until_exists=str(tmp_path / "gate"))
+        wait_for((tmp_path / "runs").exists)
+        worker.process.terminate()
+        wait_for(lambda: "Warm shutdown" in worker.log())
+        (tmp_path / "gate").touch()
+        assert worker.process.wait(WAIT_SECONDS) == 0
+    assert states(client)["record"] == "done", worker.log()
+
+
+@pytest.mark.long
+def test_beat_sends_its_tasks(url, client, tmp_path):
+    with Program(url, tmp_path, "beat", "beat", f"--schedule={tmp_path / 'schedule'}") as beat:
+        wait_for(lambda: "record" in states(client), beat.log)
+
+
+def test_countdowns_wait_in_the_cluster_and_can_be_purged(app, client):
+    with Receiver(app) as receiver:
+        app.send_task("later", countdown=3600)
+        app.send_task("soon", countdown=0.05)
+        assert receiver.next().headers["task"] == "soon"
+        assert states(client) == {"later": "delayed", "soon": "running"}
+        assert app.control.purge() == 1
+        assert states(client) == {"later": "cancelled", "soon": "running"}
+
+
+@pytest.mark.parametrize(("is_lowest_first", "order"), [(False, [9, 5, 0]), (True, [0, 5, 9])])
+def test_priorities(app, client, is_lowest_first, order):
+    app.conf.broker_transport_options = {"lowest_priority_first": is_lowest_first, "global_keyprefix": "shop."}
+    for priority in (5, 0, 9):
+        app.send_task("job", priority=priority)
+    with Receiver(app, prefetch=1) as receiver:
+        for priority in order:
+            message = receiver.next()
+            assert message.properties["priority"] == priority
+            assert client.tasks.queues("shop.celery")[0].running == 1
+            message.ack()
+
+
+def test_message_returns_until_it_is_settled(app, client):
+    app.send_task("job", [b"\xff"], compression="gzip")
+    with Receiver(app) as receiver:
+        message = receiver.next()
+        assert not message.delivery_info["redelivered"]
+        message.requeue()
+        assert receiver.next().delivery_info["redelivered"]
+    with Receiver(app) as receiver:
+        message = receiver.next()
+        assert message.decode()[0] == [b"\xff"]
+        message.reject()
+    assert states(client) == {"job": "failed"}
+
+
+def test_foreign_task_is_dead_lettered(app, client):
+    client.tasks.submit([Task(queue="celery", name="foreign", payload=b"[[], {}]")])
+    app.send_task("job")
+    with Receiver(app) as receiver:
+        receiver.next().ack()
+    assert states(client) == {"foreign": "failed", "job": "done"}
+
+
+def test_lost_lease_is_a_recoverable_error(app, client):
+    app.send_task("job")
+    with Receiver(app) as receiver:
+        receiver.next()
+        client.lease_revoke(client.leases().ids[0])
+        with pytest.raises(receiver.connection.recoverable_connection_errors, match="lease has expired"):
+            receiver.next()
+    with Receiver(app) as receiver:
+        assert receiver.next().delivery_info["redelivered"]
+
+
+def test_publishing_again_after_a_lost_response_creates_one_task(app, client, monkeypatch):
+    submit = TaskCalls.submit
+
+    async def lose_response(self, tasks):
+        monkeypatch.setattr(TaskCalls, "submit", submit)
+        await submit(self, tasks)
+        raise DeadlineExceeded("no response", outcome_unknown=True)
+
+    monkeypatch.setattr(TaskCalls, "submit", lose_response)
+    for count in (1, 2):
+        app.send_task("job", task_id="same")
+        assert client.tasks.queues("celery")[0].waiting == count
+
+
+def test_exchange_routes_to_queues_that_other_processes_have_bound(app, client):
+    media = Exchange("media", "topic")
+    with app.connection_for_write() as connection:
+        for name, pattern in {"all": "#", "images": "image.*", "videos": "video.*", "deleted": "#"}.items():
+            Queue(name, media, pattern)(connection).declare()
+        Queue("deleted")(connection).delete()
+    app.send_task("job", exchange="media", routing_key="image.png")
+    assert {task.queue for task in client.tasks.find_all()} == {"all", "images"}
+    with pytest.raises(OperationalError, match="no queue is bound"):
+        app.send_task("job", exchange="typo", routing_key="image.png")
+
+
+def test_topic_wildcards():
+    keys = ["a", "a.b", "a.b.c", "ab", "b.c"]
+    for pattern, expected in {"a.#": keys[:3], "a.*": ["a.b"], "#.c": ["a.b.c", "b.c"], "a": ["a"]}.items():
+        binding = Binding("queue", pattern, "topic")
+        assert list(filter(binding.matches, keys)) == expected
+        assert all(key.startswith(binding.common_prefix) for key in expected)
+
+
+def test_broadcast_reaches_every_consumer(app, client):
+    with Receiver(app, Broadcast("all")) as first, Receiver(app, Broadcast("all")) as second:
+        app.send_task("job", queue=Broadcast("all"))
+        assert first.next().headers["task"] == second.next().headers["task"] == "job"
+    assert not client.tasks.queues()
+
+
+def test_refusals_name_their_cause_over_tls(tmp_path, certificates):
+    with Cluster(1, tmp_path, tls=certificates, flags=["--quota-backend-bytes=4000000"]) as cluster:
+        files = f"cacert={certificates.ca}&cert={certificates.client.cert}&key={certificates.client.key}"
+        address = f"{cluster.members[0].target}?{files}"
+        with SyncClient(f"kvstores://{address}") as client:
+            for name in ("root", "shop"):
+                client.auth.user_add(name, "p@ss")
+                client.auth.role_add(name)
+                client.auth.user_grant_role(name, name)
+            client.auth.role_grant_permission("shop", "readwrite", "celery/", prefix=True)
+            client.auth.role_grant_permission("shop", "write", "kvstore/tasks/celery")
+            client.auth.enable()
+        app = make_app(f"kvstores://shop:p%40ss@{address}")
+
+        with pytest.raises(PermissionDenied, match=r"queue 'other'.*permission denied") as refusal:
+            app.send_task("job", queue="other")
+        assert isinstance(refusal.value, OperationalError)
+        with Receiver(app) as receiver, pytest.raises(PermissionDenied, match="consume"):
+            receiver.next()
+        with pytest.raises(RequestTooLarge, match=r"publish \d{7} bytes"):
+            app.send_task("job", ["x" * 2_000_000])
+        with pytest.raises(NoSpace, match="space"):
+            wait_for(lambda: not app.send_task("job", ["x" * 500_000]))
+
+
+def test_outage_is_a_recoverable_error(monkeypatch):
+    app = make_app(f"kvstore://127.0.0.1:{free_ports(1)[0]}")
+    monkeypatch.setitem(Client.__init__.__kwdefaults__, "dial_timeout", 0.05)
+    with app.connection_for_write() as connection, pytest.raises(connection.recoverable_connection_errors):
+        connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)
+    with pytest.raises(exceptions.TimeoutError):
+        app.AsyncResult("job").get(timeout=0.01)
+
+
+def test_password_is_not_shown(kvstore):
+    app = make_app(f"kvstore://ann:s3cret@{kvstore},{kvstore}")
+    connection = app.connection_for_read().clone()
+    stats = connection.info() | {"password": ""}
+    assert "s3cret" not in f"{stats} {connection} {app.backend.as_uri()} {app.bugreport()}"
+    assert connection.as_uri(include_password=True) == app.conf.broker_url
+
+
+def test_settings_that_cannot_apply_are_refused(url):
+    for app, reason in [
+        (make_app(url, broker_use_ssl=True), "kvstores://"),
+        (make_app(f"{url};{url}"), "one URL"),
+        (make_app(f"{url}/0"), "without a path"),
+        (make_app(url, broker_transport_options={"lease_ttl": "10"}), "lease_ttl"),
+    ]:
+        with pytest.raises(ValueError, match=reason):
+            app.connection_for_write().connect()
+
+
+def test_result_is_pushed_expires_and_stays_successful(app, client):
+    app.conf.result_expires = 600
+    app.backend.mark_as_started("job")
+    has_read = Event()
+    with ThreadPoolExecutor() as threads:
+        # With this interval, a backend that polls would exceed the test's timeout.
+        result = threads.submit(app.AsyncResult("job").get, 60, interval=3600, on_message=lambda _: has_read.set())
+        assert has_read.wait(WAIT_SECONDS)
+        app.backend.mark_as_done("job", 7)
+        assert result.result(WAIT_SECONDS) == 7
+    app.backend.mark_as_failure("job", ValueError())
+    assert app.AsyncResult("job").get() == 7
+    assert 0 < client.ttl("celery/results/job") <= 600
+
+
+def test_chord_survives_repeated_tasks_and_a_crash_before_its_body(app, client, monkeypatch):
+    def finish(index):
+        request = Context(id=f"part{index}", group="group", group_index=index, chord=app.tasks["total"].s())
+        app.backend.mark_as_done(request.id, index, request)
+
+    app.backend.set_chord_size("group", 2)
+    finish(1)
+    finish(1)
+    with monkeypatch.context() as patch, suppress(SystemExit):
+        patch.setattr(app.backend, "_send_body", lambda *_: sys.exit())
+        finish(0)
+    finish(1)
+    assert not states(client)
+
+    finish(0)
+    assert not client.get("celery/chords/", prefix=True).kvs
+    finish(0)
+    assert client.tasks.queues("celery")[0].waiting == 1
+    with Receiver(app) as receiver:
+        assert receiver.next().decode()[0] == [[0, 1]]
