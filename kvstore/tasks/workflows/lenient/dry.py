@@ -82,7 +82,10 @@ class DryRun(Protocol):
 
 async def find_out(start: Callable[[], Awaitable[DryRun]]) -> Finding:
     """start: returns a new run on a `DryStore`."""
-    found = await (await start()).play()
+    run = await start()
+    found = await run.play()
+    if run.replay.reversal is not None:  # a guess about the added steps cannot refute that
+        return found
     if found.is_complete or not found.added or (found.failure and found.failure.is_released):
         return found
     run = await start()

@@ -58,9 +58,11 @@ class Insertions:
 
     def ended_behind_wait(self) -> JournalEntry | None:
         """Return the record of a call that has ended, but from which an added wait keeps the function."""
-        waiting = map(operation_of, self._deliveries.wants)
-        # A probe does not get past a wait that has begun.
-        place = min([call.place for call in waiting if call.place and call.may_wait], default=inf)
+        waits = [call for call in map(operation_of, self._deliveries.wants) if call.may_wait]
+        # A probe does not get past a wait that has begun, nor past a new one whose result the function uses.
+        place = min([call.place for call in waits if call.place], default=inf)
+        if self.probe is not None and any(call.is_inserted and not call.record for call in waits):
+            place = min(place, self.probe.reach + 1)
         for record in self._replay.unclaimed.values():
             is_behind = record.number >= place or self._is_reachable(record)
             if is_behind and self._replay.recorded_end(record.key) is not None:

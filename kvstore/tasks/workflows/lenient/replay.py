@@ -115,7 +115,7 @@ class LenientReplay(Replay):
         self.dropped: dict[LenientOperation, None] = {}  # cancelled since all branches were last blocked
         self.signalled: set[int] = set()  # those of all stamps
         self.newly_signalled: list[int] = []  # for the next stamp
-        self._reversal: Failure | None = None  # a race has got another winner
+        self.reversal: Failure | None = None  # a race has got another winner
         self._last_effect = 0  # the newest record of a step or a child that has a place, and no other one ahead of it
         self.promoted: JournalEntry | None = None  # a signal or a child's end that takes the place of its receiver
         self.is_unchecked = False  # a record or an addition has come since the last `verdict`
@@ -147,8 +147,8 @@ class LenientReplay(Replay):
             operation.is_dropped = True
             if operation.kind == "wait" and operation.short_call in self.signalled:
                 raise RunStopped(_reversed(operation))
-            if self._reversal is None and self._had_ended(operation):
-                self._reversal = _reversed(operation)  # a tie may look alike, so it counts only if records stay unused
+            if self.reversal is None and self._had_ended(operation):
+                self.reversal = _reversed(operation)  # a tie may look alike, so it counts only if records stay unused
                 self.is_unchecked = True
         self.dropped.clear()
 
@@ -278,8 +278,8 @@ class LenientReplay(Replay):
         """
         if not self.unclaimed:
             return None
-        if self._reversal is not None:
-            return self._reversal
+        if self.reversal is not None:
+            return self.reversal
         following = next((one.number for one in self.unclaimed.values() if one.number > self.position), inf)
         for patch in self._patches.values():
             if is_complete or patch.number <= following:

@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 from kvstore.tasks import TaskCancelled, current
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows.identity import digest
+from kvstore.tasks.workflows.journal import Kind
 from tests.kvstore.tasks.workers import working
 from tests.kvstore.tasks.workflows.test_histories import in_virtual_time
 from tests.kvstore.tasks.workflows.test_runs import SECONDS, count, counted
@@ -217,11 +218,35 @@ async def test_removal_that_would_give_a_race_another_winner_stops_the_run(histo
 
 
 @in_virtual_time
-async def test_cancellation_at_an_added_wait_does_not_skip_the_compensation_behind_it(history):
+async def test_step_of_the_new_winner_of_a_race_does_not_pass_for_an_added_step(history):
+    async def ship():
+        history.done.append("ship")
+        return "parcel"
+
     def version(is_new):
         async def main():
-            if is_new:
-                await wf.wait_for("added")
+            with suppress(TimeoutError):
+                async with asyncio.timeout(60):
+                    if not is_new:
+                        await wf.wait_for("approved")
+                if await wf.step(ship) == "lost":
+                    return
+            await wf.step(history.do, "report")
+            await wf.wait_for("go")
+
+        return main
+
+    assert "another winner" in await history.upgrade(version)
+    assert history.done == ["report"]
+
+
+@pytest.mark.parametrize("has_begun", [True, False])
+@in_virtual_time
+async def test_cancellation_at_an_added_wait_does_not_skip_the_compensation_behind_it(history, has_begun):
+    def version(is_new):
+        async def main():
+            if is_new and await wf.wait_for("added") == "rejected":
+                return
             try:
                 await wf.step(history.do, "charge")
                 await wf.wait_for("never")
@@ -230,9 +255,13 @@ async def test_cancellation_at_an_added_wait_does_not_skip_the_compensation_behi
 
         return main
 
-    history.cancel_at = 2000
-    assert "a wait that was added" in await history.upgrade(version)
-    history.cancel_at = 0
+    history.deploy(version(is_new=False))
+    await history.until_waiting()
+    if has_begun:
+        history.deploy(version(is_new=True))
+        await history.until_waiting()
+    history.append(Kind(kind=Kind.CANCEL))
+    assert "a wait that was added" in await history.finish(version(is_new=True))
     assert (await history.finish(version(is_new=False)), history.done) == ("cancelled", ["charge", "refund"])
 
 
