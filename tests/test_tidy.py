@@ -75,6 +75,7 @@ BANS = [
         "clock, chance and threads come through Runtime, so that a simulation can replace them",
         only=(
             "raft/runtime.py",
+            "raft/standby_thread.py",  # only Runtime uses it
             "raft/failpoints.py",  # a `sleep` failpoint stalls the real process
             "raft/member/sync.py",  # runs a real event loop in a thread
             "raft/storage/disk_log.py",  # needs a lock, since save() and compact() may run in threads
