@@ -85,7 +85,9 @@ class Scan:
         began = MONOTONIC()
         iterator.seek(self._at)
         size = 0
-        while len(found) < count and size < CHUNK_BYTES:
+        for _ in range(count):
+            if found:  # a move after the last row could cross many tombstones for nothing
+                move()
             key = key_of()
             if key is None or key >= high:  # None: after the last row
                 break
@@ -94,8 +96,8 @@ class Scan:
                 value = large_kv(self._engine, value, iterator)
             found.append((key, value))
             size += len(value)
-            if len(found) < count:  # a needless move could cross many tombstones
-                move()
+            if size >= CHUNK_BYTES:
+                break
         self._report_if_slow(began, len(found), size)
         self._advance(found[-1][0] if found else None, len(found) == count or size >= CHUNK_BYTES)
         return found
@@ -117,14 +119,16 @@ class Scan:
         began = MONOTONIC()
         iterator.seek(self._at)
         size = 0
-        while len(found) < count and size < _KEYS_BYTES:
+        for _ in range(count):
+            if found:
+                move()
             key = key_of()
             if key is None or key >= high:
                 break
             found.append(key)
             size += len(key)
-            if len(found) < count:
-                move()
+            if size >= _KEYS_BYTES:
+                break
         self._report_if_slow(began, len(found), size)
         self._advance(found[-1] if found else None, len(found) == count or size >= _KEYS_BYTES)
         return found

@@ -19,7 +19,7 @@ from kvstore.mvcc.store import Reader
 from kvstore.pb.kv_pb2 import KeyValue
 
 HEAD_START: Final = 64  # events that are read before any row of `versions`
-CHANGED_BYTES_MAX: Final = 4 << 20  # a read does not rewind if the changed keys of its range need more memory
+CHANGED_BYTES_MAX: Final = 2 << 20  # a read does not rewind if the changed keys of its range need more memory
 _KEY_OVERHEAD_BYTES: Final = 128
 _EVENTS_MAX: Final = 256  # in one step
 _SEEK_ROWS: Final = 32  # extra rows that the meter is charged for each step through `versions`
@@ -82,40 +82,44 @@ class _Rewound(Source):
         self._high = high
         self._changes = changes
         self._scan = reader.scan_latest(low, high)
-        self._restored = sorted([key for key in changes.before if key >= low])
-        self._ahead: list[tuple[bytes, bytes]] = []  # keys and KeyValues, last first; b"" is yet to be looked up
+        self._changed = sorted([key for key in changes.before | changes.now if key >= low])
+        self._ahead: list[bytes] = []  # the next KeyValues; b"" stands for that of the next key in `_restored`
+        self._restored: list[bytes] = []
         self._is_counting = False
 
     def _merge(self, count: int) -> None:
+        """Read the next live keys, and undo the changes among them. Past values may be large, so they wait."""
         rows = self._scan.rows(count)
         if rows:
             self._low = rows[-1][0][1:] + b"\0"
-        changed = self._changes.now
-        self._ahead = [(row[1:], kv) for row, kv in rows if row[1:] not in changed]
-        self.passed_over = len(rows) - len(self._ahead)
-        due = len(self._restored) if self._scan.done else bisect_left(self._restored, self._low)
-        self._ahead += [(key, b"") for key in self._restored[:due]]
-        del self._restored[:due]
-        self._ahead.sort(reverse=True)
+        due = len(self._changed) if self._scan.done else bisect_left(self._changed, self._low)
+        for key in self._changed[:due]:
+            at = bisect_left(rows, (schema.LATEST + key, b""))
+            if at < len(rows) and rows[at][0][1:] == key:
+                del rows[at]
+                self.passed_over += 1
+            if key in self._changes.before:
+                rows.insert(at, (schema.LATEST + key, b""))
+                self._restored.append(key)
+        del self._changed[:due]
+        self._ahead = [kv for _, kv in rows]
 
     def kvs(self, count: int) -> list[bytes]:
         assert not self._is_counting, "keys are counted last"
         self.passed_over = 0
         if not self._ahead:
             self._merge(count)
-        kvs: list[bytes] = []
+        kvs = self._ahead[:count]
         size = 0
-        for _ in range(min(count, len(self._ahead))):
-            key, unchanged = self._ahead.pop()
-            if unchanged:
-                kvs.append(unchanged)
-            elif kv := kv_at(self._reader, key, self._changes.revision):  # a topic's limits may have pruned it
-                kvs.append(kv)
-                size += len(kv)
-                if size >= CHUNK_BYTES:
-                    break
+        for at in [at for at, kv in enumerate(kvs) if not kv]:
+            if size >= CHUNK_BYTES:
+                del kvs[at:]
+                break
+            kvs[at] = kv_at(self._reader, self._restored.pop(0), self._changes.revision) or b""
+            size += len(kvs[at])
+        del self._ahead[: len(kvs)]
         self.ended = self._scan.done and not self._ahead
-        return kvs
+        return list(filter(None, kvs))  # a topic's limits may have pruned a past value
 
     def count(self, count: int) -> int:
         self.passed_over = 0
@@ -126,8 +130,8 @@ class _Rewound(Source):
             if not self._scan.done:
                 return live
         self.ended = True
-        changed = sum([key >= self._low for key in self._changes.now])
-        return live - changed + len(self._restored) + len(self._ahead)
+        live -= len(self._changes.now.intersection(self._changed))
+        return live + len(self._changes.before.intersection(self._changed)) + len(self._ahead)
 
 
 @final
