@@ -11,7 +11,7 @@ Behaviour of rocksdict 0.3.29 that this module depends on:
   iterator of the database stays at the moment when it was made and can seek anywhere: this is our view.
 - An iterator that meets corrupt data just stops. Only `status` reports the error.
 - `items` has no `status` at all. Finishing and ingesting a table file hold the GIL, fsyncs included.
-- `compact_range` releases the GIL, but cannot be interrupted, so it is used only for short ranges.
+- `compact_range` releases the GIL, but cannot be interrupted, so `close` waits for it.
 - `set_options` holds the GIL through its fsyncs.
 - `freeze` holds the GIL until it is done, fsync included: 4 to 24 ms for 1 GB of 64 KiB values just after a flush.
   Without one it also takes the time to flush what is in memory.
@@ -320,7 +320,7 @@ class Engine:
         return ScanBack(self, self._db.iter(options), low, high)
 
     def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None:
-        if low < high and not self.read_only and not self._holds:
+        if low < high and not self.read_only and not self._holds and self.has_few_files():
             self.tombstones.note_slow_scan(low, high, rows, lost_seconds)
 
     def check(self, iterator: RdictIter, row: bytes = b"") -> None:

@@ -57,11 +57,11 @@ async def events_of(
             step = _unpruned(reader, search.step(reader))
             events += step
             size += sum([len(event) for _, event in step])
-        if from_oldest:  # until the first list, the start moves with the pruning
+        if from_oldest:  # the oldest revision moves with the pruning, as long as that leaves no gap
             first = schema.event_from(reader.horizon.highest(low, high))
             events = [event for event in events if event[0] >= first]
         if events:
-            from_oldest = False
+            from_oldest = from_oldest and backwards
             yield events
 
 

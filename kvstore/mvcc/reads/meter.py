@@ -56,6 +56,10 @@ class Meter:
         self._memory = Reservation(budget)
         self._allowance = allowance
 
+    @property
+    def has_allowance(self) -> bool:
+        return self._allowance is not None
+
     def examine(self, keys: int, size: int) -> None:
         if self._is_cancelled():
             raise REQUEST_CANCELED.fresh()

@@ -15,21 +15,25 @@ from kvstore.mvcc.events import kv_at, stored_kv
 from kvstore.mvcc.reads.sources import Latest, Source
 from kvstore.mvcc.reads.versions import Version, Versions
 from kvstore.mvcc.scans import CHUNK_BYTES, SEEK_COST, cost_of
-from kvstore.mvcc.store import Reader
+from kvstore.mvcc.store import Reader, ReadView
 from kvstore.pb.kv_pb2 import KeyValue
 
 HEAD_START: Final = 64  # events that are read before any row of `versions`
 CHANGED_BYTES_MAX: Final = 2 << 20  # a read does not rewind if the changed keys of its range need more memory
 _KEY_OVERHEAD_BYTES: Final = 128
 _EVENTS_MAX: Final = 256  # in one step
+_RESTORED_MAX: Final = 8  # past values in one step; each may come from the disk
 _SEEK_ROWS: Final = 32  # extra rows that the meter is charged for each step through `versions`
 
 
-def source_of(reader: Reader, low: bytes, high: bytes | None, revision: int) -> Source:
+def source_of(reader: Reader, low: bytes, high: bytes | None, revision: int, may_rewind: bool = True) -> Source:
     """The keys of [low, high) at `revision`, which must be readable; 0 is the newest."""
     if revision <= 0 or revision == reader.latest_revision:
         return Latest(reader, low, high)
-    return _AtRevision(reader, low, high, revision)
+    # Within a write, or among the stale rows of a revoke, counting the live keys would read all their values.
+    if may_rewind and high != low + b"\0" and isinstance(reader, ReadView) and not reader.may_hide(low, high):
+        return _AtRevision(reader, low, high, revision)
+    return _Versioned(reader, low, high, revision)
 
 
 @final
@@ -111,8 +115,9 @@ class _Rewound(Source):
             self._merge(count)
         kvs = self._ahead[:count]
         size = 0
-        for at in [at for at, kv in enumerate(kvs) if not kv]:
-            if size >= CHUNK_BYTES:
+        gaps = [at for at, kv in enumerate(kvs) if not kv]
+        for restored, at in enumerate(gaps):
+            if size >= CHUNK_BYTES or restored == _RESTORED_MAX:
                 del kvs[at:]
                 break
             kvs[at] = kv_at(self._reader, self._restored.pop(0), self._changes.revision) or b""
@@ -143,6 +148,7 @@ class _Versioned(Source):
         self._versions = Versions(reader, low, high, revision, revision)
         self._live: list[Version] = []  # versions that were found but not yet returned
         self._returned = 0
+        self.reads_versions = True
         self.low = low  # the keys before this one have been returned or counted
 
     @property
@@ -190,7 +196,7 @@ class _AtRevision(Source):
         self._high = high
         self._versioned = _Versioned(reader, low, high, revision)
         self._source: Source = self._versioned
-        self._changes = None if high == low + b"\0" else _Changes(low, high, revision)
+        self._changes: _Changes | None = _Changes(low, high, revision)
         self.reads_versions = True
         self._read_changes()
 

@@ -118,7 +118,7 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     # As in etcd (rangeLimit), if a sort target is given without a sort order, the limit is applied before sorting.
     everything = filtered or not limit or (sorts and request.sort_order != RangeRequest.NONE)
     fetch_max = 0 if everything else limit + 1
-    source, known = await _open(reader, request, request.count_only or fetch_max > 0, budget)
+    source, known = await _open(reader, request, request.count_only or fetch_max > 0, meter, budget)
     strips_early = request.keys_only and request.sort_target != RangeRequest.VALUE
     kvs: list[bytes] = []
     count = unpruned_bytes = 0
@@ -208,14 +208,17 @@ async def count_rest(source: Source, meter: Meter, budget: Budget) -> int:
     return count
 
 
-async def _open(reader: Reader, request: RangeRequest, may_walk: bool, budget: Budget) -> tuple[Source, int | None]:
+async def _open(
+    reader: Reader, request: RangeRequest, may_walk: bool, meter: Meter, budget: Budget
+) -> tuple[Source, int | None]:
     """Return a Source for the range's keys, and the total count if it is known without reading them."""
     low, high = _interval(request)
-    source = source_of(reader, low, high, request.revision)
+    as_in_apply = meter.has_allowance  # the dry run of a txn must be charged what apply will be
+    source = source_of(reader, low, high, request.revision, may_rewind=not as_in_apply)
     expired = 0 if request.revision > 0 else reader.count_expired(low, high)
     known: int | None = None
     if isinstance(source, Latest) and expired is not None:
-        needs_last_keys = _needs_only_last_keys(request)
+        needs_last_keys = _needs_only_last_keys(request) and not as_in_apply
         stored = reader.count_latest(low, high)
         if stored is None and (may_walk or needs_last_keys):
             stored = await _walk(reader, request, budget)

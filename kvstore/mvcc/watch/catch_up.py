@@ -164,7 +164,9 @@ class StoredEvents:
                 if len(self._searches) < SEARCHES_MAX and not watcher.removed:
                     self._searches[watcher] = search
                 break
-            for row, event in search.step(view):
+            # Prefer the store, whose iterators have bounds and so cross no tombstones of other ranges.
+            is_intact = self._store.engine is view.engine and self._store.pruned is view.pruned
+            for row, event in search.step(self._store if is_intact else view):
                 made_in = schema.split_event(row)[0]
                 if not revisions or revisions[-1].revision != made_in:
                     if size >= self._limits.catch_up_bytes:

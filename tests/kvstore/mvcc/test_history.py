@@ -8,6 +8,7 @@ import pytest
 from kvstore.mvcc.history import log
 from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.history.pruning import Compactor
+from kvstore.mvcc.schema import event_from
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import Change, Place, ReadHistoryRequest
 from kvstore.state.command import Op, encode_batch, encode_request
@@ -71,4 +72,15 @@ async def test_history_returns_every_change_with_filters_and_paging(
         ):
             pages += page
         assert pages == (everything[::-1] if backwards else everything)
+    state.close()
+
+
+async def test_backward_read_survives_the_pruning_of_older_changes(tmp_path: Path) -> None:
+    state = State(tmp_path / "s")
+    await state.apply(*[pb.PutRequest(key=key) for key in [b"other"] * 60 + [b"k"] * 200])
+    lists = log.events_of(state.store, b"k", b"l", event_from(0), event_from(999), backwards=True, enough=1)
+    events = await anext(lists)
+    await state.forget(50)
+    events += [event async for later in lists for event in later]
+    assert len(events) == 200
     state.close()

@@ -8,11 +8,14 @@ from typing import Any
 import pytest
 
 from kvstore.common.reserved import TOPIC_KEYS
+from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.engine import Engine, tombstones
+from kvstore.mvcc.entry_cost import RANGES_TOO_COSTLY
 from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.history.log import events_of
 from kvstore.mvcc.history.state import differences, state_at
+from kvstore.mvcc.reads.meter import Allowance, Meter
 from kvstore.mvcc.reads.range import range_
 from kvstore.mvcc.reads.range_stream import range_stream
 from kvstore.mvcc.watch import WatchLimits
@@ -126,6 +129,26 @@ async def test_reads_visit_few_rows_beyond_those_that_they_return(tmp_path: Path
         costs[name] = len(visits)
     assert costs["streamed range"] >= 20, "the rows are not counted"
     assert {name: rows for name, rows in costs.items() if rows > ROWS_MAX} == {}
+    watched.close()
+
+
+async def test_count_at_a_revision_within_a_write_reads_no_values(tmp_path: Path) -> None:
+    watched = Watched(tmp_path)
+    await watched.put(*[(b"k%d" % number, bytes(5000)) for number in range(50)])
+    visits: list[str] = []
+    watched.store.engine._db_get = Counting(watched.store.engine._db, visits).get
+    count = pb.RangeRequest(key=b"k", range_end=b"l", count_only=True, revision=50)
+    await watched.apply(pb.TxnRequest(success=[{"request_put": {"key": b"k"}}, {"request_range": count}]))
+    assert 0 < len(visits) < 10
+    watched.close()
+
+
+async def test_dry_run_of_a_txn_is_charged_for_all_values_that_apply_reads(tmp_path: Path) -> None:
+    watched = Watched(tmp_path)
+    await watched.put(*[(b"k%d" % number, bytes(100)) for number in range(50)])
+    meter = Meter(watched.store.responses, Allowance((1000, 1000), (0, 0), RANGES_TOO_COSTLY))
+    with watched.store.view() as view, meter, pytest.raises(KvError, match="ranges examine"):
+        await range_(view, pb.RangeRequest(key=b"k", range_end=b"l", limit=1, sort_order="DESCEND"), meter)
     watched.close()
 
 
