@@ -64,8 +64,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             log.warning("result backend is unreachable; retrying", reason=error.message)
             return next(intervals)
 
-        errors = (Unavailable, Overloaded)
-        result: R = retry_over_time(clients.run, errors, (self.url, call), errback=pause, **self._retry_policy)
+        run = partial(clients.run, self.url, call, waits_for_room=True)
+        result: R = retry_over_time(run, (Unavailable, Overloaded), errback=pause, **self._retry_policy)
         return result
 
     def _ttl(self, setting: object = None) -> float | None:
@@ -148,8 +148,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def _chord(self, group_id: str) -> Chord:
         setting = self.app.conf.result_chord_expires
         ttl = self._ttl(setting)
-        if setting is None and ttl is not None:
-            ttl = max(ttl, CHORD_SECONDS)
+        if setting is None:
+            ttl = max(ttl or 0, CHORD_SECONDS)
         return Chord(f"{self._prefix}chords/{quote(str(group_id), safe='')}/", ttl)
 
     def apply_chord(self, header_result_args: Sequence[Any], body: Any, **_: Any) -> None:

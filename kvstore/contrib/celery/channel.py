@@ -13,7 +13,6 @@ from kombu.transport.base import StdChannel
 
 from kvstore.client import Client
 from kvstore.client.blocking import loop_thread
-from kvstore.client.errors import PermissionDenied
 from kvstore.client.logs import Logger
 from kvstore.common.task_rules import CAPACITY_MAX
 from kvstore.contrib.celery import queues
@@ -78,16 +77,12 @@ class Channel(StdChannel):  # type: ignore[misc]
         queue = queue or f"generated.{uuid4()}"
         if temporary := self.connection.temporary_queues.get(queue):
             return queue_declare_ok_t(queue, len(temporary.payloads), 0)
-        if (auto_delete or exclusive) and not passive:
-            self.connection.auto_deleted[queue] = durable
-            return queue_declare_ok_t(queue, 0, 0)
-        count = partial(queues.count, queue=self._options.task_queue(queue))
-        try:
+        if passive:  # other declarations do not count, because a producer may lack the permission to read its queue
+            count = partial(queues.count, queue=self._options.task_queue(queue))
             return queue_declare_ok_t(queue, *self._call(f"read the queue {queue!r}", count))
-        except PermissionDenied:
-            if passive:
-                raise
-            return queue_declare_ok_t(queue, 0, 0)  # a producer needs no permission to read its queue
+        if auto_delete or exclusive:
+            self.connection.auto_deleted[queue] = durable
+        return queue_declare_ok_t(queue, 0, 0)
 
     def _binding(self, queue: str, exchange: str, routing_key: str | None) -> Binding:
         return Binding(queue, routing_key or "", self.connection.exchange_types.get(exchange, "direct"))

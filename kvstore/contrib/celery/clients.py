@@ -1,22 +1,46 @@
 """The clients of a process. Celery makes many connections and backends, and all with the same URL share one client."""
 
+import time
 from collections.abc import Callable, Coroutine
 from functools import cache
 from typing import Any, Final, TypeVar
 
+from celery._state import get_current_worker_task
+
 from kvstore.client import Client
 from kvstore.client.blocking import LoopThread, loop_thread
-from kvstore.client.errors import NoSpace, Overloaded, Unavailable
+from kvstore.client.errors import ClientError, NoSpace, Overloaded, QuotaExceeded, Unavailable
+from kvstore.client.logs import Logger
 
 R = TypeVar("R")
 
 RETRY_SECONDS: Final = 0.2
+TASK_RETRY_SECONDS: Final = 1.0
+
+log = Logger(__name__)
 
 
-def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]]) -> R:
-    """Run a call with the URL's client on the process's background loop, and return its result."""
+def run(url: str, call: Callable[[Client], Coroutine[Any, Any, R]], *, waits_for_room: bool = False) -> R:
+    """Run an idempotent call with the URL's client on the process's background loop, and return its result.
+
+    In a task, the call outlasts any outage. After an error, Celery would acknowledge the task's message although its
+    result or the next task of its chain is missing.
+    """
     thread = loop_thread()
-    return thread.run(call(client_on(thread, url)))
+    while True:
+        try:
+            return thread.run(call(client_on(thread, url)))
+        except ClientError as error:
+            may_pass = is_outage(error) or (waits_for_room and isinstance(error, NoSpace | QuotaExceeded))
+            if not (may_pass and _is_in_task()):
+                raise
+            log.warning("task waits for the cluster", reason=error.message)
+        time.sleep(TASK_RETRY_SECONDS)
+
+
+def _is_in_task() -> bool:
+    task = get_current_worker_task()
+    return task is not None and not task.request.is_eager
 
 
 @cache

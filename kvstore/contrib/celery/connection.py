@@ -59,7 +59,7 @@ class Connection:
         queue = binding.queue
         if queue not in self.auto_deleted:
             return None
-        # Kombu's `Broadcast` and Celery's `worker_direct` both declare durable queues, but only the latter is shared.
+        # A durable queue may be shared among workers, except that Kombu's `Broadcast` declares its own as durable too.
         is_durable = self.auto_deleted[queue]
         if is_durable and binding.exchange_type != "fanout":
             return None
@@ -67,6 +67,8 @@ class Connection:
 
     def drain_events(self, timeout: float | None = None) -> None:
         """Pass one message to its consumer. Raises TimeoutError if none arrives in time."""
+        if self.is_inherited:
+            raise RuntimeError("a forked process cannot consume on its parent's connection; open a new one")
         deadline = None if timeout is None else time.monotonic() + timeout
         while deliver := self.inbox.take(deadline):
             if deliver():

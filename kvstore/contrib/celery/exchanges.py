@@ -26,6 +26,7 @@ from kvstore.contrib.celery.messages import Outgoing
 from kvstore.contrib.celery.options import Options
 
 EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
+TEMPORARY_QUEUES: Final = ""  # stands for all of them in a binding
 BROADCAST_TTL: Final = 60  # seconds; watches read the key's revisions, so this only removes unused routing keys
 
 log = Logger(__name__)
@@ -45,12 +46,14 @@ class Binding:
         return self.exchange_type == "fanout" or routing_key == self.routing_key
 
     @property
+    def takes_tasks(self) -> bool:
+        """Whether a task counts as routed. A monitor's temporary queue must not hide a wrong routing key."""
+        return self.queue != TEMPORARY_QUEUES or self.exchange_type == "fanout"
+
+    @property
     def common_prefix(self) -> str:
         """The text with which all matching routing keys begin."""
         return "" if self.exchange_type == "fanout" else re.split(r"\.?[*#]", self.routing_key)[0]
-
-
-TEMPORARY_QUEUES: Final = Binding("", "", "fanout")
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,24 +87,25 @@ class Exchange:
         await client.delete(self._bindings, prefix=True)
 
     async def publish(self, client: Client, message: Outgoing, payload: bytes, routing_key: str) -> None:
-        names = await self._route(client, routing_key)
-        if message.task_name and not names:
+        bindings = await self._route(client, routing_key)
+        if message.task_name and not any(binding.takes_tasks for binding in bindings):
             raise OperationalError(f"no queue is bound to the exchange {self.name!r} for the key {routing_key!r}")
+        names = {binding.queue for binding in bindings}
         # A broadcast comes first, since a retry after its failure would otherwise create the tasks again.
-        if TEMPORARY_QUEUES.queue in names:
-            names.remove(TEMPORARY_QUEUES.queue)
+        if TEMPORARY_QUEUES in names:
+            names.remove(TEMPORARY_QUEUES)
             await client.put(self._broadcasts + routing_key, payload, ttl=BROADCAST_TTL)
         if names:
             await queues.submit(client, [message.as_task(name, payload, self.options) for name in names])
 
-    async def _route(self, client: Client, routing_key: str) -> set[str]:
-        names = set()
+    async def _route(self, client: Client, routing_key: str) -> list[Binding]:
+        bindings = []
         for stored in (await client.get(self._bindings, prefix=True)).kvs:
             queue, _, pattern = stored.key.decode().removeprefix(self._bindings).partition("/")
             binding = Binding(unquote(queue), pattern, stored.value.decode())
-            if binding.matches(routing_key):
-                names.add(binding.queue)
-        return names
+            if binding.queue == TEMPORARY_QUEUES or binding.matches(routing_key):
+                bindings.append(binding)
+        return bindings
 
     async def listen(self, client: Client, binding: Binding, revision: int, receive: Callable[[bytes], None]) -> None:
         """Pass on the matching broadcasts after `revision`, through any outage."""

@@ -59,6 +59,7 @@ class Outgoing:
             payload=payload,
             priority=PRIORITY_MAX - priority if options.lowest_priority_first else priority,
             start_time_ms=self._start_time_ms(),
+            keep_ms=options.keep * 1000,
             retries=LOST_WORKERS_MAX,
             backoff_ms=BACKOFF_MS,
             backoff_max_ms=BACKOFF_MAX_MS,

@@ -2,12 +2,15 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
-from typing import Any, Self
+from typing import Any, Final, Self
+
+REPUBLISH_SECONDS: Final = 600  # for this long, a message that is published again after an error is recognized
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
     global_keyprefix: str = ""  # precedes all keys and the names of all queues
+    keep: int = 0  # the seconds for which a settled message stays visible, or 0 for the cluster's default
     lease_ttl: int = 10  # the seconds after which the messages of an unreachable worker return to their queues
     lowest_priority_first: bool = False  # as on Redis
 
@@ -21,7 +24,15 @@ class Options:
             if type(value) is not kind:
                 raise ValueError(f"the transport option {field.name} must be of type {kind.__name__}, not {value!r}")
             values[field.name] = value
+        if "priority_steps" in settings and "lowest_priority_first" not in settings:
+            raise ValueError("priority_steps is an option of Redis; set lowest_priority_first to keep its order")
         return cls(**values)
+
+    def __post_init__(self) -> None:
+        if self.lease_ttl < 1:
+            raise ValueError("the transport option lease_ttl must be at least 1")
+        if self.keep and self.keep < REPUBLISH_SECONDS:
+            raise ValueError(f"the transport option keep must be at least {REPUBLISH_SECONDS}")
 
     @property
     def key_prefix(self) -> str:

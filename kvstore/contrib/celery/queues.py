@@ -8,10 +8,10 @@ from typing import Final
 from kvstore.client import Client
 from kvstore.client.errors import ClientError, NotFound
 from kvstore.client.task_ids import is_generated, new_id
+from kvstore.contrib.celery.options import REPUBLISH_SECONDS
 from kvstore.pb.tasks_pb2 import Task
 
 UNCONFIRMED_MAX: Final = 10_000
-RETRY_NS_MAX: Final = 600 * 10**9  # an equal message that comes later than this is no retry
 PURGE_BATCH: Final = 100
 
 # The ids of the tasks whose submission has failed, by a digest of their content. Kombu publishes such a message again
@@ -22,7 +22,7 @@ _unconfirmed: Final[dict[bytes, str]] = {}
 
 async def submit(client: Client, tasks: list[Task]) -> None:
     for task in tasks:
-        task.id = _unconfirmed_id(task) or new_id()
+        task.id = _unconfirmed_id(task) or task.id or new_id()
     try:
         await client.tasks.submit(tasks)
     except ClientError:
@@ -37,7 +37,7 @@ def _unconfirmed_id(task: Task) -> str:
     if not _unconfirmed:
         return ""
     id_ = _unconfirmed.pop(_digest(task), "")
-    return id_ if is_generated(id_, RETRY_NS_MAX) else ""
+    return id_ if is_generated(id_, REPUBLISH_SECONDS * 10**9) else ""
 
 
 def _digest(task: Task) -> bytes:

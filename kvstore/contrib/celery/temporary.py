@@ -29,7 +29,7 @@ class TemporaryQueue:
 
     async def bind(self, client: Client, exchange: Exchange, binding: Binding) -> None:
         if (exchange, binding) not in self._listeners:
-            revision = await exchange.bind(client, TEMPORARY_QUEUES)
+            revision = await exchange.bind(client, Binding(TEMPORARY_QUEUES, "", binding.exchange_type))
             listening = self._listen(client, exchange, binding, revision)
             # Unlike a task, this future can be cancelled from the connection's thread.
             self._listeners[exchange, binding] = asyncio.run_coroutine_threadsafe(listening, asyncio.get_running_loop())

@@ -6,7 +6,6 @@ All of this runs on the client's background loop, so a task that blocks Celery's
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final, final
 
@@ -91,9 +90,9 @@ class Worker:
     def acknowledge(self, id_: str) -> None:
         self._settle(id_, self._client.tasks.complete)
 
-    def requeue(self, id_: str) -> None:
+    def requeue(self, id_: str, *, is_leaving: bool = False) -> None:
         # With a delay, the cluster counts the release, and so the next consumer learns that this is a redelivery.
-        self._settle(id_, partial(self._client.tasks.fail, is_released=True, delay=0.001))
+        self._settle(id_, partial(self._client.tasks.fail, is_released=True, is_leaving=is_leaving, delay=0.001))
 
     def dead_letter(self, id_: str, reason: str) -> None:
         self._settle(id_, partial(self._client.tasks.fail, error=reason, is_final=True))
@@ -117,7 +116,7 @@ class Worker:
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             except (StaleAttempt, NotFound):
-                log.warning("message was requeued while this worker was cut off; it may run twice", task=id_)
+                log.warning("this worker no longer holds the message; it may run twice", task=id_)
             except ClientError as error:
                 self._fail(error)
             return
@@ -125,9 +124,13 @@ class Worker:
     async def close(self) -> None:
         """Send the outstanding acknowledgements, and return all other messages to their queues."""
         self.register([], 0)
-        with suppress(TimeoutError):
+        for id_ in list(self._tokens):
+            self.requeue(id_, is_leaving=True)
+        try:
             async with asyncio.timeout(self._ttl):
                 await asyncio.gather(*self._reports)
+        except TimeoutError:
+            log.warning("stopping although the cluster is unreachable; acknowledged messages may run again")
         self._tokens.clear()
         self._reading.cancel()
         await self._session.__aexit__(None, None, None)

@@ -9,6 +9,7 @@ from threading import Event
 import pytest
 from celery import chord, exceptions
 from celery.app.task import Context
+from celery.app.trace import build_tracer
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
@@ -86,7 +87,9 @@ def test_example_project_passes_its_test(kvstore):
     subprocess.run([sys.executable, "-c", program], cwd=ROOT / "examples/celery", check=True)
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent", pytest.param("threads", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "pool", ["prefork", *[pytest.param(pool, marks=pytest.mark.long) for pool in ("gevent", "threads")]]
+)
 def test_real_worker(app, url, client, tmp_path, pool):
     tasks = app.tasks
     flags = [f"--pool={pool}", "--concurrency=3", "--hostname=w@test", "--without-mingle", "--max-tasks-per-child=4"]
@@ -150,6 +153,7 @@ def test_message_returns_until_it_is_settled(app, client):
     with Receiver(app) as receiver:
         message = receiver.next()
         assert message.decode()[0] == [b"\xff"]
+        assert [task.attempt for task in client.tasks.find_all()] == [1]
         message.reject()
     assert states(client) == {"job": "failed"}
 
@@ -187,16 +191,38 @@ def test_publishing_again_after_a_lost_response_creates_one_task(app, client, mo
         assert client.tasks.queues("celery")[0].waiting == count
 
 
+def test_task_waits_to_store_its_result_and_to_continue_its_chain(app, client, monkeypatch):
+    def fail_at_first(owner, name, error):
+        method = getattr(owner, name)
+        errors = [error] * 30
+
+        async def call(*arguments, **options):
+            if errors:
+                raise errors.pop()
+            return await method(*arguments, **options)
+
+        monkeypatch.setattr(owner, name, call)
+
+    monkeypatch.setattr(clients, "TASK_RETRY_SECONDS", 0)
+    fail_at_first(Client, "txn", NoSpace("full"))
+    fail_at_first(TaskCalls, "submit", DeadlineExceeded("no response"))
+    request = {"id": "job", "chain": [app.tasks["total"].s()], "delivery_info": {}}
+    build_tracer("add", app.tasks["add"], app=app)("job", [1, 2], {}, request)
+    assert app.AsyncResult("job").result == 3
+    assert states(client) == {"total": "waiting"}
+
+
 def test_exchange_routes_to_queues_that_other_processes_have_bound(app, client):
     media = Exchange("media", "topic")
     with app.connection_for_write() as connection:
-        for name, pattern in {"all": "#", "images": "image.*", "videos": "video.*", "deleted": "#"}.items():
+        for name, pattern in {"all": "#.png", "images": "image.*", "videos": "video.*", "deleted": "#"}.items():
             Queue(name, media, pattern)(connection).declare()
+        Queue("monitor", media, "image.*", durable=False, auto_delete=True)(connection).declare()
         Queue("deleted")(connection).delete()
     app.send_task("job", exchange="media", routing_key="image.png")
     assert {task.queue for task in client.tasks.find_all()} == {"all", "images"}
     with pytest.raises(OperationalError, match="no queue is bound"):
-        app.send_task("job", exchange="typo", routing_key="image.png")
+        app.send_task("job", exchange="media", routing_key="typo")
 
 
 def test_topic_wildcards():
@@ -262,6 +288,9 @@ def test_settings_that_cannot_apply_are_refused(url):
         (make_app(f"{url};{url}"), "one URL"),
         (make_app(f"{url}/0"), "without a path"),
         (make_app(url, broker_transport_options={"lease_ttl": "10"}), "lease_ttl"),
+        (make_app(url, broker_transport_options={"lease_ttl": 0}), "lease_ttl"),
+        (make_app(url, broker_transport_options={"keep": 1}), "keep"),
+        (make_app(url, broker_transport_options={"priority_steps": [0, 9]}), "lowest_priority_first"),
     ]:
         with pytest.raises(ValueError, match=reason):
             app.connection_for_write().connect()
