@@ -30,9 +30,8 @@ STAYS: Final = "kvstore-stays"  # the metadata of a member's calls to itself, wh
 GO_CLIENT: Final = "client-api-version"  # the metadata that etcd's Go client sends with each call
 RANGE: Final = "/etcdserverpb.KV/Range"
 
-# Prefixes of the methods with which an operator logs in, and inspects and repairs a member.
+# Prefixes of the methods with which an operator inspects and repairs a member. A login needs the cluster.
 OPERATOR_METHODS: Final = (
-    "/etcdserverpb.Auth/Authenticate",
     "/etcdserverpb.Cluster/",
     "/etcdserverpb.Maintenance/",
     "/kvstore.v1.Peers/",

@@ -7,7 +7,8 @@ from typing import Any, Final, NamedTuple, final
 from raft.runtime import Clock
 from raft.types import NodeId
 
-RECENT: Final = 3  # the number of operations that are remembered
+RECENT: Final = 8  # the number of operations that are remembered
+REPEATS: Final = 3  # a duration counts once it has occurred this often, so that a hiccup does not
 DELAY_INTERVALS: Final = 50  # a delay is remembered for this many intervals between two reports
 BUSY_SHARE: Final = 0.2  # a process that computes for this share of the time is not starved of CPU time
 MILLISECOND: Final = 1_000_000
@@ -41,15 +42,15 @@ class Stopwatch:
         started_at = self._started_at
         return 0 if started_at is None else (self._clock() - started_at) // MILLISECOND
 
-    def shortest_ms(self, idle_ms_max: int) -> int:
-        """Return the shortest of the recent durations, or 0 if nothing has finished for `idle_ms_max`."""
+    def repeated_ms(self, idle_ms_max: int) -> int:
+        """Return the time that REPEATS recent operations have taken, or 0 if nothing has finished for `idle_ms_max`."""
         if self._clock() - self._stopped_at > idle_ms_max * MILLISECOND:
             return 0
-        return min(self._recent.copy()) // MILLISECOND
+        return sorted(self._recent.copy())[-REPEATS] // MILLISECOND
 
     def take_longest_ms(self) -> int:
-        """Return the longest duration since the last call, including the last operation and the one in progress."""
-        longest_ns = max(self._longest_ns, self.last_ns)
+        """Return the longest duration since the last call, including the recent operations and the one in progress."""
+        longest_ns = max(self._longest_ns, *self._recent.copy())
         self._longest_ns = 0
         return max(longest_ns // MILLISECOND, self.running_ms())
 
@@ -119,7 +120,7 @@ class DelayMeter:
         arrivals.append(_Arrival(now, cpu, delay_ms, was_busy))
 
     def repeated_ms(self) -> int:
-        """Return the delay that the reports of every peer have had RECENT times lately.
+        """Return the delay that the reports of every peer have had REPEATS times lately.
 
         Delays during which this process was computing do not count, since its load would follow its clients.
         """
@@ -143,4 +144,4 @@ class DelayMeter:
 
 def _repeated_delay(arrivals: deque[_Arrival]) -> int:
     delays = sorted([arrival.delay_ms for arrival in arrivals if not arrival.was_busy])
-    return delays[-RECENT] if len(delays) >= RECENT else 0
+    return delays[-REPEATS] if len(delays) >= REPEATS else 0

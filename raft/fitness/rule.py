@@ -59,7 +59,7 @@ class Observation:
     leader_id: NodeId  # NO_NODE unless this member leads, or has heard the leader within an election timeout
     applied: Index
     apply_slices: int = 0  # grows while the state machine computes a large entry
-    save_ms: int = 0  # the shortest of the last few saves, so that one hiccup does not count
+    save_ms: int = 0  # what several of the last few saves have taken, so that one hiccup does not count
     apply_ms: int = 0
     saving_ms: int = 0  # the age of the save in progress
     applying_ms: int = 0

@@ -96,10 +96,10 @@ def test_stopwatch_ignores_hiccups_and_forgets_when_idle() -> None:
         stopwatch.start()
         clock.now += 600 * MILLISECOND
         stopwatch.stop()
-        shortest.append(stopwatch.shortest_ms(1000))
+        shortest.append(stopwatch.repeated_ms(1000))
     assert shortest == [0, 0, 600]
     clock.now += 1001 * MILLISECOND
-    assert stopwatch.shortest_ms(1000) == 0
+    assert stopwatch.repeated_ms(1000) == 0
 
 
 async def test_slice_counter_counts_no_waits_and_passes_a_cancellation_on() -> None:

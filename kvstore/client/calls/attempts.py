@@ -4,6 +4,7 @@
 - Any call moves to another member while no connection has accepted it, and waits as long as a rate limit demands.
 - A `Call` is also retried if a member returns Unavailable or does not respond. That is safe for reads.
 - A prompt call does not wait for a slow member, but also sends the request to the next member (hedge.py).
+  Any other call that is safe to repeat does so once there is evidence that its member hangs (hangs.py).
 - A `Write` is sent at most once, unless it is idempotent by itself. keyed_write.py makes any write idempotent.
 """
 
@@ -22,7 +23,7 @@ from kvstore.client.calls import balancer
 from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.calls.credentials import error_of
 from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
-from kvstore.client.calls.endpoints import Endpoint, EndpointPool, with_jitter
+from kvstore.client.calls.endpoints import LOGIN_SECONDS, Endpoint, EndpointPool, with_jitter
 from kvstore.client.calls.hedge import HEDGES_MAX, POLL_SECONDS, Hedge, slow_seconds
 from kvstore.client.calls.statuses import to_client_error
 from kvstore.client.errors import (
@@ -44,7 +45,6 @@ Headers: TypeAlias = list[tuple[str, str]] | None
 
 # Timeouts are capped at about 30 years, because grpcio treats a deadline after the year 2262 as expired.
 _TIMEOUT_SECONDS_MAX: Final = 1e9
-LONG_POLL_SECONDS: Final = 2.5
 _NO_MEMBERS: Final[frozenset[Endpoint]] = frozenset()
 # Error codes that are the final result of a write. Other errors can occur before the member looks up the idempotency
 # key, so they do not rule out that an earlier attempt was applied.
@@ -100,7 +100,7 @@ class Call(Generic[Q, R]):
     waits_for_login = True
     is_prompt = False  # a healthy member responds at once, so a slow member is probably faulty
     poll_seconds = POLL_SECONDS  # how often a slow attempt checks whether it can be hedged
-    probe_seconds = 0.0  # the least time between the probes of a load balancer meanwhile
+    probe_seconds = 0.0  # the least time between the probes for a hang meanwhile
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class Call(Generic[Q, R]):
     def hedge_after(cls, pool: EndpointPool, timeout: float, hedges: int = 0) -> float | None:
         """Return the seconds after which an attempt that is safe to repeat is hedged, or None if it never is."""
         if len(pool.endpoints) > 1:
-            is_hedged = cls.is_prompt and hedges < HEDGES_MAX
+            is_hedged = hedges < HEDGES_MAX
         elif pool.preferred.balancer.has_hung_member():  # the attempt is a pair already
             is_hedged = cls.is_prompt and hedges < balancer.HEDGES_MAX
         else:
@@ -172,13 +172,14 @@ class Call(Generic[Q, R]):
 
     async def _connect(self, endpoint: Endpoint) -> None:
         left = self._left
-        await endpoint.connect(self._share(min(self._dial_timeout, left)), self._share(left))
+        login_seconds = left
+        if len(self._pool.endpoints) > 1:  # a login that hangs must not use up half of a long timeout
+            login_seconds = min(left, LOGIN_SECONDS + 2 * (self._timeout - left)) / 2
+        await endpoint.connect(self._share(min(self._dial_timeout, left)), login_seconds)
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
         if not self.is_idempotent:
             return self._send(endpoint, self._left)
-        if self.hedge_after(self._pool, self._timeout) is None:
-            return self._send(endpoint, self._share(self._left))
         return self._send_hedged(endpoint)
 
     def _resume(self, begun: Begun[R]) -> Awaitable[R]:
@@ -192,8 +193,7 @@ class Call(Generic[Q, R]):
             response = await self._start(endpoint, seconds, begun)
         except grpc.aio.AioRpcError as failure:
             raise self._convert(failure, endpoint) from None
-        if self.is_prompt or not self._hedges:  # which member ends a long wait first says nothing about its health
-            self._pool.succeeded(endpoint)
+        self._pool.succeeded(endpoint)
         if endpoint.balancer.samples_left:
             endpoint.balancer.sample(response)
         return response
@@ -201,12 +201,13 @@ class Call(Generic[Q, R]):
     async def _send_hedged(self, endpoint: Endpoint, begun: Begun[R] | None = None) -> R:
         """Like `_send`, but if the member is slow, continue with the other members in a second task."""
         seconds = self.hedge_after(self._pool, self._timeout, self._hedges)
+        allowed = self._left if self.is_prompt else self._share(self._left)
         if seconds is None:
-            return await self._send(endpoint, self._left, begun)
+            return await self._send(endpoint, allowed, begun)
         since = self._loop.time() if begun is None else begun.since
         hedge = Hedge(self, endpoint, self._loop, self._pool.timers, since + seconds)
         try:
-            response = await self._send(endpoint, self._left, begun)
+            response = await self._send(endpoint, allowed, begun)
         except BaseException as error:
             is_interrupted = hedge.stop_waiting()
             is_unsettled = isinstance(error, ClientError) and not self.is_outcome(error)
@@ -222,12 +223,14 @@ class Call(Generic[Q, R]):
                 hedge.task.cancel()
 
     def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
-        if 1 < len(self._pool.endpoints) <= len(self._busy) + 1 or not self._pool.has_alternative(self.probe_seconds):
+        if 1 < len(self._pool.endpoints) <= len(self._busy) + 1:
+            return None
+        needs_evidence = len(self._pool.endpoints) == 1 or not self.is_prompt
+        if needs_evidence and not self._pool.hangs_at(slow, self.probe_seconds):
             return None
         self._hedges += 1
         self._busy |= {slow}
-        if self.is_prompt:
-            self._pool.failed(slow)
+        self._pool.failed(slow)
         self._abandon(slow)
         return asyncio.create_task(self.run())
 
@@ -325,14 +328,10 @@ class SmallRead(Call[Q, R]):
 
 @final
 class LongPoll(Call[Q, R]):
-    """A read that waits for an event. A member that hangs is just as silent, so a long wait is made at two members."""
+    """A read that waits for an event. Many may be slow at once in a healthy cluster, so they look for a hang rarely."""
 
     poll_seconds = 0.5
-    probe_seconds = LONG_POLL_SECONDS
-
-    @classmethod
-    def hedge_after(cls, pool: EndpointPool, timeout: float, hedges: int = 0) -> float | None:
-        return min(LONG_POLL_SECONDS, timeout / 2) if pool.may_have_alternative and not hedges else None
+    probe_seconds = 2.5
 
 
 class Write(Call[Q, R]):

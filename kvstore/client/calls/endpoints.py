@@ -18,6 +18,7 @@ import grpc.aio
 
 from kvstore.client.calls.balancer import SAMPLES, Balancer
 from kvstore.client.calls.credentials import Credentials, TokenChannel, error_of
+from kvstore.client.calls.hangs import HangDetector, Query
 from kvstore.client.calls.statuses import not_connected, to_client_error
 from kvstore.client.errors import ClientError, NotConnected, Unavailable
 from kvstore.common.client_urls import parse_endpoints
@@ -58,10 +59,12 @@ class Endpoint:
         self.failing_since = 0.0  # the loop's time of the first of those
         self.retry_at = 0.0  # loop time at which this endpoint's backoff ends
         self.batches_from = 0.0  # the event loop's time until which puts are sent alone, after a batch was refused
-        self.balancer = Balancer(self._query_member)
+        self.detector = HangDetector()
+        self.balancer = Balancer(self.query, self.detector)
         self._make_channel = make_channel
 
-    async def _query_member(self) -> FeaturesResponse:
+    async def query(self) -> FeaturesResponse:
+        """Make a cheap read that needs a quorum, but no login."""
         return await self.peers.Features(FeaturesRequest(linearizable=True))
 
     @cached_property
@@ -204,7 +207,6 @@ class Endpoint:
         return NotConnected(f"cannot connect to {self.url}")
 
     async def close(self) -> None:
-        self.balancer.close()
         if "channel" in self.__dict__:
             await self.channel.close(None)
 
@@ -286,12 +288,18 @@ class EndpointPool:
         """False if every attempt is known to reach the same member."""
         return len(self.endpoints) > 1 or self.endpoints[0].balancer.may_be_present
 
-    def has_alternative(self, probe_seconds: float = 0.0) -> bool:
-        """Return whether a second attempt may reach a better member. A sole endpoint is probed meanwhile."""
-        if len(self.endpoints) > 1:
-            return True
-        self.preferred.balancer.probe(probe_seconds)
-        return self.preferred.balancer.has_hung_member()
+    def hangs_at(self, endpoint: Endpoint, probe_seconds: float = 0.0) -> bool:
+        """Return whether a member hangs at this endpoint while another works, and begin to look for evidence."""
+        if len(self.endpoints) == 1:
+            endpoint.balancer.probe(probe_seconds)
+            return endpoint.balancer.has_hung_member()
+        witnesses: list[Query] = [other.query for other in self.in_turn(avoid=[endpoint])]
+        endpoint.detector.probe([endpoint.query], witnesses, probe_seconds)
+        return endpoint.detector.hangs
+
+    def has_alternative(self) -> bool:
+        """Return whether a second attempt may reach a better member."""
+        return len(self.endpoints) > 1 or self.hangs_at(self.preferred)
 
     @property
     def wants_diversion(self) -> bool:
@@ -355,6 +363,8 @@ class EndpointPool:
 
 
 async def _close(endpoints: dict[str, Endpoint]) -> None:
+    for endpoint in endpoints.values():
+        endpoint.detector.close()  # first, since a probe would open the others' channels
     for endpoint in list(endpoints.values()):
         await endpoint.close()
 

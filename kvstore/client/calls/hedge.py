@@ -3,7 +3,7 @@
 A paused or partitioned member never responds, so the next member gets the request as well, and the first outcome
 counts. The slow attempt is not cancelled, because then a cluster that is merely slow would complete no attempt at all.
 Each member has at most one attempt of a call at a time. A single endpoint gets further attempts only while a
-member hangs behind it (balancer.py), since a busy cluster gains nothing from the same request twice.
+member hangs behind it (hangs.py), since a busy cluster gains nothing from the same request twice.
 
 The slow attempt stays in its caller's task, and all hedges of a client share one timer. A task and a timer for each
 attempt would cost more than the attempt itself, and hardly any attempt is slow.

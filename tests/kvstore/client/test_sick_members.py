@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from kvstore.client import Client, errors
-from kvstore.client.calls import attempts, hedge
+from kvstore.client.calls import hedge
 from kvstore.client.calls.diversions import DIVERSIONS_MAX, MAY_FAIL_OVER
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.silence import POLL_SECONDS, QUICK_ATTEMPTS, Silence
@@ -18,7 +18,7 @@ from kvstore.common.reserved import FREQUENT_HEARTBEAT
 from kvstore.errors import DIVERTED, NOT_SUPPORTED_FOR_LEARNER, REASON
 from kvstore.pb import peer_pb2_grpc, rpc_pb2, rpc_pb2_grpc
 from kvstore.pb.peer_pb2 import FeaturesResponse
-from kvstore.pb.tasks_pb2 import Task, TaskGetResponse
+from kvstore.pb.tasks_pb2 import Task
 from tests.kvstore.client.fake import FakeMember, answer, hang, refuse
 from tests.support.ports import free_ports
 from tests.support.waiting import until
@@ -100,7 +100,7 @@ async def test_read_fails_over_from_a_learner():
 
 @pytest.mark.parametrize(("call", "user"), [("put", ""), ("range", ""), ("submit", ""), ("get", "root")])
 async def test_calls_pass_a_hung_member_behind_a_load_balancer(call, user, monkeypatch):
-    monkeypatch.setattr("kvstore.client.calls.balancer.MEMORY_SECONDS", 3600)
+    monkeypatch.setattr("kvstore.client.calls.hangs.MEMORY_SECONDS", 3600)
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
     async with Balancer(HUNG, 1, 2) as balancer, Client(balancer.url, user=user, password=user, **PATIENT) as client:
         await CALLS[call](client)
@@ -139,29 +139,23 @@ async def test_call_is_not_hedged_at_a_single_member(monkeypatch):
 
 async def test_call_is_not_hedged_through_a_load_balancer_if_all_members_are_slow(monkeypatch):
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
-    monkeypatch.setattr("kvstore.client.calls.balancer.BURST_ROUNDS", 0)
+    monkeypatch.setattr("kvstore.client.calls.hangs.BURST_ROUNDS", 0)
     async with Balancer(HUNG) as proxy, Client(proxy.url, **PATIENT) as client:
         balancer = client._pool.preferred.balancer
         balancer.is_present = True
         reading = asyncio.create_task(client.get("key"))
-        await until(lambda: proxy.arrived and balancer._round and balancer._round.done())
+        await until(lambda: proxy.arrived and balancer._detector._round and balancer._detector._round.done())
         assert not balancer.has_hung_member()
         assert len(proxy.arrived) == 1
         reading.cancel()
 
 
-async def test_wait_for_a_task_also_goes_to_a_second_member(monkeypatch):
-    async def finished(*_):
-        return TaskGetResponse(status={"task": {"id": "done"}})
-
-    monkeypatch.setattr(attempts, "LONG_POLL_SECONDS", 0.05)
-    monkeypatch.setattr(FakeMember, "Get", FakeMember._unary)
-    async with (
-        FakeMember(hang) as first,
-        FakeMember(finished) as second,
-        Client([first.url, second.url], **PATIENT) as client,
-    ):
-        assert (await client.tasks.get("done", wait=True)).id == "done"
+@pytest.mark.parametrize("call", ["range", "submit"])
+async def test_call_with_a_long_timeout_does_not_wait_for_half_of_it_at_a_hung_member(call, monkeypatch):
+    monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
+    async with Balancer(HUNG) as first, Balancer(1) as second, Client([first.url, second.url], **PATIENT) as client:
+        await CALLS[call](client)
+        assert len(second.arrived) == 1
 
 
 def seconds_until_given_up(silence, heartbeat=None):

@@ -1,0 +1,80 @@
+"""Tells a member that hangs from a call that takes long, and from a cluster that is slow as a whole.
+
+A second copy of a request helps only in the first case, and adds to the load in the others. So it needs evidence: of
+several concurrent queries that need a quorum, one gets a quick response and another gets none.
+"""
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, final
+
+import grpc.aio
+
+PROBE_SECONDS: Final = 0.4  # a response within this time is quick
+FACTOR: Final = 5  # a member hangs if it is not quick, and takes this many times as long as the first response
+ROUND_SECONDS: Final = 2.0  # the mean time between rounds of queries, which must not add to an overload
+BURST_ROUNDS: Final = 10  # so many may come sooner, which is enough for an election
+MEMORY_SECONDS: Final = 5.0  # how long the evidence of a round counts
+
+Query = Callable[[], Awaitable[Any]]
+
+
+@final
+class HangDetector:
+    def __init__(self) -> None:
+        self._hangs_until = -math.inf
+        self._round: asyncio.Task[None] | None = None
+        self._probed_at = -math.inf
+        self._spent_until = -math.inf  # the time by which the past rounds would have been due at the mean rate
+
+    @property
+    def hangs(self) -> bool:
+        return self._round is not None and _now() < self._hangs_until
+
+    def probe(self, suspects: list[Query], witnesses: list[Query], interval: float) -> None:
+        """Begin a round in the background, unless the last has begun less than `interval` ago.
+
+        Any of the queries may be the quick one, but only the silence of a suspect counts.
+        """
+        now = _now()
+        is_due = now >= self._probed_at + max(interval, PROBE_SECONDS)
+        is_affordable = self._spent_until < now + BURST_ROUNDS * ROUND_SECONDS
+        is_running = self._round is not None and not self._round.done()
+        if is_due and is_affordable and not is_running:
+            self._spent_until = max(self._spent_until, now) + ROUND_SECONDS
+            self._probed_at = now
+            self._round = asyncio.create_task(self._run_round(suspects, witnesses))
+
+    def close(self) -> None:
+        if self._round is not None:
+            self._round.cancel()
+
+    async def _run_round(self, suspects: list[Query], witnesses: list[Query]) -> None:
+        began = _now()
+        has_response = asyncio.Event()
+        queries = [asyncio.create_task(_send(query, has_response)) for query in suspects + witnesses]
+        try:
+            async with asyncio.timeout(PROBE_SECONDS):
+                await has_response.wait()
+        except TimeoutError:
+            return
+        else:
+            seconds = max(PROBE_SECONDS, FACTOR * (_now() - began))
+            _, silent = await asyncio.wait(queries[: len(suspects)], timeout=seconds)
+            if silent:
+                self._hangs_until = _now() + MEMORY_SECONDS
+        finally:
+            for query in queries:
+                query.cancel()
+
+
+async def _send(query: Query, has_response: asyncio.Event) -> None:
+    with suppress(grpc.aio.AioRpcError, grpc.aio.UsageError):
+        await query()
+        has_response.set()
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
