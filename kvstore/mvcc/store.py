@@ -503,6 +503,8 @@ class MvccStore(EngineReader):
         )
         batch.put(schema.META_STATE, state.encode())
         self.write(batch)
+        if state.compact_revision > self.compact_revision:
+            self.engine.note_compaction()
         self._show(state)
 
     def count_latest(self, low: bytes, high: bytes | None) -> int | None:

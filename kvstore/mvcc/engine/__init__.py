@@ -319,6 +319,10 @@ class Engine:
         options.set_iterate_upper_bound(high)
         return ScanBack(self, self._db.iter(options), low, high)
 
+    def note_compaction(self) -> None:
+        if not self._holds and self.has_few_files():
+            self.tombstones.remove_recent()
+
     def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None:
         if low < high and not self.read_only and not self._holds and self.has_few_files():
             self.tombstones.note_slow_scan(low, high, rows, lost_seconds)

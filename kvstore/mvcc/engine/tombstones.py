@@ -1,12 +1,13 @@
 """Has RocksDB remove its tombstones before they make scans slow. This affects only timing, never a result.
 
 A deleted row leaves a tombstone until a compaction reaches it. One move of an iterator crosses any number of them with
-the GIL held, so time slices do not help. They are removed for two reasons:
+the GIL held, so time slices do not help. They are removed for three reasons:
 
 - There are so many that one scan could stall the member. A memtable is flushed at MEMTABLE_MAX of them, and RocksDB
   compacts each file in which they are dense.
 - Scans keep crossing the same ones, as those of a busy lock do. Their range is compacted once the scans have lost
   enough time. Tombstones that nobody reads cost no extra work.
+- The store is compacted, after which users of etcd expect deleted keys to cost nothing.
 """
 
 from collections.abc import Callable
@@ -16,10 +17,13 @@ from typing import Final, final
 
 from rocksdict import BottommostLevelCompaction, CompactOptions, Options, Rdict, ReadOptions
 
+from kvstore.mvcc import schema
+
 MEMTABLE_MAX: Final = 80_000  # crossing this many takes about 25 ms
 LOST_SECONDS_MAX: Final = 0.005
 _WINDOW_ROWS: Final = 32_768  # a file is compacted if half of this many adjacent rows are tombstones
 _RUN_MIN: Final = 16  # fewer tombstones between two rows cost about as much as reading a row
+_RECENT_MIN: Final = 2000  # fewer tombstones in the memtable are not worth a compaction
 _REST: Final = 4  # the pause after a compaction, as a multiple of its duration
 
 
@@ -43,6 +47,12 @@ class Tombstones:
         deletes = self._db.property_int_value("rocksdb.num-deletes-active-mem-table") or 0
         if deletes >= MEMTABLE_MAX and self._may_start("flush"):
             self._start("flush", self._db.flush)
+
+    def remove_recent(self) -> None:
+        """Merge the memtable and level 0 downwards. They all have the state's row, so its range selects them."""
+        deletes = self._db.property_int_value("rocksdb.num-deletes-active-mem-table") or 0
+        if deletes >= _RECENT_MIN and self._may_start("compaction") and monotonic() >= self._rest_until:
+            self._start("compaction", lambda: self._compact(schema.META_STATE, schema.after(schema.META_STATE)))
 
     def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None:
         """Record that reading the `rows` rows of [low, high) took `lost_seconds` longer than it should."""

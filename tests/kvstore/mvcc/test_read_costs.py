@@ -198,3 +198,12 @@ async def test_slow_scan_without_tombstones_compacts_nothing(tmp_path: Path) -> 
     engine.tombstones.close()
     assert engine.describe_files() == files
     engine.close()
+
+
+async def test_compaction_removes_recent_tombstones(tmp_path: Path) -> None:
+    watched = Watched(tmp_path)
+    await watched.put(*[(b"k%d" % number, b"") for number in range(2000)])
+    await watched.apply(pb.DeleteRangeRequest(key=b"k", range_end=b"l"))
+    await watched.compact(watched.store.current_revision)
+    await until(lambda: not watched.store.engine.tombstones.has_run(*schema.latest_rows(b"k", b"l"), 1))
+    watched.close()

@@ -241,6 +241,9 @@ class MemoryEngine:
     def scan_back(self, low: bytes, high: bytes) -> ScanBack:
         return ScanBack(self, self.iterator(), low, high)  # type: ignore[arg-type]
 
+    def note_compaction(self) -> None:
+        pass
+
     def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None:
         pass
 
