@@ -30,7 +30,6 @@ SUITE = Suite(
         "SQLAlchemy~=2.0",
         "pydantic~=2.14",
         "kombu==5.7.0",
-        "flower==2.2.0",
         "pytest==9.1.1",
         "pytest-rerunfailures==16.7",
     ],
