@@ -56,7 +56,7 @@ def worker(
         typer.Option(min=0, max=1000, help="Number of additional tasks to prefetch. This speeds up very short tasks."),
     ] = 0,
     isolated: Annotated[
-        bool, typer.Option("--isolated", help="Run all plain functions in child processes, which can be killed.")
+        bool, typer.Option("--isolated", help="Run plain task functions in child processes, which can be killed.")
     ] = False,
     max_tasks_per_child: Annotated[
         int, typer.Option(min=0, help="Replace a child process after this many isolated tasks. 0: never.")

@@ -411,7 +411,7 @@ class Attempt(Change):
         self.failure: FailedTask | None = None  # in a failure handler, the task that was dead-lettered
         self.number = number  # the attempt's number, starting at 1
         self.token = token  # the fencing token: higher than that of any earlier attempt of any task
-        self._is_cancelled = False
+        self.is_cancelled = False  # the attempt was stopped; a function in a thread can poll this
         self._report_progress = tell
         self._on_outage = on_outage
         self._on_append: Callable[[], object] = bool
@@ -420,17 +420,6 @@ class Attempt(Change):
         self._payload = b""
         self._is_stopping: Callable[[], bool] = bool  # whether the worker is stopping
         self._run_cache: Any = None  # the worker's `RunCache`
-
-    @property
-    def is_cancelled(self) -> bool:
-        """Whether the attempt was stopped. A function that polls this stops itself, and gets no `TimeLimitExceeded`."""
-        if self._time_limit is not None:
-            self._time_limit.is_waived = True
-        return self._is_cancelled
-
-    @is_cancelled.setter
-    def is_cancelled(self, value: bool) -> None:
-        self._is_cancelled = value
 
     @cached_property
     def headers(self) -> dict[str, str]:
@@ -450,7 +439,7 @@ class Attempt(Change):
                 try:
                     return await super()._read(call)
                 except ClientError as error:
-                    if self._is_cancelled or not is_outage(error):
+                    if self.is_cancelled or not is_outage(error):
                         raise
                 await asyncio.sleep(RETRY_SECONDS)
         finally:

@@ -27,7 +27,7 @@ class NonRetryable(Exception):
 
 
 class TimeLimitExceeded(BaseException):
-    """Raised inside a plain task function when its `run_timeout` has passed. `except Exception` does not catch it."""
+    """Raised inside a plain task function that has exceeded its `run_timeout`. `except Exception` does not catch it."""
 
 
 class TaskFailed(Exception):

@@ -150,10 +150,12 @@ class _Process:
 
     lock = threading.RLock()
     thread: LoopThread | None = None
+    forks = 0
     inherited: Final[list[object]] = []
 
     @classmethod
     def forked(cls) -> None:
+        cls.forks += 1
         cls.inherited.append(cls.thread)
         cls.lock, cls.thread = threading.RLock(), None
 
@@ -181,28 +183,26 @@ class Blocking(Generic[A_co]):
 
     # `make` recreates `target` in a forked child. Without `make`, only the parent process can use this wrapper.
     def __init__(self, target: A_co, make: Callable[[], A_co] | None = None) -> None:
-        # With `make`, the thread can wait for the first use, so that a program can fork before it has any.
-        self._thread = loop_thread() if make is None else _Process.thread
+        self._forks = _Process.forks
         self._target = target
         self._make = make
 
     @property
     def _is_inherited(self) -> bool:
-        return self._thread is not _Process.thread
+        return self._forks != _Process.forks
 
     def _reach(self) -> tuple[LoopThread, A_co]:
-        if self._thread is None or self._is_inherited:
+        if self._is_inherited:
             if self._make is None:
                 raise RuntimeError(
                     f"cannot use the parent's {type(self).__name__} in a forked process; create a new one"
                 )
-            thread = loop_thread()
             with _Process.lock:
-                if self._thread is not thread:
+                if self._is_inherited:
                     _Process.inherited.append(self._target)
-                    self._target, self._thread = self._make(), thread
-            return thread, self._target
-        return self._thread, self._target
+                    self._target = self._make()
+                    self._forks = _Process.forks
+        return _Process.thread or loop_thread(), self._target
 
 
 class BlockingContext(Blocking[C_co]):

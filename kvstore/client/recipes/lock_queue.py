@@ -47,10 +47,13 @@ class Contender:
         if holder.key == self.key:
             self.header = joined
             return
+        limit = asyncio.timeout(timeout)
         try:
-            async with asyncio.timeout(timeout):
+            async with limit:
                 await self._wait_first()
         except TimeoutError:
+            if not limit.expired():
+                raise
             name = self._prefix.removesuffix(b"/").decode(errors="replace")
             raise LockTimeout(f"the lock {name!r} was not free within {timeout:g} s") from None
         found = await self._session.retry(partial(self._client.get, self.key))

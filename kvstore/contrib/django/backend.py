@@ -17,7 +17,7 @@ from django.utils import timezone
 
 from kvstore.client.blocking import loop_thread
 from kvstore.client.durations import DURATION_SECONDS_MAX, InvalidOption
-from kvstore.client.errors import InvalidRequest, NotFound, RequestTooLarge
+from kvstore.client.errors import ClientError, InvalidRequest, NotFound, RequestTooLarge
 from kvstore.client.tasks import TaskInfo
 from kvstore.client.tasks.deleting import django_prefix
 from kvstore.contrib.django import records
@@ -168,7 +168,11 @@ class KvstoreBackend(BaseTaskBackend):
             raise also_as(InvalidTask, error) from None
 
     def _send(self, message: Task, result: "base.TaskResult[Any]") -> None:
-        loop_thread().run(self._submit(message))
+        try:
+            loop_thread().run(self._submit(message))
+        except ClientError as error:  # after a commit, the traceback does not lead to the call of `enqueue`
+            error.add_note(f"while enqueuing the task {message.name} with the id {message.id}")
+            raise
         signals.task_enqueued.send(type(self), task_result=result)
 
     async def _submit(self, message: Task) -> None:

@@ -125,17 +125,17 @@ class _Function:
             has_returned = True
             value = normalize_json(value)
         except BaseException as error:
-            if attempt._is_cancelled:  # the worker has already decided this attempt's outcome
+            if attempt.is_cancelled:  # the worker has already decided this attempt's outcome
                 raise
             failure = Failure.of(error)
             runs.fail(error, failure)
-            # A retry cannot cure a result that is not JSON.
-            if not has_returned and not _is_final(failure, attempt, enqueued.retries):
+            is_result_invalid = has_returned and isinstance(error, TypeError | ValueError)  # a retry cannot cure that
+            if not is_result_invalid and not _is_final(failure, attempt, enqueued.retries):
                 raise
             # Send the signal inside `except`, because its receivers look for the exception in `sys.exc_info()`.
             signals.task_finished.send_robust(sender, task_result=result("FAILED", time.time()))
             raise NonRetryable(failure.error.rstrip().rpartition("\n")[2]) from error
-        if not attempt._is_cancelled:
+        if not attempt.is_cancelled:
             signals.task_finished.send_robust(sender, task_result=result("SUCCESSFUL", time.time(), value))
         return {"value": value, "runs": [asdict(run) for run in runs.complete()]}
 

@@ -77,7 +77,7 @@ class Call:
     def _encode(self, result: object) -> bytes:
         try:
             return self.function.encode_result(result)
-        except Exception:
+        except (TypeError, ValueError):
             self.is_result_invalid = True
             raise
 

@@ -46,4 +46,5 @@ def restoring_stop_signals() -> Iterator[None]:
     finally:
         if threading.current_thread() is threading.main_thread():
             for number, handler in handlers.items():
-                signal.signal(number, handler)
+                # None stands for a handler of a program that embeds Python, which Python cannot install again.
+                signal.signal(number, signal.SIG_DFL if handler is None else handler)

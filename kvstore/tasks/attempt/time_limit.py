@@ -20,7 +20,6 @@ class TimeLimit:
     """Interrupts a function at most once, and only while it runs, so that hooks and later tasks are never hit."""
 
     def __init__(self) -> None:
-        self.is_waived = False  # the function polls `is_cancelled`, and an exception would skip its own cleanup
         self.has_expired = False
         self._lock = threading.RLock()  # reentrant, because a signal handler may call `expire`
         self._interrupt: Callable[[], object] | None = None
@@ -48,7 +47,7 @@ class TimeLimit:
     def expire(self) -> None:
         """Interrupt the function, or keep it from starting. Call this from another thread or a signal handler."""
         with self._lock:
-            if self.is_waived or self.has_expired:
+            if self.has_expired:
                 return
             self.has_expired = True
             if self._interrupt is not None:

@@ -241,4 +241,11 @@ class Children:
     def _setup(self) -> Setup:
         preparation = multiprocessing.spawn.get_preparation_data("task")
         preparation["authkey"] = bytes(preparation["authkey"])
-        return Setup(preparation, self._initializer, self._entry_point, self._app.hooks.modules, self._app.endpoints)
+        return Setup(
+            preparation,
+            self._initializer,
+            self._entry_point,
+            self._runs_plain_functions,
+            self._app.hooks.modules,
+            self._app.endpoints,
+        )

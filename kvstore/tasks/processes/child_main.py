@@ -52,6 +52,7 @@ class Setup:
     preparation: dict[str, Any]  # multiprocessing's data for reproducing the worker's main module and argv
     initializer: bytes  # a pickled function or None
     entry_point: bytes  # a pickled function that returns the app, or None
+    is_worker_isolated: bool
     hook_modules: Sequence[str]
     endpoints: str | Sequence[str]
 
@@ -174,7 +175,11 @@ class _Server:
     def _load(self, load: Load) -> tuple[App, TaskFunction[..., Any]]:
         if self._loader is None:
             self._prepare()
-            self._loader = Loader(pickle.loads(self._setup.entry_point), self._setup.hook_modules)
+            self._loader = Loader(
+                pickle.loads(self._setup.entry_point),
+                self._setup.hook_modules,
+                is_worker_isolated=self._setup.is_worker_isolated,
+            )
         if load.name not in self._functions:
             self._functions[load.name] = self._loader.find(load)
         function = self._functions[load.name]

@@ -3,14 +3,11 @@
 import importlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import Any, final
 
-from kvstore.client.logs import Logger
 from kvstore.tasks.app import App
 from kvstore.tasks.function import TaskFunction
-
-log = Logger(__name__)
 
 
 def import_app(module: str, variable: str) -> App:
@@ -26,7 +23,6 @@ class Load:
     name: str
     module: str
     qualified_name: str
-    is_isolated: bool  # the function itself asks for a child process, and so its author has made it importable
 
     @staticmethod
     def of(function: TaskFunction[..., Any]) -> "Load":
@@ -38,39 +34,40 @@ class Load:
         if isinstance(inner, partial) and module == "functools":
             module = getattr(inner.func, "__module__", None) or module
             qualified_name = f"app with {function.name!r}"
-        return Load(function.name, module, qualified_name, function.isolated)
+        return Load(function.name, module, qualified_name)
 
 
 @final
 class Loader:
-    """Takes functions from the app that the worker's entry point returns.
+    """Imports a function from its own module, or takes it from the app that the worker's entry point returns.
 
-    A `Worker` inside a program may have no entry point, and an entry point may not work twice, as when it binds a port.
-    Then a function is imported from its own module.
+    An entry point may start threads or bind a port. So it runs only if the whole worker is isolated, or if the function
+    cannot be imported without it. After an error, the worker discards the child.
     """
 
-    def __init__(self, entry_point: Callable[[], App] | None, hook_modules: Sequence[str]) -> None:
+    def __init__(
+        self, entry_point: Callable[[], App] | None, hook_modules: Sequence[str], *, is_worker_isolated: bool
+    ) -> None:
+        self._entry_point = None if entry_point is None else cache(entry_point)
         self._hook_modules = hook_modules
-        self._app: App | None = None
-        self._error: BaseException | None = None
-        if entry_point is not None:
-            try:
-                self._app = entry_point()
-            except (Exception, SystemExit) as error:
-                self._error = error
-                log.warning("a child process could not load the app; move start-up code to a hook", error=repr(error))
+        self._is_worker_isolated = is_worker_isolated
 
     def find(self, load: Load) -> TaskFunction[..., Any]:
-        if self._app is not None and load.name in self._app.functions:
-            for module in self._hook_modules:  # the worker may have imported these after its entry point
-                importlib.import_module(module)
-            return self._app.functions[load.name]
-        if not load.is_isolated:
-            if self._error is not None:
-                raise self._error
-            if self._app is not None:
-                raise LookupError(f"a child process has loaded the app, but it has no task named {load.name!r}")
-        return self._import(load)
+        if self._entry_point is None:
+            return self._import(load)
+        if self._is_worker_isolated:
+            return self._take(self._entry_point(), load)
+        try:
+            return self._import(load)
+        except Exception:
+            return self._take(self._entry_point(), load)
+
+    def _take(self, app: App, load: Load) -> TaskFunction[..., Any]:
+        for module in self._hook_modules:  # the worker may have imported these after its entry point
+            importlib.import_module(module)
+        if load.name not in app.functions:
+            raise LookupError(f"the app has no task named {load.name!r} in a child process; register it on import")
+        return app.functions[load.name]
 
     def _import(self, load: Load) -> TaskFunction[..., Any]:
         """Import a function. Prefer the `TaskFunction` registered with an app in one of the imported modules."""

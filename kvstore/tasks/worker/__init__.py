@@ -70,8 +70,8 @@ class Worker:
     max_tasks_per_child, max_memory_per_child: replace a child process after it has run this many attempts, or when it
         has this many resident bytes after an attempt. 0 means no limit.
     child_initializer: a picklable function that each child process calls before it imports the app.
-    entry_point: a picklable function that returns the app in a child process. Without it, a child imports the module
-        of its task's function.
+    entry_point: a picklable function that returns the app. A child process calls it if `isolated` is set, or if it
+        cannot import its task's function.
     task_logger: the structlog logger for the start and the completion of each attempt.
     until_empty: stop when the queues have no running task, and no waiting or delayed one unless they are paused.
     sync_schedules: call `App.sync_schedules` at the start, if the app has a name.
@@ -352,8 +352,10 @@ class Worker:
         for token in message.cancelled:
             if held := self._jobs.get(token):
                 # The cluster's timer starts before ours, so treat a cancellation near the deadline as a run timeout.
-                is_late = time.monotonic() > held.deadline - HEARTBEAT_SECONDS
-                held.stop(held.timeout_failure() if is_late else STOPPED if held.started_at else NOT_STARTED)
+                if time.monotonic() > held.deadline - HEARTBEAT_SECONDS:
+                    held.time_out()
+                else:
+                    held.stop(STOPPED if held.started_at else NOT_STARTED)
 
     async def _handle(self, session: Session, stream: WorkStream, job: Job) -> None:
         stall = None

@@ -51,6 +51,7 @@ class Job:
     started_at: float = 0.0  # the monotonic time at which the function was called, or 0 before that
     deadline: float = math.inf  # the monotonic time at which its `run_timeout` ends
     progress: str = ""  # the latest progress text, until a heartbeat has sent it
+    has_timed_out: bool = False
     has_met_outage: bool = False  # a client call inside the task had to wait for the cluster
     is_reporting: bool = False  # the attempt has an outcome, which the cluster may be slow to accept
     is_held_back: bool = False  # the cluster has had no room for the outcome
@@ -73,11 +74,8 @@ class Job:
                 self.runs_in.cancel()
 
     def time_out(self) -> None:
+        self.has_timed_out = True
         self.stop(self.timeout_failure())
-
-    @property
-    def has_timed_out(self) -> bool:
-        return self.stopped == self.timeout_failure()
 
     def timeout_failure(self) -> Failure:
         error = f"the attempt took longer than {self.task.run_timeout_ms / 1000:g} s"

@@ -92,7 +92,7 @@ class Reporter:
             is_final |= len(success.tasks) > TASKS_MAX
             return Failure(shorten(text, ERROR_LENGTH_MAX), is_final=is_final, kind="lost" if is_lost else "refused")
         except Exception as error:  # the task has put something into `current()` that cannot be encoded
-            return replace(Failure.of(error), is_final=True)
+            return replace(Failure.of(error), is_final=isinstance(error, TypeError | ValueError))
         if not response.completed:
             return self._conflict(job, success.txn or TxnRequest())
         self._conflicts.pop(id_, None)

@@ -34,7 +34,8 @@ from kvstore.tasks.worker.observers import start_span
 from kvstore.tasks.worker.task_log import TaskLog
 from kvstore.tasks.workflows.cache import RunCache
 
-CANCEL_SECONDS: Final = 3.0  # the time that a cancelled coroutine has to return, before the worker stops waiting
+# The time that a function has to stop by itself. Then a coroutine is abandoned, and a timed-out thread is interrupted.
+CANCEL_SECONDS: Final = 3.0
 KILL_SECONDS: Final = 1.0  # the time that a function has to clean up after its time limit, before its process is killed
 
 
@@ -190,7 +191,7 @@ class Runner:
         limit = attempt._time_limit = TimeLimit() if job.task.run_timeout_ms else None
 
         def run() -> "Callable[[], None]":  # without the quotes, it would be evaluated for each task
-            found = NOT_STARTED if attempt._is_cancelled else context.run(call.run)
+            found = NOT_STARTED if attempt.is_cancelled else context.run(call.run)
             if limit is not None and limit.has_expired:
                 # The exception may have left a connection or other thread-local state half changed.
                 close_connections()
@@ -215,8 +216,8 @@ class Runner:
             attempt.is_cancelled = True
             if attempt in self.in_threads:
                 self.abandoned.add(attempt)
-                if limit is not None:
-                    _enforce(limit, job)
+                if limit is not None:  # it also applies if the attempt was stopped earlier for another reason
+                    loop.call_later(job.deadline + CANCEL_SECONDS - time.monotonic(), limit.expire)
             raise
 
     @contextmanager
@@ -240,14 +241,6 @@ class Runner:
             yield
         finally:
             signal.signal(INTERRUPT_SIGNAL, signal.SIG_DFL)
-
-
-def _enforce(limit: TimeLimit, job: Job) -> None:
-    """Interrupt an abandoned thread at its deadline, even if its attempt was stopped earlier for another reason."""
-    if job.has_timed_out:
-        limit.expire()
-    else:
-        asyncio.get_running_loop().call_later(job.deadline - time.monotonic(), limit.expire)
 
 
 def _call_on_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[Outcome], None], outcome: Outcome) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 from typing import Any
+from unittest.mock import patch
 
 import grpc.aio
 import pytest
@@ -237,3 +238,10 @@ async def test_lock_with_a_timeout_leaves_the_queue_unless_it_is_free(cluster: C
             assert await queued(client, "l/timed/", 1) == [lock.key]
         with pytest.raises(ValueError, match="timeout must be"):
             client.lock("l/timed", timeout=-1)
+
+
+async def test_another_timeout_is_not_reported_as_a_busy_lock(cluster: Cluster) -> None:
+    async with Client(cluster.endpoints) as client, client.lock("l/other"):
+        failing = patch("kvstore.client.recipes.lock_queue.Contender._wait_first", side_effect=TimeoutError("other"))
+        with failing, pytest.raises(TimeoutError, match=r"^other$"):
+            await client.lock("l/other").__aenter__()

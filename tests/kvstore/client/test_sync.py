@@ -33,10 +33,12 @@ app = App(sys.argv[1], timeout=30)
 task = app.task(name="task", queue="preloaded")(lambda: None)
 jobs = SyncApp(app)
 assert threading.active_count() == 1
+target = jobs._target
 
 gevent.monkey.patch_all(ssl=False)
 gevent.joinall([gevent.spawn(jobs.submit, task) for _ in range(5)], raise_error=True)
 assert [thread.name for thread in threading.enumerate()].count("kvstore client") == 1
+assert jobs._target is target
 """
 
 

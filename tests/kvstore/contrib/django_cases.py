@@ -11,6 +11,7 @@ import sys
 import threading
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import structlog
@@ -29,6 +30,7 @@ from kvstore.client import SyncClient
 from kvstore.contrib.django import KvstoreBackend, records
 from kvstore.contrib.django.api import InvalidTask, base, exceptions, signals, task_backends
 from kvstore.tasks import NonRetryable, Retry, TaskCancelled, TaskFailed, TimeLimitExceeded, current
+from kvstore.tasks.attempt.signals import restoring_stop_signals
 from kvstore.tasks.function import make_task
 from tests.support.waiting import growing_timeouts, wait_for
 
@@ -418,7 +420,8 @@ def test_result_that_is_not_json_is_not_retried(configure):
 
 
 @pytest.mark.parametrize(("task", "error"), [(slow, TimeLimitExceeded), (slow_async, asyncio.CancelledError)])
-def test_time_limit_stops_the_task(configure, task, error):
+def test_time_limit_stops_the_task(configure, monkeypatch, task, error):
+    monkeypatch.setattr("kvstore.tasks.worker.runner.CANCEL_SECONDS", 0)
     for seconds in growing_timeouts():
         configure(run_timeout=seconds, retries=0)
         work(task.enqueue())
@@ -460,20 +463,41 @@ def test_check_names_a_mistake_in_a_schedule(configure):
     assert "'name'" in checks.run_checks()[0].msg
 
 
-def test_task_lines_are_printed_unless_logging_is_configured(capsys, caplog, monkeypatch, request):
-    def printed():
-        note.enqueue()
-        call_command("kvstore_worker", batch=True)
-        return capsys.readouterr().out
-
+@pytest.mark.parametrize("verbosity", [0, 1])
+def test_verbosity_sends_task_lines_to_stdout_or_to_logging(capsys, caplog, request, verbosity):
     request.addfinalizer(partial(structlog.configure, **structlog.get_config()))
     structlog.reset_defaults()
-    with monkeypatch.context() as patch:
-        patch.setattr(logging.root, "handlers", [])
-        assert "task succeeded" in printed()
     caplog.set_level(logging.INFO, "kvstore")
-    assert not printed()
-    assert "task succeeded" in caplog.text
+    note.enqueue()
+    call_command("kvstore_worker", batch=True, verbosity=verbosity)
+    assert ("task succeeded" in capsys.readouterr().out) == (verbosity == 1)
+    assert ("task succeeded" in caplog.text) == (verbosity == 0)
+
+
+@pytest.mark.parametrize(("name", "value"), [("reload", True), ("prefetch", -1), ("prefetch", 1001)])
+def test_command_refuses_an_unusable_option(name, value):
+    with pytest.raises(CommandError, match=f"--{name}"):
+        call_command("kvstore_worker", batch=True, **{name: value})
+
+
+def test_command_accepts_signal_handlers_that_python_has_not_installed(monkeypatch):
+    with restoring_stop_signals():
+        monkeypatch.setattr(signal, "getsignal", lambda _: None)
+        work()
+
+
+def test_error_after_the_commit_names_its_task(configure, databases):
+    configure(enqueue_on_commit=True)
+    with pytest.raises(InvalidTask) as raised, transaction.atomic():
+        result = note.enqueue("x" * 3_000_000)
+    raised.match(f"{note.module_path} with the id {result.id}")
+
+
+def test_transient_error_of_a_lazy_result_is_retried(configure):
+    configure(retries=1, backoff=0)
+    with patch("kvstore.contrib.django.running.normalize_json", side_effect=[ConnectionError, "read"]):
+        work(result := note.enqueue())
+    assert result.return_value == "read"
 
 
 def test_command_has_the_flags_of_kvstore_worker_except_those_that_are_settings():

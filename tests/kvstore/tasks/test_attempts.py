@@ -215,7 +215,7 @@ async def test_transaction_conflicts_do_not_use_up_attempts(app: App, member: Ru
         return all(one.state in ("done", "failed") for one in (await app.client.tasks.find())[0])
 
     await app.client.tasks.submit([increment.task() for _ in range(12)])
-    async with working(app):
+    async with working(app, ttl=36000):  # the clock runs far faster than the lease is renewed
         await until(has_ended)
     assert (await app.client.get("count")).value == b"12"
     assert len(runs) > 12
@@ -446,3 +446,21 @@ async def test_worker_warns_of_options_without_effect(app: App, options: dict[st
         async with working(app, **options):
             pass
     assert [line["event"].partition(";")[0] for line in lines if line["log_level"] == "warning"] == warnings
+
+
+async def test_transient_error_of_a_lazy_result_is_retried(app: App) -> None:
+    class Lazy(dict[str, int]):
+        def items(self) -> Any:
+            raise ConnectionError
+
+    @app.task(backoff=600)
+    def read() -> Any:
+        return Lazy(rows=1)
+
+    async def has_error() -> bool:
+        return "ConnectionError" in (await handle.info()).error
+
+    async with working(app):
+        handle = await app.submit(read)
+        await until(has_error)
+    assert (await handle.info()).state == "delayed"

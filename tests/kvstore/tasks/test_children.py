@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -97,20 +98,27 @@ async def test_isolated_worker_interrupts_a_plain_function_and_then_kills_it(
         await until(lambda: not psutil.pid_exists(int(path.read_text())))
 
 
+async def test_only_an_isolated_worker_runs_its_entry_point_for_an_importable_function() -> None:
+    entry_point = partial(os._exit, 7)
+    async with working(app, entry_point=entry_point):
+        await child_pid()
+    async with working(app, entry_point=entry_point, isolated=True):
+        handle = await app.submit(describe_child.using(retries=0))
+        with pytest.raises(TaskFailed, match="exit code 7"):
+            await handle.result(60)
+
+
 def test_child_takes_a_function_that_is_not_importable_from_the_entry_point() -> None:
     own = App()
     local = own.task(name="local")(lambda: None)
-    loader = Loader(lambda: own, [])
-    assert loader.find(Load.of(local)) is local
-    with pytest.raises(LookupError, match="no task named 'ping'"):
-        loader.find(Load.of(ping))
+    assert Loader(lambda: own, [], is_worker_isolated=False).find(Load.of(local)) is local
+    with pytest.raises(LookupError, match="no task named 'local'"):
+        Loader(App, [], is_worker_isolated=False).find(Load.of(local))
 
 
-def test_isolated_function_is_imported_if_the_entry_point_cannot_run_twice() -> None:
+def test_no_function_is_loaded_after_the_entry_point_has_failed() -> None:
     def entry_point() -> App:
-        raise OSError("address in use")
+        raise OSError("the database is down")
 
-    loader = Loader(entry_point, [])
-    assert loader.find(Load.of(describe_child)) is describe_child
-    with pytest.raises(OSError, match="address in use"):
-        loader.find(Load.of(ping))
+    with pytest.raises(OSError, match="the database is down"):
+        Loader(entry_point, [], is_worker_isolated=True).find(Load.of(describe_child))

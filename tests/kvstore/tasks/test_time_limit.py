@@ -12,16 +12,19 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import SyncClient
+from kvstore.pb.tasks_pb2 import Task, TaskAttempt
 from kvstore.tasks import App, TimeLimitExceeded, Worker, current
 from kvstore.tasks.attempt.outcome import STOPPED
 from kvstore.tasks.attempt.time_limit import TimeLimit
+from kvstore.tasks.worker.job import Job
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import WAIT_SECONDS, until, wait_for
 
 
 @pytest.fixture
-async def app(tmp_path: Path) -> AsyncIterator[App]:
+async def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[App]:
+    monkeypatch.setattr("kvstore.tasks.worker.runner.CANCEL_SECONDS", 0)
     async with RunningMember(tmp_path / "state") as member, App(member.url) as app:
         app.task_defaults = {"retries": 0, "run_timeout": 600}
         yield app
@@ -29,6 +32,7 @@ async def app(tmp_path: Path) -> AsyncIterator[App]:
 
 def time_out(worker: Worker) -> None:
     (job,) = worker._jobs.values()
+    job.deadline = time.monotonic()
     job.time_out()
 
 
@@ -40,6 +44,7 @@ async def test_function_gets_an_exception_and_its_thread_is_not_reused(app: App,
     @app.task
     def slow() -> None:
         try:
+            assert not current().is_cancelled
             threads.append(threading.current_thread())
             with suppress(Exception):
                 wait_for(lambda: False)
@@ -59,16 +64,16 @@ async def test_function_gets_an_exception_and_its_thread_is_not_reused(app: App,
     assert errors == [TimeLimitExceeded]
 
 
-async def test_function_that_polls_is_cancelled_finishes_its_own_cleanup(app: App) -> None:
+async def test_function_has_time_to_see_is_cancelled_and_clean_up(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.tasks.worker.runner.CANCEL_SECONDS", 600)
     steps = []
 
     @app.task
     def cooperative() -> None:
-        while not current().is_cancelled:
-            steps.append("work")
-            time.sleep(0.01)
+        steps.append("work")
         wait_for(lambda: not worker._jobs)
-        steps.append("cleanup")
+        if current().is_cancelled:
+            steps.append("cleanup")
 
     async with working(app) as worker:
         await app.submit(cooperative)
@@ -94,7 +99,7 @@ async def test_function_that_is_interrupted_while_it_waits_for_a_lock_releases_i
             await app.submit(wait)
             await until(lambda: has_contenders(2))
             time_out(worker)
-            await until(lambda: worker.abandoned)
+            await until(lambda: any(attempt._time_limit.has_expired for attempt in worker._runner.abandoned))
         await until(lambda: not worker.has_running_threads)
         assert await has_contenders(0)
     await asyncio.to_thread(client.close)
@@ -145,3 +150,11 @@ async def test_exception_for_a_blocked_thread_does_not_stall_a_profiled_worker()
     with pytest.raises(TimeLimitExceeded):
         await blocked
     assert time.monotonic() < deadline, "the loop has hung until the thread gave up"
+
+
+def test_outage_after_the_time_limit_does_not_hide_it() -> None:
+    job = Job(None, TaskAttempt(), Task(), must_confirm=False)
+    assert not job.has_timed_out
+    job.time_out()
+    job.note_outage()
+    assert job.has_timed_out

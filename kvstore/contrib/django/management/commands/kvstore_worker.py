@@ -1,7 +1,6 @@
 """`manage.py kvstore_worker`: run the tasks of a kvstore backend."""
 
 import asyncio
-import logging
 import os
 import sys
 from argparse import ArgumentParser
@@ -29,6 +28,7 @@ from kvstore.tasks.worker.reload import Sources
 T = TypeVar("T")
 
 CONCURRENCY_MAX: Final = 1000
+PREFETCH_MAX: Final = 1000
 LOGGER: Final = "kvstore.tasks.worker"
 WORKER_OPTIONS: Final = (
     "concurrency",
@@ -67,6 +67,8 @@ class Command(BaseCommand):  # type: ignore[misc]
 
     def execute(self, *args: Any, **options: Any) -> Any:
         if options.get("reload"):
+            if not self._called_from_command_line:
+                raise CommandError("--reload restarts the whole process, so it works only on the command line")
             self._sources = Sources(sys.orig_argv[1:])
         return super().execute(*args, **options)
 
@@ -85,7 +87,7 @@ class Command(BaseCommand):  # type: ignore[misc]
                 app,
                 _queues(backend, options["queues"]),
                 entry_point=partial(load_in_child, backend.alias),
-                task_logger=_task_logger(options["verbosity"]),
+                task_logger=structlog.get_logger(LOGGER) if options["verbosity"] else None,
                 **{name: options[name] for name in WORKER_OPTIONS if name in options},
             )
             with asyncio.Runner() as runner, restoring_stop_signals():
@@ -113,19 +115,12 @@ def duration(text: str) -> float:
 def _check_ranges(options: dict[str, Any]) -> None:
     if not 1 <= options["concurrency"] <= CONCURRENCY_MAX:
         raise CommandError(f"--concurrency must be from 1 to {CONCURRENCY_MAX}")
+    if not 0 <= options.get("prefetch", 0) <= PREFETCH_MAX:
+        raise CommandError(f"--prefetch must be from 0 to {PREFETCH_MAX}")
     if not options["grace"] >= 0:
         raise CommandError("--grace must be 0 or more seconds")
     if options.get("max_tasks_per_child", 0) < 0:
         raise CommandError("--max-tasks-per-child must be 0 or more")
-
-
-def _task_logger(verbosity: int) -> Any:
-    """Return a logger that prints the start and the completion of each task, unless LOGGING says where they go."""
-    has_level = any(logging.getLogger(name).level for name in ("kvstore", "kvstore.tasks", LOGGER))
-    is_configured = has_level or logging.getLogger(LOGGER).hasHandlers()
-    if is_configured or not verbosity:
-        return None
-    return structlog.get_logger(LOGGER)
 
 
 def _backend(alias: str) -> KvstoreBackend:
