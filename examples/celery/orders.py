@@ -4,6 +4,8 @@ import os
 
 from celery import Celery, chord
 
+import kvstore.contrib.celery  # noqa: F401 (registers the URL's scheme)
+
 url = os.environ.get("KVSTORE_URL", "kvstore://127.0.0.1:2379")
 
 app = Celery("orders")

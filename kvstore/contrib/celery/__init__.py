@@ -1,5 +1,7 @@
 """A broker and a result backend for Celery. See docs/guides/celery.md.
 
+import kvstore.contrib.celery
+
 broker_transport = "kvstore.contrib.celery:Transport"
 broker_url = "kvstore://HOST:PORT,HOST:PORT"
 result_backend = broker_url

@@ -9,7 +9,7 @@ from uuid import uuid4
 from amqp.protocol import queue_declare_ok_t
 from kombu.exceptions import OperationalError
 from kombu.message import Message
-from kombu.transport.base import StdChannel
+from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
 from kvstore.client import Client
 from kvstore.client.blocking import loop_thread
@@ -65,6 +65,9 @@ class Channel(StdChannel):  # type: ignore[misc]
     def exchange_delete(self, exchange: str, **_: Any) -> None:
         self._call(f"delete the exchange {exchange!r}", Exchange(exchange, self._options).delete)
 
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
     def queue_declare(
         self,
         queue: str = "",
@@ -72,6 +75,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         durable: bool = True,
         exclusive: bool = False,
         auto_delete: bool = False,
+        arguments: dict[str, Any] | None = None,
         **_: Any,
     ) -> queue_declare_ok_t:
         queue = queue or f"generated.{uuid4()}"
@@ -82,6 +86,11 @@ class Channel(StdChannel):  # type: ignore[misc]
             return queue_declare_ok_t(queue, *self._call(f"read the queue {queue!r}", count))
         if auto_delete or exclusive:
             self.connection.auto_deleted[queue] = durable
+        elif arguments and arguments.keys() & {"x-expires", "x-message-ttl"}:  # it would grow until the store is full
+            raise OperationalError(
+                f"the durable queue {queue!r} and its messages cannot expire; remove its expires and message_ttl, "
+                "or turn off event_queue_durable and control_queue_durable"
+            )
         return queue_declare_ok_t(queue, 0, 0)
 
     def _binding(self, queue: str, exchange: str, routing_key: str | None) -> Binding:

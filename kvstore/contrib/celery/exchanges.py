@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote
 from kombu.exceptions import OperationalError
 
 from kvstore.client import Client
-from kvstore.client.errors import Compacted, Unavailable
+from kvstore.client.errors import Compacted, Overloaded, Unavailable
 from kvstore.client.logs import Logger
 from kvstore.contrib.celery import queues
 from kvstore.contrib.celery.clients import RETRY_SECONDS
@@ -121,7 +121,7 @@ class Exchange:
             except Compacted as error:
                 log.warning("broadcasts may have been compacted before they were read", exchange=self.name)
                 start = error.compact_revision
-            except Unavailable:
+            except (Unavailable, Overloaded):
                 await asyncio.sleep(RETRY_SECONDS)
 
 

@@ -26,14 +26,17 @@ class Inbox:
         self._deliveries.extend(deliveries)
         self._signal()
 
+    def put_first(self, delivery: Delivery) -> None:
+        self._deliveries.appendleft(delivery)
+        self._signal()
+
     def fail(self, error: Exception) -> None:
         """Raise the error in the draining thread, ahead of all deliveries."""
 
         def throw() -> bool:
             raise error
 
-        self._deliveries.appendleft(throw)
-        self._signal()
+        self.put_first(throw)
 
     def _signal(self) -> None:
         if self._deliveries and not self._is_signalled:

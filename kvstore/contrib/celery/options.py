@@ -10,7 +10,7 @@ REPUBLISH_SECONDS: Final = 600  # for this long, a message that is published aga
 @dataclass(frozen=True, slots=True)
 class Options:
     global_keyprefix: str = ""  # precedes all keys and the names of all queues
-    keep: int = 0  # the seconds for which a settled message stays visible, or 0 for the cluster's default
+    keep: int = REPUBLISH_SECONDS  # how long a settled message stays visible, or 0 for the cluster's default
     lease_ttl: int = 10  # the seconds after which the messages of an unreachable worker return to their queues
     lowest_priority_first: bool = False  # as on Redis
 

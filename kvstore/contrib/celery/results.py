@@ -2,21 +2,26 @@
 
 import asyncio
 import math
+import os
 import queue
 import time
-from collections.abc import Callable, Collection, Generator, Iterable, Sequence
-from typing import Final, cast
+from collections.abc import Callable, Collection, Generator, Sequence
+from typing import Final, TypeAlias, cast
 
 from celery import exceptions
 
 from kvstore.client import Client, txn
 from kvstore.client.blocking import loop_thread
-from kvstore.client.errors import ClientError, Compacted
+from kvstore.client.errors import ClientError, Compacted, DeadlineExceeded
 from kvstore.client.types import GetResult, KeyValue
 from kvstore.contrib.celery.clients import RETRY_SECONDS, client_on, is_outage
 
+Arrival: TypeAlias = tuple[bytes, bytes] | ClientError  # a key with its value, or why no more will come
+
 INTERVAL_SECONDS: Final = 0.5
 READ_BATCH: Final = 64  # below the limit on the operations of a transaction
+READ_SECONDS_MIN: Final = 1.0  # however short a timeout is, it must find a result that exists
+WATCHES_MAX: Final = 64  # a caller that waits for more results watches all of them, and skips those of others
 
 
 async def read(client: Client, keys: Sequence[bytes]) -> tuple[dict[bytes, bytes], int]:
@@ -50,8 +55,9 @@ def updates(
     deadline = math.inf if timeout is None else time.monotonic() + timeout
     thread = loop_thread()
     client = client_on(thread, url)
+    read_seconds = None if timeout is None else max(timeout, READ_SECONDS_MIN)
     try:
-        values, revision = thread.run(read(client, list(pending)))
+        values, revision = thread.run(_read_within(read_seconds, client, list(pending)))
     except ClientError as error:
         if not is_outage(error):
             raise
@@ -61,7 +67,7 @@ def updates(
     if not pending:
         return
 
-    arrivals: queue.Queue[KeyValue | ClientError] = queue.Queue()
+    arrivals: queue.Queue[Arrival] = queue.Queue()
     following = asyncio.run_coroutine_threadsafe(_follow(client, list(pending), revision, arrivals.put), thread.loop)
     try:
         while pending:
@@ -74,34 +80,41 @@ def updates(
                 arrival = None
             if isinstance(arrival, ClientError):
                 raise arrival
-            if arrival is not None and arrival.key in pending:
-                yield arrival.key, arrival.value
+            if arrival is not None and arrival[0] in pending:
+                yield arrival
             if on_interval is not None:
                 on_interval()
     finally:
         following.cancel()
 
 
-async def _follow(
-    client: Client, keys: Iterable[bytes], revision: int, receive: Callable[[KeyValue | ClientError], None]
-) -> None:
+async def _read_within(seconds: float | None, client: Client, keys: Sequence[bytes]) -> tuple[dict[bytes, bytes], int]:
+    try:
+        async with asyncio.timeout(seconds):
+            return await read(client, keys)
+    except TimeoutError:
+        raise DeadlineExceeded("the results were not read in time") from None
+
+
+async def _follow(client: Client, keys: Sequence[bytes], revision: int, receive: Callable[[Arrival], None]) -> None:
     """Pass on what is written to the keys after `revision`, through any outage. With 0, begin with their values."""
-    await asyncio.gather(*[_follow_key(client, key, revision, receive) for key in keys])
+    groups = [keys] if len(keys) > WATCHES_MAX else [[key] for key in keys]
+    await asyncio.gather(*[_watch(client, group, revision, receive) for group in groups])
 
 
-async def _follow_key(
-    client: Client, key: bytes, revision: int, receive: Callable[[KeyValue | ClientError], None]
-) -> None:
+async def _watch(client: Client, keys: Sequence[bytes], revision: int, receive: Callable[[Arrival], None]) -> None:
+    own_keys = set(keys)
+    prefix = os.path.commonprefix(keys)  # noqa: RUF071 (these are not paths)
     while True:
         try:
             if not revision:
-                current = await client.get(key)
-                revision = current.header.revision
-                for stored in current.kvs:
-                    receive(stored)
-            async with client.watch(key, start_revision=revision + 1, only="PUT") as watch:
+                values, revision = await read(client, keys)
+                for item in values.items():
+                    receive(item)
+            async with client.watch(prefix, prefix=len(keys) > 1, start_revision=revision + 1, only="PUT") as watch:
                 async for event in watch.events():
-                    receive(event.kv)
+                    if event.kv.key in own_keys:
+                        receive((event.kv.key, event.kv.value))
         except ClientError as error:
             if not (is_outage(error) or isinstance(error, Compacted)):
                 receive(error)

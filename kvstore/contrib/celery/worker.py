@@ -5,9 +5,12 @@ All of this runs on the client's background loop, so a task that blocks Celery's
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from functools import partial
-from typing import Final, final
+from typing import Any, Final, final
+
+from celery.worker.state import revoked
 
 from kvstore.client import Client
 from kvstore.client.errors import ClientError, NotFound, Overloaded, SessionExpired, StaleAttempt, Unavailable
@@ -18,6 +21,7 @@ from kvstore.common.task_rules import CAPACITY_MAX
 from kvstore.contrib.celery.clients import RETRY_SECONDS
 from kvstore.contrib.celery.errors import for_kombu
 from kvstore.contrib.celery.inbox import Inbox
+from kvstore.contrib.celery.messages import decode
 from kvstore.pb.tasks_pb2 import TaskAttempt
 
 SETTLED_MAX: Final = 2 * CAPACITY_MAX
@@ -39,7 +43,8 @@ class Worker:
         self._inbox = inbox
         self._deliver = deliver
         self._session = Session(client, ttl, outlasts_outages=True)
-        self._tokens: dict[str, int] = {}  # the fencing token of each unacknowledged message, by its task's id
+        self._held: dict[str, TaskAttempt] = {}  # the unacknowledged messages, by their tasks' ids
+        self._acks: list[tuple[str, int]] = []  # the ids and tokens that the cluster has not confirmed yet
         # A new stream resends attempts, and may do so while their acknowledgements are under way.
         self._settled: OrderedDict[int, None] = OrderedDict()
         self._reports: set[asyncio.Task[None]] = set()
@@ -67,7 +72,7 @@ class Worker:
         try:
             await self._session.run(self._read())
         except (SessionExpired, NotFound):
-            self._tokens.clear()
+            self._held.clear()
             self._fail(SessionExpired("the worker's lease has expired, and its messages were requeued"))
         except ClientError as error:
             self._fail(error)
@@ -82,41 +87,64 @@ class Worker:
                 if attempt.token in self._settled:
                     continue
                 # If a message that the consumer still holds is assigned again, only its token changes.
-                if attempt.task.id not in self._tokens:
+                if attempt.task.id not in self._held:
                     deliveries.append(partial(self._deliver, attempt))
-                self._tokens[attempt.task.id] = attempt.token
+                self._held[attempt.task.id] = attempt
+            for token in response.cancelled:
+                self._cancel(token)
             self._inbox.put(*deliveries)
 
+    def _cancel(self, token: int) -> None:
+        for attempt in self._held.values():
+            if attempt.token == token:
+                self._inbox.put_first(partial(_revoke, attempt.task.payload))
+
     def acknowledge(self, id_: str) -> None:
-        self._settle(id_, self._client.tasks.complete)
+        if id_ in self._held:
+            self._acks.append((id_, self._settle(id_)))
+            if len(self._acks) == 1:
+                self._start_report(self._send_acks())
+
+    async def _send_acks(self) -> None:
+        """Send one request at a time, so that the acknowledgements of a busy worker share a log entry."""
+        while batch := self._acks[:CAPACITY_MAX]:
+            await self._report(partial(self._client.tasks.complete_many, batch))
+            del self._acks[: len(batch)]
 
     def requeue(self, id_: str, *, is_leaving: bool = False) -> None:
         # With a delay, the cluster counts the release, and so the next consumer learns that this is a redelivery.
-        self._settle(id_, partial(self._client.tasks.fail, is_released=True, is_leaving=is_leaving, delay=0.001))
+        self._reject(id_, is_released=True, is_leaving=is_leaving, delay=0.001)
 
     def dead_letter(self, id_: str, reason: str) -> None:
-        self._settle(id_, partial(self._client.tasks.fail, error=reason, is_final=True))
+        self._reject(id_, error=reason, is_final=True)
 
-    def _settle(self, id_: str, send: Callable[[str, int], Awaitable[object]]) -> None:
-        token = self._tokens.pop(id_, None)
-        if token is None:
-            return
+    def _reject(self, id_: str, **options: Any) -> None:
+        if id_ in self._held:
+            send = partial(self._client.tasks.fail, id_, self._settle(id_), **options)
+            self._start_report(self._report(send))
+
+    def _settle(self, id_: str) -> int:
+        """Stop holding a message, and return its fencing token."""
+        token = self._held.pop(id_).token
         self._settled[token] = None
         if len(self._settled) > SETTLED_MAX:
             self._settled.popitem(last=False)
-        report = asyncio.create_task(self._report(id_, token, send))
+        return token
+
+    def _start_report(self, sending: Coroutine[Any, Any, None]) -> None:
+        report = asyncio.create_task(sending)
         self._reports.add(report)
         report.add_done_callback(self._reports.discard)
 
-    async def _report(self, id_: str, token: int, send: Callable[[str, int], Awaitable[object]]) -> None:
+    async def _report(self, send: Callable[[], Awaitable[object]]) -> None:
         while True:
             try:
-                await send(id_, token)
+                await send()
             except (Unavailable, Overloaded):
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             except (StaleAttempt, NotFound):
-                log.warning("this worker no longer holds the message; it may run twice", task=id_)
+                pass  # the cluster has already taken the message back
             except ClientError as error:
                 self._fail(error)
             return
@@ -124,13 +152,20 @@ class Worker:
     async def close(self) -> None:
         """Send the outstanding acknowledgements, and return all other messages to their queues."""
         self.register([], 0)
-        for id_ in list(self._tokens):
+        for id_ in list(self._held):
             self.requeue(id_, is_leaving=True)
         try:
             async with asyncio.timeout(self._ttl):
                 await asyncio.gather(*self._reports)
         except TimeoutError:
             log.warning("stopping although the cluster is unreachable; acknowledged messages may run again")
-        self._tokens.clear()
+        self._held.clear()
         self._reading.cancel()
         await self._session.__aexit__(None, None, None)
+
+
+def _revoke(payload: bytes) -> bool:
+    """Tell Celery to skip the task of a cancelled message, since Kombu has no way to take a message back."""
+    with suppress(ValueError, KeyError):  # the message is not a task
+        revoked.add(decode(payload, None, None, is_redelivered=False).headers["id"])
+    return False

@@ -66,7 +66,7 @@ SUITE = Suite(
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, epilog="Other arguments are passed to pytest on kvstore.")
     parser.add_argument("--shards", type=int, default=8, help="how many run in parallel; the tests mostly wait")
-    parser.add_argument("--failed", action="store_true", help="on kvstore too, repeat only the tests that have failed")
+    parser.add_argument("--failed", action="store_true", help="repeat only the tests that have failed, on both sides")
     options, arguments = parser.parse_known_args()
     folder = prepare(SUITE)
     if not shutil.which("redis-server"):
@@ -77,12 +77,17 @@ def main() -> int:
     if not options.failed:
         kept_on_kvstore.unlink(missing_ok=True)
     with ThreadPoolExecutor() as threads:
-        on_redis = threads.submit(resume, "redis", kept_on_redis, folder, options.shards, ())
-        on_kvstore = resume("kvstore", kept_on_kvstore, folder, options.shards, arguments)
-    return 0 if report(on_redis.result(), on_kvstore) else 1
+        runs = [threads.submit(resume, "kvstore", kept_on_kvstore, folder, options.shards, arguments)]
+        if options.failed or not kept_on_redis.exists():
+            runs.append(threads.submit(resume, "redis", kept_on_redis, folder, options.shards, ()))
+    for side in runs:
+        side.result()
+    on_redis = json.loads(kept_on_redis.read_text())
+    on_kvstore = json.loads(kept_on_kvstore.read_text())
+    return 0 if report(on_redis, on_kvstore) else 1
 
 
-def resume(side: str, kept: Path, folder: Path, shards: int, arguments: Sequence[str]) -> dict[str, str]:
+def resume(side: str, kept: Path, folder: Path, shards: int, arguments: Sequence[str]) -> None:
     """Run all tests, or if the file has their outcomes, those that have failed. A busy machine fails some."""
     outcomes = json.loads(kept.read_text()) if kept.exists() else {}
     failed = [test for test, outcome in outcomes.items() if outcome not in ("passed", "skipped")]
@@ -91,7 +96,6 @@ def resume(side: str, kept: Path, folder: Path, shards: int, arguments: Sequence
     elif failed:  # in the order of their files, because the last one sets up Django for the whole process
         outcomes |= run(side, folder, min(shards, 1 + len(failed) // 5), [*sorted(failed), *arguments])
     kept.write_text(json.dumps(outcomes))
-    return outcomes
 
 
 def run(side: str, folder: Path, shards: int, arguments: Sequence[str]) -> dict[str, str]:

@@ -1,5 +1,8 @@
 """Tests the broker and the result backend for Celery against real members. tests/compat/celery has the long runs."""
 
+import asyncio
+import pickle
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -10,12 +13,13 @@ import pytest
 from celery import chord, exceptions
 from celery.app.task import Context
 from celery.app.trace import build_tracer
+from celery.worker.state import revoked
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 
 from kvstore.client import Client, SyncClient
-from kvstore.client.errors import DeadlineExceeded, NoSpace, PermissionDenied, RequestTooLarge
+from kvstore.client.errors import DeadlineExceeded, NoSpace, Overloaded, PermissionDenied, RequestTooLarge
 from kvstore.client.tasks import TaskCalls
 from kvstore.contrib.celery import clients
 from kvstore.contrib.celery.exchanges import Binding
@@ -158,6 +162,71 @@ def test_message_returns_until_it_is_settled(app, client):
     assert states(client) == {"job": "failed"}
 
 
+def test_acknowledgements_share_a_request_while_one_is_under_way(app, client, monkeypatch):
+    complete_many = TaskCalls.complete_many
+    sizes = []
+    may_respond = Event()
+
+    async def respond_late(self, attempts):
+        sizes.append(len(attempts))
+        await asyncio.to_thread(may_respond.wait, WAIT_SECONDS)
+        await complete_many(self, attempts)
+
+    monkeypatch.setattr(TaskCalls, "complete_many", respond_late)
+    for name in "abcd":
+        app.send_task(name)
+    with Receiver(app) as receiver:
+        receiver.next().ack()
+        wait_for(lambda: sizes)
+        for _ in range(3):
+            receiver.next().ack()
+        clients.loop_thread().call(may_respond.set)
+    assert sizes == [1, 3]
+    assert states(client) == dict.fromkeys("abcd", "done")
+
+
+def test_settled_message_is_kept_for_ten_minutes(app, monkeypatch):
+    submitted = []
+
+    async def submit(_self, tasks):
+        submitted.extend(tasks)
+
+    monkeypatch.setattr(TaskCalls, "submit", submit)
+    app.send_task("job")
+    assert submitted[0].keep_ms == 600_000
+
+
+def test_cancelling_a_held_message_revokes_its_task(app, client):
+    unwanted = app.send_task("unwanted")
+    with Receiver(app) as receiver:
+        client.tasks.cancel(receiver.next().delivery_tag)
+        other = app.send_task("other")
+        receiver.next()
+        assert unwanted.id in revoked
+        assert other.id not in revoked
+
+
+def test_durable_queue_that_should_expire_is_refused(app):
+    with app.connection_for_read() as connection:
+        events = app.events.Receiver(connection, queue_durable=True, queue_exclusive=False)
+        for queue in (events.queue, Queue("jobs", queue_arguments={"x-message-ttl": 1000})):
+            with pytest.raises(OperationalError, match="cannot expire"):
+                queue(connection).declare()
+
+
+def test_overloaded_member_does_not_restart_a_consumer(app, monkeypatch):
+    watch = Client.watch
+
+    def refuse_once(*_arguments, **_options):
+        monkeypatch.setattr(Client, "watch", watch)
+        raise Overloaded("too many requests")
+
+    monkeypatch.setattr(Client, "watch", refuse_once)
+    with Receiver(app, Broadcast("all")) as receiver:
+        app.send_task("job", queue=Broadcast("all"))
+        assert receiver.next().headers["task"] == "job"
+
+
 def test_foreign_task_is_dead_lettered(app, client):
     client.tasks.submit([Task(queue="celery", name="foreign", payload=b"[[], {}]")])
     app.send_task("job")
@@ -280,6 +349,49 @@ def test_password_is_not_shown(kvstore):
     stats = connection.info() | {"password": ""}
     assert "s3cret" not in f"{stats} {connection} {app.backend.as_uri()} {app.bugreport()}"
     assert connection.as_uri(include_password=True) == app.conf.broker_url
+
+
+def test_pickled_result_has_no_password(monkeypatch):
+    app = make_app(f"kvstore://ann:s3cret@127.0.0.1:{free_ports(1)[0]}")
+    monkeypatch.setattr("celery._state._tls.current_app", app)
+    pickled = pickle.dumps(app.AsyncResult("job"))
+    assert b"s3cret" not in pickled
+    assert pickle.loads(pickled).backend.url == app.backend.url
+
+
+def test_settings_of_the_guide_can_be_printed_in_a_new_process():
+    settings = re.findall(r"```py\n(.*?)```", (ROOT / "docs/guides/celery.md").read_text(), re.DOTALL)[0]
+    program = f"{settings}import celery; celery.Celery(config_source='__main__').conf.humanize()"
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_timeout_applies_to_the_first_read_of_a_result(app, monkeypatch):
+    async def hang(*_arguments, **_options):
+        await asyncio.sleep(WAIT_SECONDS)
+        raise AssertionError("the read was not cancelled")
+
+    monkeypatch.setattr(Client, "txn", hang)
+    with pytest.raises(exceptions.TimeoutError):
+        app.AsyncResult("job").get(timeout=0.01)
+
+
+def test_large_group_needs_one_watch(app, monkeypatch):
+    watch = Client.watch
+    watched = []
+
+    def record(self, key, **options):
+        watched.append(key)
+        return watch(self, key, **options)
+
+    monkeypatch.setattr(Client, "watch", record)
+    group = app.GroupResult("group", [app.AsyncResult(str(number)) for number in range(70)])
+    with ThreadPoolExecutor() as threads:
+        values = threads.submit(group.get, WAIT_SECONDS)
+        wait_for(lambda: watched)
+        for number in reversed(range(71)):
+            app.backend.mark_as_done(str(number), number)
+        assert values.result() == list(range(70))
+    assert len(watched) == 1
 
 
 def test_settings_that_cannot_apply_are_refused(url):
