@@ -15,6 +15,8 @@ from kvstore.client.blocking import loop_thread
 from kvstore.client.errors import ClientError, Compacted, DeadlineExceeded
 from kvstore.client.types import GetResult, KeyValue
 from kvstore.contrib.celery.clients import RETRY_SECONDS, client_on, is_outage
+from kvstore.pb.keys_pb2 import KeysTxnRequest
+from kvstore.pb.rpc_pb2 import Compare
 
 Arrival: TypeAlias = tuple[bytes, bytes] | ClientError  # a key with its value, or why no more will come
 
@@ -39,9 +41,13 @@ async def read(client: Client, keys: Sequence[bytes]) -> tuple[dict[bytes, bytes
 
 async def replace(client: Client, key: bytes, value: bytes | str, ttl: float | None, revision: int) -> KeyValue | None:
     """Write the key unless it has changed after `revision`. Otherwise return its current state."""
-    is_unchanged = txn.mod_revision(key).less(revision + 1)
-    outcome = await client.txn([is_unchanged], [txn.put(key, value, ttl=ttl)], [txn.get(key)])
-    return None if outcome.succeeded else cast(GetResult, outcome.responses[0]).kvs[0]
+    request = KeysTxnRequest()
+    request.compare.add(key=key, target=Compare.MOD, result=Compare.LESS, mod_revision=revision + 1)
+    request.success.add().request_put.MergeFromString(txn.put(key, value, ttl=ttl).SerializeToString())
+    request.failure.add().request_range.key = key
+    # The comparison makes a repeat harmless. With `Client.txn`, every member would also store an idempotency key.
+    response = await client._calls.repeat_without_key(lambda endpoint: endpoint.keys.Txn, request, None)
+    return None if response.succeeded else GetResult.of(response.responses[0].response_range).kvs[0]
 
 
 def updates(

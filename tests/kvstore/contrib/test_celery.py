@@ -21,7 +21,7 @@ from kombu.exceptions import OperationalError
 from kvstore.client import Client, SyncClient
 from kvstore.client.errors import DeadlineExceeded, NoSpace, Overloaded, PermissionDenied, RequestTooLarge
 from kvstore.client.tasks import TaskCalls
-from kvstore.contrib.celery import clients
+from kvstore.contrib.celery import clients, results
 from kvstore.contrib.celery.exchanges import Binding
 from kvstore.pb.tasks_pb2 import Task
 from tests.compat.celery.app import ROOT, Program, make_app
@@ -273,7 +273,7 @@ def test_task_waits_to_store_its_result_and_to_continue_its_chain(app, client, m
         monkeypatch.setattr(owner, name, call)
 
     monkeypatch.setattr(clients, "TASK_RETRY_SECONDS", 0)
-    fail_at_first(Client, "txn", NoSpace("full"))
+    fail_at_first(results, "replace", NoSpace("full"))
     fail_at_first(TaskCalls, "submit", DeadlineExceeded("no response"))
     request = {"id": "job", "chain": [app.tasks["total"].s()], "delivery_info": {}}
     build_tracer("add", app.tasks["add"], app=app)("job", [1, 2], {}, request)
