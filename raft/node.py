@@ -525,6 +525,9 @@ class Node(Copyable):
         seen = (raw.role, raw.term, raw.leader_id)
         if seen != self._seen:
             status = raw.status()
+            has_stepped_down = self._seen[0] is Role.LEADER and self._seen[1] == raw.term
+            if has_stepped_down and self._config.check_fitness:
+                self._ticker.defer_campaign(raw)
             self._seen = seen
             self._round_trip.reset()
             for listener in list(self.on_change):

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import final
 
 from raft.config import NodeConfig
+from raft.core import quorum
 from raft.core.raw_node import RawNode
 from raft.runtime import Runtime
 from raft.transport.base import Transport
@@ -29,6 +30,7 @@ class Ticker:
         self.interval_ns = int(config.tick_seconds * 1_000_000_000)
         self.due_ns = 0  # the time of the next tick
         self.late_heartbeats = 0  # heartbeats that this node sent as leader after more than two intervals
+        self._defers_until = 0
         self._core = config.core
         self._interval_seconds = config.tick_seconds
         self._fast_forward = config.initial_election_tick_advance
@@ -52,9 +54,19 @@ class Ticker:
             self.due_ns += self._runtime.rng.below(self.interval_ns // 2) - self.interval_ns // 4
         self.count += 1
         self.late_heartbeats += passed > 2 * self._core.heartbeat_ticks and raw.role is Role.LEADER
-        raw.tick(passed)
+        is_deferring = self.count <= self._defers_until and raw.leader_id == NO_NODE
+        if not is_deferring:
+            raw.tick(passed)
         if self._fast_forward:
             self._fast_forward = not self._advance_election(raw)
+
+    def defer_campaign(self, raw: RawNode) -> None:
+        """Let the others campaign first if they are a quorum, after this node has failed as their leader.
+
+        It has the longest log, so with a bad network it would get their votes and waste an election.
+        """
+        if quorum.reached(raw.configuration, dict.fromkeys(self._transport.connected(), 1)) == 1:
+            self._defers_until = self.count + 2 * self._core.election_ticks
 
     def replay_stall(self, raw: RawNode) -> None:
         """Tick a stalled leader for two election timeouts, so that its quorum check fails and it steps down."""

@@ -127,8 +127,8 @@ class Call(Generic[Q, R]):
         """Return the seconds after which an attempt that is safe to repeat is hedged, or None if it never is."""
         if len(pool.endpoints) > 1:
             is_hedged = hedges < HEDGES_MAX
-        elif pool.preferred.balancer.has_hung_member():  # the attempt is a pair already
-            is_hedged = cls.is_prompt and hedges < balancer.HEDGES_MAX
+        elif pool.preferred.balancer.has_hung_member():  # the attempt is a pair already, and a read may be large
+            is_hedged = (cls.is_prompt or issubclass(cls, Write)) and hedges < balancer.HEDGES_MAX
         else:
             is_hedged = pool.may_have_alternative and hedges < balancer.HEDGES_MAX
         return slow_seconds(timeout) if is_hedged else None

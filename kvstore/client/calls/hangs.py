@@ -24,14 +24,14 @@ Query = Callable[[], Awaitable[Any]]
 @final
 class HangDetector:
     def __init__(self) -> None:
-        self._hangs_until = -math.inf
-        self._round: asyncio.Task[None] | None = None
+        self._hangs_until = 0.0
+        self._rounds: set[asyncio.Task[None]] = set()
         self._probed_at = -math.inf
         self._spent_until = -math.inf  # the time by which the past rounds would have been due at the mean rate
 
     @property
     def hangs(self) -> bool:
-        return self._round is not None and _now() < self._hangs_until
+        return self._hangs_until > 0 and _now() < self._hangs_until
 
     def probe(self, suspects: list[Query], witnesses: list[Query], interval: float) -> None:
         """Begin a round in the background, unless the last has begun less than `interval` ago.
@@ -41,15 +41,16 @@ class HangDetector:
         now = _now()
         is_due = now >= self._probed_at + max(interval, PROBE_SECONDS)
         is_affordable = self._spent_until < now + BURST_ROUNDS * ROUND_SECONDS
-        is_running = self._round is not None and not self._round.done()
-        if is_due and is_affordable and not is_running:
+        if is_due and is_affordable:
             self._spent_until = max(self._spent_until, now) + ROUND_SECONDS
             self._probed_at = now
-            self._round = asyncio.create_task(self._run_round(suspects, witnesses))
+            task = asyncio.create_task(self._run_round(suspects, witnesses))
+            task.add_done_callback(self._rounds.discard)
+            self._rounds.add(task)
 
     def close(self) -> None:
-        if self._round is not None:
-            self._round.cancel()
+        for task in self._rounds:
+            task.cancel()
 
     async def _run_round(self, suspects: list[Query], witnesses: list[Query]) -> None:
         began = _now()

@@ -144,7 +144,7 @@ async def test_call_is_not_hedged_through_a_load_balancer_if_all_members_are_slo
         balancer = client._pool.preferred.balancer
         balancer.is_present = True
         reading = asyncio.create_task(client.get("key"))
-        await until(lambda: proxy.arrived and balancer._detector._round and balancer._detector._round.done())
+        await until(lambda: proxy.arrived and balancer._detector._probed_at > 0 and not balancer._detector._rounds)
         assert not balancer.has_hung_member()
         assert len(proxy.arrived) == 1
         reading.cancel()

@@ -167,6 +167,17 @@ async def whoever_leads_is_slow(world: World) -> None:
     assert changes <= 3 * len(world.members), f"the leader changed {changes} times"
 
 
+async def failed_leader_lets_the_others_campaign(world: World) -> None:
+    await start(world, HEDGE_SECONDS)
+    for _ in range(6):
+        failed = leader_of(world)
+        with faults.cannot_receive(world, failed):
+            await until(lambda failed=failed: not failed.leads, "the leader steps down")
+        await until(lambda: any(member.leads for member in world.members), "an election")
+        assert not failed.leads, "the failed leader was elected again"
+        await asyncio.sleep(1)
+
+
 async def only_member_has_a_hung_fsync(world: World) -> None:
     """Nobody can take over, so the lease must survive because its keep-alives are waiting."""
     await start(world, PATIENT_SECONDS)
@@ -204,6 +215,7 @@ SCENARIOS: Final = {
     },
     **{trouble.__name__: partial(does_no_harm, trouble) for trouble in _TROUBLES},
     **{scenario.__name__: scenario for scenario in (preferred_member_is_slow, whoever_leads_is_slow)},
+    "failed_leader_lets_the_others_campaign": failed_leader_lets_the_others_campaign,
     "only_member_has_a_hung_fsync": only_member_has_a_hung_fsync,
 }
 MARKS: Final = tuple(SCENARIOS)
