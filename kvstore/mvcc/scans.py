@@ -65,13 +65,14 @@ class Scan:
     All rows must be of one kind. Rows of `latest` come with their KeyValue, even if it is stored in an event.
     """
 
-    __slots__ = ("_at", "_engine", "_high", "_iterator", "_of_latest", "done")
+    __slots__ = ("_at", "_bound", "_engine", "_high", "_iterator", "_of_latest", "done")
 
     def __init__(self, engine: Database, iterator: RdictIter, low: bytes, high: bytes) -> None:
         self._engine = engine
         self._iterator = iterator
         self._at = low
         self._high = high
+        self._bound = high  # the iterator points into the memory of its bound
         self._of_latest = low[:1] == schema.LATEST
         self.done = low >= high  # there are no more rows
 
@@ -141,6 +142,12 @@ class Scan:
     def skip_to(self, row: bytes) -> None:
         """Skip ahead to `row`, which must come after the last row read."""
         self._at = row
+
+    def narrow(self, low: bytes, high: bytes) -> None:
+        """Restrict a scan that has not begun to a part of its rows."""
+        self._at = low
+        self._high = high
+        self.done = low >= high
 
     def _report_if_slow(self, began: int, rows: int, size: int) -> None:
         lost_seconds = _lost_seconds(began, rows, size)

@@ -11,7 +11,7 @@ Behaviour of rocksdict 0.3.29 that this module depends on:
   iterator of the database stays at the moment when it was made and can seek anywhere: this is our view.
 - An iterator that meets corrupt data just stops. Only `status` reports the error.
 - `items` has no `status` at all. Finishing and ingesting a table file hold the GIL, fsyncs included.
-- `compact_range` releases the GIL, but cannot be interrupted, so `close` waits for it.
+- `compact_range` releases the GIL. Only cancelling all background work, for good, interrupts it.
 - `set_options` holds the GIL through its fsyncs.
 - `freeze` holds the GIL until it is done, fsync included: 4 to 24 ms for 1 GB of 64 KiB values just after a flush.
   Without one it also takes the time to flush what is in memory.
@@ -190,11 +190,19 @@ def _past_cache(db: Rdict) -> Rdict:
 
 def _close(cold: ColdReads, tombstones: Tombstones, handle: Rdict, db: Rdict) -> None:
     cold.close()
-    tombstones.close()
     try:
-        handle.close()
+        handle.close()  # flushes the memtables
     finally:
+        tombstones.close()
+        _close_flushed(db)
+
+
+def _close_flushed(db: Rdict) -> None:
+    try:
         db.close()
+    except Exception as error:  # rocksdict flushes again, which RocksDB refuses once its work is cancelled
+        if not str(error).startswith("Shutdown in progress"):
+            raise
 
 
 @final

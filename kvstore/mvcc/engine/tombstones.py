@@ -95,6 +95,8 @@ class Tombstones:
         self._rest_until = monotonic() + _REST * (monotonic() - began)
 
     def close(self) -> None:
-        """Wait for the threads. Call this before the database is closed."""
+        """Cancel a compaction, and wait for the threads. Call this last, since RocksDB may then flush no more."""
         self._is_closed = True
+        if "compaction" in self._jobs and not self._jobs["compaction"].done():
+            self._db.cancel_all_background(False)
         self._threads.shutdown()

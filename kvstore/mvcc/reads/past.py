@@ -14,12 +14,12 @@ from kvstore.mvcc.encoding import event_key, event_kv, is_delete
 from kvstore.mvcc.events import kv_at, stored_kv
 from kvstore.mvcc.reads.sources import Latest, Source
 from kvstore.mvcc.reads.versions import Version, Versions
-from kvstore.mvcc.scans import CHUNK_BYTES, SEEK_COST, cost_of
+from kvstore.mvcc.scans import CHUNK_BYTES, SEEK_COST, Scan, cost_of
 from kvstore.mvcc.store import Reader, ReadView
 from kvstore.pb.kv_pb2 import KeyValue
 
 HEAD_START: Final = 64  # events that are read before any row of `versions`
-CHANGED_BYTES_MAX: Final = 2 << 20  # a read does not rewind if the changed keys of its range need more memory
+CHANGED_BYTES_MAX: Final = 2 << 20  # if the changed keys of a range need more memory, it is rewound in parts
 _KEY_OVERHEAD_BYTES: Final = 128
 _EVENTS_MAX: Final = 256  # in one step
 _RESTORED_MAX: Final = 8  # past values in one step; each may come from the disk
@@ -40,28 +40,35 @@ def source_of(reader: Reader, low: bytes, high: bytes | None, revision: int, may
 class _Changes:
     """The keys of a range that have changed since a revision."""
 
-    def __init__(self, low: bytes, high: bytes | None, revision: int) -> None:
+    def __init__(self, reader: Reader, low: bytes, high: bytes | None, revision: int) -> None:
         self._low = low
-        self._high = high
-        self._next_row = schema.event_from(revision + 1)
+        self.high = high  # it is lowered to limit the memory
+        self._scan = reader.scan(schema.event_from(revision + 1), schema.event_from(reader.latest_revision + 1))
         self.revision = revision
         self.before: set[bytes] = set()  # those that existed at the revision
         self.now: set[bytes] = set()  # those that are live
         self.size = 0
         self.cost = 0
 
-    def read(self, reader: Reader, count: int) -> bool:
+    def read(self, count: int) -> bool:
         """Read the next events, and return whether they were the last."""
-        scan = reader.scan(self._next_row, schema.event_from(reader.latest_revision + 1))
-        rows = scan.rows(count)
+        rows = self._scan.rows(count)
         self.cost += cost_of(rows)
         for _, event in rows:
             key = event_key(event)
-            if contains(self._low, self._high, key):
+            if contains(self._low, self.high, key):
                 self._add(key, event)
-        if rows:
-            self._next_row = rows[-1][0] + b"\0"
-        return scan.done
+        if self.size > CHANGED_BYTES_MAX:
+            self._drop_upper_half()
+        return self._scan.done
+
+    def _drop_upper_half(self) -> None:
+        keys = sorted(self.before | self.now)
+        del keys[(len(keys) + 1) // 2 :]
+        self.high = keys[-1] + b"\0"
+        self.before.intersection_update(keys)
+        self.now.intersection_update(keys)
+        self.size = sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES
 
     def _add(self, key: bytes, event: bytes) -> None:
         if key not in self.before and key not in self.now:
@@ -80,12 +87,13 @@ class _Changes:
 class _Rewound(Source):
     """The live keys, with the changes since a revision undone."""
 
-    def __init__(self, reader: Reader, low: bytes, high: bytes | None, changes: _Changes) -> None:
+    def __init__(self, reader: Reader, latest: Scan, low: bytes, changes: _Changes) -> None:
         self._reader = reader
         self._low = low  # the keys before this one have been merged into `_ahead`
-        self._high = high
+        self._high = changes.high
         self._changes = changes
-        self._scan = reader.scan_latest(low, high)
+        self._scan = latest
+        self._scan.narrow(*schema.latest_rows(low, changes.high))
         self._changed = sorted([key for key in changes.before | changes.now if key >= low])
         self._ahead: list[bytes] = []  # the next KeyValues; b"" stands for that of the next key in `_restored`
         self._restored: list[bytes] = []
@@ -114,6 +122,14 @@ class _Rewound(Source):
         if not self._ahead:
             self._merge(count)
         kvs = self._ahead[:count]
+        if self._restored:
+            self._restore(kvs)
+        del self._ahead[: len(kvs)]
+        self.ended = self._scan.done and not self._ahead
+        return list(filter(None, kvs))  # a topic's limits may have pruned a past value
+
+    def _restore(self, kvs: list[bytes]) -> None:
+        """Fill in the past values, and cut the list where they become too many for one step."""
         size = 0
         gaps = [at for at, kv in enumerate(kvs) if not kv]
         for restored, at in enumerate(gaps):
@@ -122,16 +138,13 @@ class _Rewound(Source):
                 break
             kvs[at] = kv_at(self._reader, self._restored.pop(0), self._changes.revision) or b""
             size += len(kvs[at])
-        del self._ahead[: len(kvs)]
-        self.ended = self._scan.done and not self._ahead
-        return list(filter(None, kvs))  # a topic's limits may have pruned a past value
 
     def count(self, count: int) -> int:
         self.passed_over = 0
         live = None if self._is_counting else self._reader.count_latest(self._low, self._high)
         self._is_counting = True
         if live is None:
-            live = self._scan.count(count)
+            live = len(self._scan.keys(count))
             if not self._scan.done:
                 return live
         self.ended = True
@@ -194,27 +207,30 @@ class _AtRevision(Source):
     def __init__(self, reader: Reader, low: bytes, high: bytes | None, revision: int) -> None:
         self._reader = reader
         self._high = high
-        self._versioned = _Versioned(reader, low, high, revision)
+        self._revision = revision
+        self._begin(low)
+
+    def _begin(self, low: bytes) -> None:
+        # Open all scans now. After the next write, a view has only an iterator without bounds.
+        self._latest = self._reader.scan(*schema.latest_rows(low, self._high))
+        self._changes = _Changes(self._reader, low, self._high, self._revision)
+        self._versioned = _Versioned(self._reader, low, self._high, self._revision)
         self._source: Source = self._versioned
-        self._changes: _Changes | None = _Changes(low, high, revision)
         self.reads_versions = True
         self._read_changes()
 
     def _read_changes(self) -> bool:
         """Read some changes if it is their turn, and return whether it was."""
-        changes = self._changes
-        if changes is None:
+        if not self.reads_versions:
             return False
+        changes = self._changes
         allowed = HEAD_START + self._versioned.wasted
         least_cost = self._reader.latest_revision - changes.revision
         if allowed <= max(changes.cost, least_cost):
             return False
-        if changes.read(self._reader, min(allowed - changes.cost, _EVENTS_MAX)):
-            self._source = _Rewound(self._reader, self._versioned.low, self._high, changes)
+        if changes.read(min(allowed - changes.cost, _EVENTS_MAX)):
+            self._source = _Rewound(self._reader, self._latest, self._versioned.low, changes)
             self.reads_versions = False
-            self._changes = None
-        elif changes.size > CHANGED_BYTES_MAX:
-            self._changes = None
         self.passed_over = 0
         return True
 
@@ -233,5 +249,11 @@ class _AtRevision(Source):
         return passed
 
     def _note_step(self) -> None:
-        self.ended = self._source.ended
         self.passed_over = self._source.passed_over
+        if not self._source.ended:
+            return
+        part_end = self._changes.high
+        if self.reads_versions or part_end is None or part_end == self._high:
+            self.ended = True
+        else:
+            self._begin(max(part_end, self._versioned.low))

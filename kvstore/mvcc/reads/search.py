@@ -23,6 +23,7 @@ HEAP_BYTES_MAX: Final = 1 << 20  # beyond this, an index covers only the nearer 
 ROWS_MIN: Final = 8
 ROWS_MAX: Final = 256
 _ENTRY_BYTES: Final = 100
+_SEARCH_BYTES: Final = 1000
 _FETCHED_MAX: Final = 16  # events that are looked up in one step
 _FETCHED_BYTES_MAX: Final = 256 << 10
 _POSITION_BYTES: Final = 12
@@ -92,7 +93,7 @@ class _Index:
         # Positions, negated if they are read backwards. The last one that was read of a key with further versions has
         # the prefix of the key's rows beside it.
         self._heap: list[tuple[int, bytes]] = []
-        self._heap_bytes = 0
+        self.heap_bytes = 0
 
     def visit_keys(self, reader: EngineReader) -> int:
         """Find the first versions of the next keys, and return the cost."""
@@ -116,7 +117,7 @@ class _Index:
             position = _version_position(row)
             if self.span.has(position):
                 self._push(position, b"")
-        if self._heap_bytes > HEAP_BYTES_MAX and len(self._heap) > 1:
+        if self.heap_bytes > HEAP_BYTES_MAX and len(self._heap) > 1:
             self._drop_farther_half()
         return cost
 
@@ -132,20 +133,27 @@ class _Index:
 
     def _push(self, position: int, prefix: bytes) -> None:
         heappush(self._heap, (-position if self.span.backwards else position, prefix))
-        self._heap_bytes += _ENTRY_BYTES + len(prefix)
+        self.heap_bytes += _ENTRY_BYTES + len(prefix)
 
     def _drop_farther_half(self) -> None:
         self._heap.sort()
         half = len(self._heap) // 2
         self.span = self.span.before(abs(self._heap[half][0]))
         del self._heap[half:]
-        self._heap_bytes = sum([_ENTRY_BYTES + len(prefix) for _, prefix in self._heap])
+        self.heap_bytes = sum([_ENTRY_BYTES + len(prefix) for _, prefix in self._heap])
+
+    def put_back(self, positions: list[int]) -> None:
+        self.span = _Span(positions[0], self.span.end, False)
+        if self.is_ready:  # otherwise the positions came from the log, and none has left the heap
+            for position in positions:
+                self._push(position, b"")
 
     def pop(self, reader: EngineReader) -> int | None:
         """Return the next position, or None at the end. It may be one that `span` has left behind."""
         if not self._heap:
             return None
         order, prefix = heappop(self._heap)
+        self.heap_bytes -= _ENTRY_BYTES + len(prefix)
         if prefix:
             self._read_key(reader, prefix, self.span.after(abs(order)), ROWS_MIN)
         return abs(order)
@@ -180,6 +188,18 @@ class EventSearch:
     def uses_index(self) -> bool:
         return self._index is not None and self._index.is_ready
 
+    @property
+    def size(self) -> int:
+        """The approximate memory in bytes."""
+        return _SEARCH_BYTES + (0 if self._index is None else self._index.heap_bytes)
+
+    def put_back(self, events: list[StoredEvent]) -> None:
+        """Make a forward search return the last events of its last step again."""
+        positions = [_position_of(row) for row, _ in events]
+        self._span = _Span(positions[0], self._span.end, False)
+        if self._index is not None:
+            self._index.put_back(positions)
+
     def step(self, reader: EngineReader) -> list[StoredEvent]:
         """Return the next events. An empty result does not mean `done`."""
         if max(self.first_revision, reader.first_revision) < reader.indexed_revision:
@@ -212,6 +232,8 @@ class EventSearch:
         size = 0
         for _ in range(_FETCHED_MAX):
             position = index.pop(reader)
+            if position is None and events:
+                break  # keep the index, since these events may be put back
             if position is None:
                 self._pass(index.span.last)
                 self._index = None

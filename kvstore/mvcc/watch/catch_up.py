@@ -18,7 +18,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 
 CHUNK: Final = 256  # events encoded at once
 SLICES_MAX: Final = 16  # how many slices of events are cached for other watchers; 16 MB at most
-SEARCHES_MAX: Final = 64  # how many watchers may continue their search in their next slice; each takes up to 1 MiB
+SEARCHES_BYTES_MAX: Final = 64 << 20  # the memory of all searches that wait for their watcher's next slice
 
 _revision = attrgetter("revision")
 
@@ -100,13 +100,21 @@ class StoredEvents:
         self._limits = limits
         self._slices: dict[object, tuple[list[wire.Encoded], int]] = {}
         self._searches: dict[Position, EventSearch] = {}
+        self._searches_bytes = 0
+
+    def _keep_search(self, watcher: Position, search: EventSearch) -> None:
+        if not watcher.removed and self._searches_bytes + search.size <= SEARCHES_BYTES_MAX:
+            self._searches[watcher] = search
+            self._searches_bytes += search.size
 
     def drop_search(self, watcher: Position) -> None:
-        self._searches.pop(watcher, None)
+        if watcher in self._searches:
+            self._searches_bytes -= self._searches.pop(watcher).size
 
     def clear(self) -> None:
         self._slices.clear()
         self._searches.clear()
+        self._searches_bytes = 0
 
     async def read(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
         """Like RecentEvents.read. Slices are cached, so many clients that reconnect together cause only one read."""
@@ -150,7 +158,8 @@ class StoredEvents:
         self, view: ReadView, watcher: Position, revision: int, meter: Meter
     ) -> tuple[list[RevisionEvents], int]:
         """Return a slice of whole revisions, and the last revision that it covers."""
-        search = self._searches.pop(watcher, None)
+        search = self._searches.get(watcher)
+        self.drop_search(watcher)
         if search is None or search.first_revision != watcher.next_revision:
             low, high = watcher.bounds
             search = EventSearch(low, high, schema.event_from(watcher.next_revision), schema.event_from(revision + 1))
@@ -161,15 +170,17 @@ class StoredEvents:
         while not search.done:
             is_between_revisions = not revisions or revisions[-1].revision < search.first_revision
             if is_between_revisions and search.first_revision >= slice_end and not search.uses_index:
-                if len(self._searches) < SEARCHES_MAX and not watcher.removed:
-                    self._searches[watcher] = search
+                self._keep_search(watcher, search)
                 break
             # Prefer the store, whose iterators have bounds and so cross no tombstones of other ranges.
             is_intact = self._store.engine is view.engine and self._store.pruned is view.pruned
-            for row, event in search.step(self._store if is_intact else view):
+            events = search.step(self._store if is_intact else view)
+            for at, (row, event) in enumerate(events):
                 made_in = schema.split_event(row)[0]
                 if not revisions or revisions[-1].revision != made_in:
                     if size >= self._limits.catch_up_bytes:
+                        search.put_back(events[at:])
+                        self._keep_search(watcher, search)
                         return revisions, made_in - 1
                     revisions.append(RevisionEvents(made_in, []))
                 meter.keep([event])

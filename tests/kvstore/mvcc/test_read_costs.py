@@ -3,7 +3,9 @@
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
+from threading import Event
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,8 +17,9 @@ from kvstore.mvcc.entry_cost import RANGES_TOO_COSTLY
 from kvstore.mvcc.history.changes import read_history
 from kvstore.mvcc.history.log import events_of
 from kvstore.mvcc.history.state import differences, state_at
-from kvstore.mvcc.reads.meter import Allowance, Meter
-from kvstore.mvcc.reads.range import range_
+from kvstore.mvcc.reads import past, search
+from kvstore.mvcc.reads.meter import Allowance, Meter, unmetered
+from kvstore.mvcc.reads.range import count_rest, range_
 from kvstore.mvcc.reads.range_stream import range_stream
 from kvstore.mvcc.watch import WatchLimits
 from kvstore.pb import rpc_pb2 as pb
@@ -132,6 +135,52 @@ async def test_reads_visit_few_rows_beyond_those_that_they_return(tmp_path: Path
     watched.close()
 
 
+@pytest.mark.plain_only("compiled scans accept only real iterators")
+async def test_range_rewinds_in_parts_if_its_changes_exceed_the_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(past, "CHANGED_BYTES_MAX", 8000)
+    watched = Watched(tmp_path)
+    live = [(b"k%02d" % number, b"") for number in range(100)]
+    await watched.put(*live, *[(b"k90/%d" % number, b"") for number in range(AGE)])
+    await watched.apply(pb.DeleteRangeRequest(key=b"k90/", range_end=b"k900"))
+    request = pb.RangeRequest(key=b"k", range_end=b"l", revision=watched.store.current_revision, count_only=True)
+    await watched.put(*live * 3)
+    visits: list[str] = []
+    watched.store.engine._db = Counting(watched.store.engine._db, visits)
+    with watched.store.view() as view:
+        assert (await range_(view, request)).count == len(live)
+    assert len(visits) < AGE
+    watched.close()
+
+
+async def test_rewinding_keeps_its_bounded_iterators_beside_a_writer(tmp_path: Path) -> None:
+    watched = Watched(tmp_path)
+    await watched.put(*[(b"k%d" % number, b"") for number in range(500)])
+    with watched.store.view() as view:
+        source = past.source_of(view, b"k", b"l", 401)
+    await watched.put((b"k", b""))  # the closed view refuses to use its unbounded iterator
+    assert await count_rest(source, unmetered(), view.budget()) == 400
+    assert not source.reads_versions
+    watched.close()
+
+
+@pytest.mark.plain_only("it replaces a class")
+async def test_each_of_many_watches_builds_its_index_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    watched = Watched(tmp_path, WatchLimits(catch_up_revisions=10, catch_up_bytes=1))
+    keys = [b"k%d" % number for number in range(70)]
+    await watched.put(*[(b"other", b"")] * 100, *[(key, b"") for key in keys] * 3)
+    indexes = Mock(wraps=search._Index)
+    monkeypatch.setattr(search, "_Index", indexes)
+    client = watched.client()
+    for key in keys:
+        client.create(key, start_revision=1)
+    await watched.sync()
+    assert sum([len(response.events) for response in client.take()]) == 3 * len(keys)
+    assert indexes.call_count == len(keys)
+    watched.close()
+
+
 async def test_count_at_a_revision_within_a_write_reads_no_values(tmp_path: Path) -> None:
     watched = Watched(tmp_path)
     await watched.put(*[(b"k%d" % number, bytes(5000)) for number in range(50)])
@@ -193,10 +242,33 @@ async def test_few_tombstones_are_removed_if_scans_keep_crossing_them(tmp_path: 
 
 async def test_slow_scan_without_tombstones_compacts_nothing(tmp_path: Path) -> None:
     engine = engine_with_tombstones(tmp_path, 0)
-    files = engine.describe_files()
     engine.note_slow_scan(b"q", b"r", 1, 10.0)
-    engine.tombstones.close()
-    assert engine.describe_files() == files
+    assert not engine.tombstones._jobs
+    engine.close()
+
+
+async def test_close_cancels_a_compaction_and_keeps_all_rows(tmp_path: Path) -> None:
+    cancelled = Event()
+
+    class Endless(Counting):
+        def compact_range(self, *arguments: object) -> None:
+            cancelled.wait(10)
+            self._real.compact_range(*arguments)
+
+        def cancel_all_background(self, wait: bool) -> None:
+            self._real.cancel_all_background(wait)
+            cancelled.set()
+
+    engine = engine_with_tombstones(tmp_path, 100)
+    engine.tombstones._db = Endless(engine._db, [])
+    engine.note_slow_scan(b"q", b"r", 1, 10.0)
+    batch = engine.batch()
+    batch.put(b"last", b"row")
+    engine.write(batch)
+    engine.close()
+    assert cancelled.is_set()
+    engine = Engine(tmp_path)
+    assert engine.get(b"last") == b"row"
     engine.close()
 
 
