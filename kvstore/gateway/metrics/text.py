@@ -1,6 +1,7 @@
 """Writes Prometheus's text format in time slices. prometheus_client needs one step, which can take over a second."""
 
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 
 from prometheus_client.metrics_core import Metric
@@ -34,7 +35,7 @@ def _line(sample: Sample) -> str:
     value: str = floatToGoString(sample.value)  # type: ignore[no-untyped-call]
     if not sample.labels:
         return f"{sample.name} {value}\n"
-    labels = ",".join([f"{name}={_quoted(text)}" for name, text in sorted(sample.labels.items())])
+    labels = ",".join(map(_label, sorted(sample.labels.items())))
     return f"{sample.name}{{{labels}}} {value}\n"
 
 
@@ -42,5 +43,8 @@ def _escaped(text: str) -> str:
     return text.replace("\\", "\\\\").replace("\n", "\\n")
 
 
-def _quoted(text: str) -> str:
-    return '"' + _escaped(text).replace('"', '\\"') + '"'
+@lru_cache(maxsize=1024)  # neighbouring samples share most of their labels
+def _label(label: tuple[str, str]) -> str:
+    name, text = label
+    quoted = _escaped(text).replace('"', '\\"')
+    return f'{name}="{quoted}"'
