@@ -125,7 +125,31 @@ async def rates(scene: Scene, title: str, operation: Operation, clients: int) ->
     }
 
 
-async def catch_up(members: Limited, scene: Scene) -> Figures:
+def received_bytes(members: Limited) -> int:
+    """Return the size of the new member's incomplete snapshot."""
+    size = 0
+    with contextlib.suppress(FileNotFoundError):  # the member renames what is complete
+        for path in members.data_dir(1).glob("state-*.part/*"):
+            size += path.stat().st_size
+    return size
+
+
+async def follow_copy(members: Limited, figures: Figures) -> None:
+    """Keep the figures of the copy up to date, so that an interrupted run shows them too."""
+    began = time.perf_counter()
+    while not received_bytes(members):
+        figures["until the copy begins, s"] = time.perf_counter() - began
+        await asyncio.sleep(0.1)
+    began = time.perf_counter()
+    while True:
+        await asyncio.sleep(1)
+        megabytes = received_bytes(members) / 1e6
+        if megabytes > figures.get("copied, MB", 0):
+            figures["copied, MB"] = megabytes
+            figures["copied, MB/s"] = megabytes / (time.perf_counter() - began)
+
+
+async def catch_up(members: Limited, scene: Scene, figures: Figures) -> None:
     """Start a second member while clients put, and wait until it has applied nearly everything."""
     # The log lacks the keys of `fill`. Push its first entries out, or the new member would replay it instead.
     await catching_up.fill(members, 0, LOGGED_BYTES)
@@ -133,9 +157,9 @@ async def catch_up(members: Limited, scene: Scene) -> Figures:
     await members.ask(0, "/etcdserverpb.Cluster/MemberUpdate", moved.SerializeToString())  # each run has new ports
 
     async def has_caught_up() -> bool:
-        leader = await scene.state()
+        leader = await members.state(0)
         new = await members.state(1)
-        if new is None:
+        if leader is None or new is None:
             return False
         if new.applied >= leader.applied and new.revision < leader.revision:
             raise RefusedError("the new member has not copied the store")
@@ -145,9 +169,15 @@ async def catch_up(members: Limited, scene: Scene) -> Figures:
     clients = Clients(connections, members.pids)
     began = time.perf_counter()
     members.start_member(1)
-    p99 = await clients.during(asyncio.ensure_future(members.until(has_caught_up)))
+    following = asyncio.ensure_future(follow_copy(members, figures))
+    waiting = asyncio.ensure_future(members.until(has_caught_up))
+    try:
+        figures["p99 of puts during the catch-up, ms"] = await clients.during(waiting)
+    finally:
+        following.cancel()
+        waiting.cancel()
+    figures["a new member catches up, s"] = time.perf_counter() - began
     await disconnect(connections)
-    return {"a new member catches up, s": time.perf_counter() - began, "p99 of puts meanwhile, ms": p99}
 
 
 def peak_memory(members: Limited) -> float:
@@ -163,12 +193,13 @@ async def measure(members: Limited, objects: int, options: argparse.Namespace, f
     figures["peak memory, MiB"] = peak_memory(members)
     figures["restart after `kill -9`, s"] = (await restart(scene))["restart_s"]
     if not options.no_catch_up:
-        figures |= await catch_up(members, scene)
+        await catch_up(members, scene, figures)
         figures["peak memory of either member meanwhile, MiB"] = peak_memory(members)
 
 
 async def run(options: argparse.Namespace, columns: dict[str, Figures]) -> None:
-    for gigabytes in options.gigabytes / 10, options.gigabytes:
+    sizes = [options.gigabytes] if options.no_tenth else [options.gigabytes / 10, options.gigabytes]
+    for gigabytes in sizes:
         objects = int(gigabytes * 1e9 / (LARGE_BYTES + SMALL_PER_LARGE * VALUE_BYTES))
         folder = options.folder / f"large-{gigabytes:g}"
         await kept.keep(folder, partial(fill, objects))
@@ -198,6 +229,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3, help="the length of each window")
     parser.add_argument("--copy-rate", type=int, default=1024, help="the limit for copying to the new member, in MiB/s")
     parser.add_argument("--no-catch-up", action="store_true", help="add no member")
+    parser.add_argument("--no-tenth", action="store_true", help="leave out the smaller store")
     parser.add_argument("--only-fill", action="store_true", help="prepare the stores for a later run")
     options = parser.parse_args()
     columns: dict[str, Figures] = {}

@@ -10,7 +10,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final, final
 
 from raft.messages import Message
-from raft.snapshot import SnapshotHeader, SnapshotReader, SnapshotReceiver
+from raft.snapshot import PIECE_BYTES, SnapshotHeader, SnapshotReader, SnapshotReceiver
+from raft.transport.snapshot_codec import PIECE_BYTES_MAX
 from raft.types import NodeId
 
 Receive = Callable[[list[Message]], None]
@@ -95,6 +96,11 @@ class Pace:
         self._speed: float = self._least
         self._due = 0.0  # when the next piece may leave, on the loop's clock
         self._slowed = 0.0  # the time at which the loop was last late
+
+    @property
+    def piece_bytes(self) -> int:
+        """The size of a piece. It grows with the limit, which the fixed cost of small pieces would put out of reach."""
+        return min(PIECE_BYTES * max(self._most // SPEED_MAX, 1), PIECE_BYTES_MAX)
 
     async def spend(self, size: int) -> None:
         clock = asyncio.get_running_loop().time

@@ -110,7 +110,7 @@ class Sender:
     async def _send_pieces(self, offsets: list[int], pace: Pace) -> None:
         files = self._header.files
         sent = 0
-        for position, offset, size in pieces(files, offsets, PIECE_BYTES):
+        for position, offset, size in pieces(files, offsets, pace.piece_bytes):
             await pace.spend(size)
             await fail_async("snapshotBeforeSendPiece")
             data = await self._runtime.run_aside(self._reader.read, files[position].name, offset, size)

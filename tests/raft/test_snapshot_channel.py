@@ -277,6 +277,11 @@ async def test_pace_keeps_the_transfer_rate_within_its_limit(monkeypatch: pytest
         assert await clock.speed(pace, 1000) <= 1.001 * limit
 
 
+def test_pieces_grow_only_with_a_raised_limit() -> None:
+    sizes = [Pace(limit).piece_bytes for limit in (1000, 0, 2 * SPEED_MAX, 100 * SPEED_MAX)]
+    assert sizes == [PIECE_BYTES, PIECE_BYTES, 2 * PIECE_BYTES, PIECE_BYTES_MAX]
+
+
 async def test_pace_keeps_a_minimum_rate_even_if_every_sleep_overshoots(monkeypatch: pytest.MonkeyPatch) -> None:
     clock, pace = Clock(monkeypatch), Pace()
     clock.late = 0.05

@@ -229,7 +229,9 @@ class FolderWriter(SnapshotWriter):
 
     def _verify(self, file: SnapshotFile) -> None:
         part = self.folder / (file.sha256 + PART)
-        if part.stat().st_size != file.size or _checksum(part) != file.sha256:
+        with part.open("rb") as content:  # without the pauses of `_checksum`, since the whole transfer waits
+            checksum = hashlib.file_digest(content, "sha256").hexdigest()
+        if part.stat().st_size != file.size or checksum != file.sha256:
             part.unlink()
             raise CorruptFile(f"{file.name} of the snapshot of entry {self.index} failed its checksum")
         sync_file(part)
