@@ -92,15 +92,13 @@ class Pace:
     def __init__(self, bytes_per_second: int = 0) -> None:
         """A limit of 0 means SPEED_MAX."""
         self._most = bytes_per_second or SPEED_MAX
-        self._least = min(self._most, SPEED_MIN)
+        # Each piece has a fixed cost, so a raised limit is reached with larger pieces instead of more of them.
+        scale = min(max(self._most // SPEED_MAX, 1), PIECE_BYTES_MAX // PIECE_BYTES)
+        self.piece_bytes = scale * PIECE_BYTES
+        self._least = min(self._most, scale * SPEED_MIN)
         self._speed: float = self._least
         self._due = 0.0  # when the next piece may leave, on the loop's clock
         self._slowed = 0.0  # the time at which the loop was last late
-
-    @property
-    def piece_bytes(self) -> int:
-        """The size of a piece. It grows with the limit, which the fixed cost of small pieces would put out of reach."""
-        return min(PIECE_BYTES * max(self._most // SPEED_MAX, 1), PIECE_BYTES_MAX)
 
     async def spend(self, size: int) -> None:
         clock = asyncio.get_running_loop().time

@@ -265,8 +265,8 @@ class Clock:
         """Send `pieces` pieces through the Pace, and return the achieved bytes per second."""
         began = self.now
         for _ in range(pieces):
-            await pace.spend(PIECE_BYTES)
-        return pieces * PIECE_BYTES / (self.now - began)
+            await pace.spend(pace.piece_bytes)
+        return pieces * pace.piece_bytes / (self.now - began)
 
 
 async def test_pace_keeps_the_transfer_rate_within_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -287,6 +287,14 @@ async def test_pace_keeps_a_minimum_rate_even_if_every_sleep_overshoots(monkeypa
     clock.late = 0.05
     await clock.speed(pace, 1000)
     assert await clock.speed(pace, 1000) == pytest.approx(SPEED_MIN, rel=0.05)
+
+
+async def test_raised_limit_raises_the_minimum_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Clock(monkeypatch)
+    clock.late = 0.05
+    pace = Pace(100 * SPEED_MAX)
+    await clock.speed(pace, 1000)
+    assert await clock.speed(pace, 1000) == pytest.approx(4 * SPEED_MIN, rel=0.05)
 
 
 async def test_pace_slows_down_while_the_event_loop_lags(monkeypatch: pytest.MonkeyPatch) -> None:
