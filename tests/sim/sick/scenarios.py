@@ -18,6 +18,7 @@ from structlog.testing import capture_logs
 from kvstore.pb.rpc_pb2 import RangeRequest
 from raft.fitness.rule import Condition
 from raft.testing.loop import MILLISECOND, SECOND
+from raft.types import Role
 from tests.sim.member.member import Member
 from tests.sim.member.options import draw
 from tests.sim.member.world import World
@@ -169,13 +170,14 @@ async def whoever_leads_is_slow(world: World) -> None:
 
 async def failed_leader_lets_the_others_campaign(world: World) -> None:
     await start(world, HEDGE_SECONDS)
-    for _ in range(6):
-        failed = leader_of(world)
-        with faults.cannot_receive(world, failed):
-            await until(lambda failed=failed: not failed.leads, "the leader steps down")
-        await until(lambda: any(member.leads for member in world.members), "an election")
-        assert not failed.leads, "the failed leader was elected again"
-        await asyncio.sleep(1)
+    failed = leader_of(world)
+    peers = failed.server.transport.connected()
+    # A connection that loses packets stays open.
+    with mock.patch.object(failed.server.transport, "connected", lambda: peers), faults.cut_off(world, failed):
+        await until(lambda: not failed.leads, "the leader steps down")
+        await asyncio.sleep(2.3)
+        assert failed.server.status().role is Role.FOLLOWER, "the failed leader campaigns as early as the others"
+        await until(lambda: failed.server.status().role is not Role.FOLLOWER, "it campaigns at last")
 
 
 async def only_member_has_a_hung_fsync(world: World) -> None:
