@@ -10,6 +10,7 @@ from raft.types import NodeId
 RECENT: Final = 8  # the number of operations that are remembered
 REPEATS: Final = 3  # a duration counts once it has occurred this often, so that a hiccup does not
 DELAY_INTERVALS: Final = 50  # a delay is remembered for this many intervals between two reports
+LONG_DELAY_MS: Final = 400  # such a delay counts twice, or a member would be found the later the sicker it is
 BUSY_SHARE: Final = 0.2  # a process that computes for this share of the time is not starved of CPU time
 MILLISECOND: Final = 1_000_000
 
@@ -130,8 +131,7 @@ class DelayMeter:
     def longest_ms(self) -> int:
         """Return the longest recent delay of the most punctual peer."""
         self._forget_old()
-        longest = [max([arrival.delay_ms for arrival in arrivals]) for arrivals in self._arrivals.values()]
-        return min(longest, default=0)
+        return min(map(_longest_delay, self._arrivals.values()), default=0)
 
     def _forget_old(self) -> None:
         oldest = self._clock() - DELAY_INTERVALS * self._interval_ms * MILLISECOND
@@ -143,5 +143,15 @@ class DelayMeter:
 
 
 def _repeated_delay(arrivals: deque[_Arrival]) -> int:
-    delays = sorted([arrival.delay_ms for arrival in arrivals if not arrival.was_busy])
-    return delays[-REPEATS] if len(delays) >= REPEATS else 0
+    return _repeated([arrival.delay_ms for arrival in arrivals if not arrival.was_busy])
+
+
+def _longest_delay(arrivals: deque[_Arrival]) -> int:
+    """A single hiccup is soon forgotten, since it would hide another member's trouble."""
+    delays = [arrival.delay_ms for arrival in arrivals]
+    return max(_repeated(delays), *delays[-RECENT:])
+
+
+def _repeated(delays: list[int]) -> int:
+    counted = delays + [delay for delay in delays if delay >= LONG_DELAY_MS]
+    return sorted(counted)[-REPEATS] if len(counted) >= REPEATS else 0

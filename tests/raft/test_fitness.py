@@ -128,8 +128,15 @@ async def test_core_ignores_vitals_as_an_older_release_decodes_them() -> None:
 
 @pytest.mark.parametrize(
     ("gaps_ms", "cpu_share", "expected"),
-    [([500] * 3, 0.05, 300), ([500] * 2, 0.05, 0), ([500] * 3, 0.5, 0), ([500] * 3 + [200] * 50, 0.05, 0)],
-    ids=["repeated", "two hiccups", "busy", "long ago"],
+    [
+        ([900] * 2, 0.05, 700),
+        ([5000], 0.05, 0),
+        ([500] * 3, 0.05, 300),
+        ([500] * 2, 0.05, 0),
+        ([500] * 3, 0.5, 0),
+        ([500] * 3 + [200] * 50, 0.05, 0),
+    ],
+    ids=["long", "one pause", "repeated", "two hiccups", "busy", "long ago"],
 )
 def test_delay_of_reports(gaps_ms: list[int], cpu_share: float, expected: int) -> None:
     now = 0

@@ -15,7 +15,7 @@ import grpc.aio
 PROBE_SECONDS: Final = 0.4  # a response within this time is quick
 FACTOR: Final = 5  # a member hangs if it is not quick, and takes this many times as long as the first response
 ROUND_SECONDS: Final = 2.0  # the mean time between rounds of queries, which must not add to an overload
-BURST_ROUNDS: Final = 10  # so many may come sooner, which is enough for an election
+BURST_ROUNDS: Final = 20  # so many may come sooner, which is enough for an election
 MEMORY_SECONDS: Final = 5.0  # how long the evidence of a round counts
 
 Query = Callable[[], Awaitable[Any]]

@@ -63,7 +63,10 @@ class Silence:
     def _may_be_at_hung_member(self) -> bool:
         if self._has_responded or self._quick_attempts >= QUICK_ATTEMPTS:
             return False
-        return self._pool.preferred.balancer.has_hung_member()
+        balancer = self._pool.preferred.balancer
+        if balancer.is_present:
+            balancer.probe()
+        return balancer.has_hung_member()
 
     def _limit(self) -> float:
         # Finding out whether there is another member takes a moment, so that begins before the limit.
