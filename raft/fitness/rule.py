@@ -226,6 +226,6 @@ class FitnessRule:
 
 def _quorum_among(members: list[NodeId], configuration: Configuration) -> tuple[NodeId, ...]:
     """Return the voters among these members if they are a quorum, and otherwise nobody."""
-    if quorum.reached(configuration, dict.fromkeys(members, 1)) != 1:
+    if not members or quorum.reached(configuration, dict.fromkeys(members, 1)) != 1:
         return ()
     return tuple(voter for voter in configuration.voters if voter in members)

@@ -173,7 +173,7 @@ async def failed_leader_lets_the_others_campaign(world: World) -> None:
     failed = leader_of(world)
     peers = failed.server.transport.connected()
     # A connection that loses packets stays open.
-    with mock.patch.object(failed.server.transport, "connected", lambda: peers), faults.cut_off(world, failed):
+    with mock.patch.object(failed.server.transport, "connected", return_value=peers), faults.cut_off(world, failed):
         await until(lambda: not failed.leads, "the leader steps down")
         await asyncio.sleep(2.3)
         assert failed.server.status().role is Role.FOLLOWER, "the failed leader campaigns as early as the others"
