@@ -39,7 +39,7 @@ from raft.core.ports import Tracer
 from raft.core.raw_node import RawNode, Status
 from raft.errors import LostEntries, Stopped, TooManyProposals
 from raft.failpoints import fail_async
-from raft.fitness.monitor import FitnessMonitor
+from raft.fitness.monitor import BLOCKING_SECONDS, FitnessMonitor
 from raft.fitness.rule import Fitness
 from raft.messages import Forward, HeartbeatResponse, Message, ReadIndex
 from raft.proposal_routing import ProposalRouter
@@ -64,8 +64,6 @@ logger = logging.getLogger("raft.node")
 
 READ_RETRY_HEARTBEATS: Final = 5  # an unconfirmed read round is retried after this many heartbeat intervals
 READ_RETRY_SECONDS: Final = 0.1  # the minimum time before a read round is retried
-SLOW_SAVE_NS: Final = 25_000_000  # with `check_fitness`, no save blocks the event loop for longer
-THREAD_SAVES: Final = 16  # after a slower save, the event loop does not wait until this many in a row have been fast
 
 
 class Node(Copyable):
@@ -104,7 +102,6 @@ class Node(Copyable):
         self._monitor = FitnessMonitor(config, self._runtime, transport, self._request_transfer)
         # With `check_fitness`, called with each verdict: five times per period (fitness/rule.py).
         self.on_fitness: list[Callable[[Fitness], None]] = self._monitor.listeners
-        self._thread_saves = 0  # how many more saves run in the thread because of a slow one
         self._applier = Applier(state_machine, config.thrift_seconds, self._monitor.applies)
         self._router = ProposalRouter(config, self._proposals, transport, self._applier, self.wake)
         self._unsaved: HardState | None = None  # a new commit index, to be saved with the next fsync
@@ -499,14 +496,14 @@ class Node(Copyable):
         self._unsaved = None
         limit = self._config.inline_bytes_max
         is_large = limit is not None and sum([len(entry.data) for entry in ready.entries]) > limit
-        if is_large or self._thread_saves or self._config.sync == "thread":
+        if is_large or self._monitor.expects_slow_save or self._config.sync == "thread":
             await self._runtime.run(self._timed_save, hard_state, ready.entries)
             return
         if yields_first:
             # Let the loop send the messages and apply the committed entries before the fsync blocks it.
             await asyncio.sleep(0)
         if self._config.check_fitness:
-            await self._runtime.run_briefly(partial(self._timed_save, hard_state, ready.entries), SLOW_SAVE_NS / 1e9)
+            await self._runtime.run_briefly(partial(self._timed_save, hard_state, ready.entries), BLOCKING_SECONDS)
         else:
             self._timed_save(hard_state, ready.entries)
 
@@ -516,10 +513,6 @@ class Node(Copyable):
         stopwatch.start()
         self._storage.save(hard_state, entries, True)
         stopwatch.stop()
-        if stopwatch.last_ns > SLOW_SAVE_NS and self._config.check_fitness:
-            self._thread_saves = THREAD_SAVES
-        elif self._thread_saves:
-            self._thread_saves -= 1
 
     def _notify(self, raw: RawNode) -> None:
         seen = (raw.role, raw.term, raw.leader_id)

@@ -116,7 +116,7 @@ _MEMBER: Final = [
         "sync",
         "choice:inline|thread",
         "inline",
-        "With inline, the event loop waits up to 25 ms for a small fsync of the Raft log; with thread, never.",
+        "With inline, the event loop waits up to 200 ms for the log's fsyncs while they are fast; with thread, never.",
     ),
 ]
 

@@ -20,6 +20,10 @@ from raft.types import NO_NODE, NodeId, Role
 
 logger = logging.getLogger("raft.fitness")
 
+# The event loop waits for a save, unless saves are slow. A leader whose loop is overloaded would need several long
+# iterations to get back to its heartbeats, so one hiccup, such as a period of CPU throttling, must not end the wait.
+SLOW_SAVE_MS: Final = 25
+BLOCKING_SECONDS: Final = 0.2
 IDLE_PERIODS: Final = 30  # measurements expire, or a member of an idle cluster would stay slow after its repair
 RETRY_POLLS: Final = 2 * POLLS_PER_PERIOD  # the least time between two handovers; a transfer gives up after a period
 # If slowness comes with the leadership, a handover does not help. So a slow leader's wait is multiplied by BACKOFF for
@@ -46,6 +50,7 @@ class FitnessMonitor:
         self._transfer = transfer
         self._timer: asyncio.TimerHandle | None = None
         self._polls = 0
+        self._has_slow_disk = False  # as of the last poll
         self._delay_ms = 0  # as of the last poll
         self._handovers: list[int] = []  # the polls at which this node has recently handed over because it was slow
         self._handover_term = 0  # the term of the last of those; further attempts in it do not count
@@ -61,6 +66,11 @@ class FitnessMonitor:
         if self._timer is not None:
             self._timer.cancel()
 
+    @property
+    def expects_slow_save(self) -> bool:
+        is_running = self._timer is not None
+        return is_running and (self._has_slow_disk or self.saves.last_ns > BLOCKING_SECONDS * 1e9)
+
     def receive(self, sender: NodeId, vitals: Vitals) -> None:
         self.delays.arrived(sender)
         self.rule.receive(sender, vitals)
@@ -74,7 +84,9 @@ class FitnessMonitor:
         self._polls += 1
         self._delay_ms = self.delays.repeated_ms()
         before = self.fitness
-        self.fitness = self.rule.poll(self._observe(raw))
+        observation = self._observe(raw)
+        self._has_slow_disk = observation.save_ms > SLOW_SAVE_MS
+        self.fitness = self.rule.poll(observation)
         if self.fitness.condition is not before.condition:
             self._log_change()
         self._send_vitals(raw)

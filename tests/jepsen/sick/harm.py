@@ -1,6 +1,6 @@
 """python -m tests.jepsen.sick.harm: counts leader changes and failed calls while all three members have trouble.
 
-    overload     1,200 callers write and read without a pause, and each member gets 15 % of a core
+    overload     900 callers write and read without a pause, and each member gets 15 % of a core
     slow-disks   the members' fsyncs take 150, 200 and 250 ms
 
 One member has a leader priority. Compare the output with that of another release (--code).
@@ -22,7 +22,7 @@ from tests.support.cluster import Cluster
 from tests.support.waiting import wait_for
 
 NAMES = ["m1", "m2", "m3"]
-CALLERS = 400  # on each route
+CALLERS = 400  # on each direct route
 CPU_SHARE = 0.15
 FSYNC_MS = (250, 200, 150)
 

@@ -18,6 +18,7 @@ from kvstore.client.errors import ClientError
 from kvstore.tasks import App, Worker
 
 THINK_SECONDS = 0.25
+PROXIED_CALLERS_MAX = 100  # 0.3 queues the calls beyond nginx's limit of streams, so its members would get less load
 RUN = f"sick{os.getpid()}"
 PREFIX = f"~{RUN}/"  # outside the keys of the workload that checks safety
 
@@ -114,6 +115,8 @@ async def feed(endpoints, routes):
 async def flood(name, endpoints, callers):
     """Write and read without a pause."""
     client = Client(endpoints)
+    if len(endpoints) == 1:
+        callers = min(callers, PROXIED_CALLERS_MAX)
 
     async def call(key):
         await client.put(key, bytes(256))
