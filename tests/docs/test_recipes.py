@@ -27,6 +27,11 @@ assert not client.txn(when=[still_held]).succeeded
 with client.lock("locks/migration") as later:
     assert later.revision > lock.revision
 """,
+    "Try a lock": """
+import pytest
+with client.lock("locks/import"), pytest.raises(errors.LockTimeout), client.lock("locks/import", timeout=0):
+    pass
+""",
     "Leader election": """
 runs = []
 for name in ("one", "other"):

@@ -6,6 +6,7 @@ the call, even a write.
 """
 
 import asyncio
+import operator
 import re
 import time
 from collections import defaultdict
@@ -47,7 +48,7 @@ class Credentials:
         if user == self._user:
             self._password, self.is_done = password, False
 
-    async def log_in(self, channel: Any, timeout: float, hedged: Hedged) -> None:
+    async def log_in(self, channel: Any, timeout: float, hedged: Hedged = operator.call) -> None:
         """Log in if needed. Raises TimeoutError, or an AioRpcError that does not contain the password."""
         if self.is_done:
             return
@@ -89,7 +90,7 @@ class TokenFile(Credentials):
             self._read()
         return self._token
 
-    async def log_in(self, channel: Any, timeout: float, hedged: Hedged) -> None:
+    async def log_in(self, channel: Any, timeout: float, hedged: Hedged = operator.call) -> None:
         """Read the file if needed. Raises Unauthenticated if it has never held a token."""
         if not self.is_done and (problem := self._read()) and not self._token:
             raise Unauthenticated(f"the token file {self._path} {problem}")

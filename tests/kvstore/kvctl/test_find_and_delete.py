@@ -16,6 +16,7 @@ from kvstore.client import Client, SyncClient
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, Unimplemented, UpgradeRequired
 from kvstore.client.tasks import TaskInfo, deleting
+from kvstore.errors import Reason, reason_of
 from kvstore.kvctl.commands.task.output import call
 from kvstore.kvctl.main import build
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
@@ -461,7 +462,7 @@ async def test_topics_are_listed_in_one_request_unless_the_member_is_old(
 
 
 def test_client_recognises_the_error_for_a_pruned_task() -> None:
-    assert PRUNED.message.startswith(deleting.PRUNED)
+    assert reason_of(PRUNED.message) == Reason.RESULT_PRUNED
 
 
 @pytest.mark.parametrize(
