@@ -344,7 +344,11 @@ class WatchHub:
 
     def _may_pass_compaction(self, watcher: Watcher) -> bool:
         """Whether the watcher survives a compaction. It must have opted in, and its keys' history must be complete."""
-        return watcher.compaction_progress and is_complete_after(self.store, watcher.next_revision - 1, watcher.bounds)
+        if not watcher.compaction_progress:
+            return False
+        # A restore marks a revision as compacted that it has skipped, so that every watcher starts again.
+        revisions = (watcher.next_revision - 1, self.store.compact_revision)
+        return all(is_complete_after(self.store, revision, watcher.bounds) for revision in revisions)
 
     def _postpone(self, watcher: Watcher, error: KvError, reserved: int) -> None:
         """Make the watcher wait for response memory, or cancel it if its next revision could never fit."""
