@@ -38,8 +38,10 @@ MODULES: Final = {
     "kvstore/state": "applier checks command compares counters expiry operations origins plain_puts queue_commands "
     "receipts shortcuts txn",
     "kvstore/state/tasks/ledger": "assignment queue_state usage",
-    "kvstore/state/tasks": "appends attempts consumer_groups finished index journals lifecycle quotas rows "
-    "signals submission timer_rows timers",
+    "kvstore/state/tasks": "lifecycle rows timer_rows",
+    "kvstore/state/tasks/admission": "quotas",
+    "kvstore/state/tasks/commands": "appends attempts signals submission timers",
+    "kvstore/state/tasks/tables": "consumer_groups finished index journals",
     "kvstore/state/topics": "dispatch selection",
     "kvstore/server": "leases lessor",
     "kvstore/server/members": "traffic",

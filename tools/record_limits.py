@@ -33,18 +33,11 @@ from kvstore.services.tasks import service as task_service
 from kvstore.services.topics import dispatch, subscriptions
 from kvstore.settings.config import ServerConfig
 from kvstore.state import checks, cluster_time, draining, expiry, queue_commands, quota_commands, receipts
-from kvstore.state.tasks import (
-    appends,
-    clearing,
-    journals,
-    limits,
-    options,
-    reads,
-    staging,
-    submission,
-    timers,
-)
+from kvstore.state.tasks import options, reads
+from kvstore.state.tasks.admission import limits
+from kvstore.state.tasks.commands import appends, clearing, staging, submission, timers
 from kvstore.state.tasks.ledger import assignment
+from kvstore.state.tasks.tables import journals
 from raft.transport.base import SPEED_MAX
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/limits.md"

@@ -7,7 +7,7 @@ refusal does not reveal which one would have been taken.
 An increment returns the value, so it needs WRITE and READ. Setting a TTL needs WRITE, and reading one needs READ.
 
 A put with a lease also needs WRITE for every key already attached to that lease. That depends on the state and is
-checked by kvstore/state/auth.py. So does the queue that a signal needs WRITE for (kvstore/state/tasks/signals.py).
+checked by kvstore/state/auth.py. So does the queue that a signal needs WRITE for (state/tasks/commands/signals.py).
 """
 
 from kvstore.auth.table import AuthTable, Identity

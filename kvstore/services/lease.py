@@ -44,7 +44,7 @@ from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.services.writes import REQUEST_ID, Writes
 from kvstore.state.command import Op
 from kvstore.state.space_cost import LEASE_BYTES
-from kvstore.state.tasks.permissions import refuse_worker
+from kvstore.state.tasks.admission.permissions import refuse_worker
 from raft.varint import varint
 
 LEASES_MAX: Final = 1_000_000  # maximum number of leases (about 190 MB of memory); further grants are refused

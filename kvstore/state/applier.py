@@ -45,8 +45,8 @@ from kvstore.state.plain_puts import time_of
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
 from kvstore.state.response_size import are_small, reads_of
-from kvstore.state.tasks import attempts
-from kvstore.state.tasks.permissions import refuse_isolated
+from kvstore.state.tasks.admission.permissions import refuse_isolated
+from kvstore.state.tasks.commands import attempts
 from kvstore.state.txn import AppliedResult
 
 __all__ = ["Applier", "ApplySinks", "AppliedResult", "LogEntry", "Result"]

@@ -19,8 +19,8 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.leases import lease_of
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.command_pb2 import Request
+from kvstore.state.tasks.admission.permissions import refuse_worker
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.permissions import refuse_worker
 from kvstore.state.txn import AppliedResult
 
 Rule = Callable[[AuthTable, Identity, Request], KvError | None]
@@ -58,7 +58,7 @@ def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError 
 
 
 def _txn(_: AuthTable, __: Identity, ___: Request) -> None:
-    """Require nothing here: `refuse` checks the request's txn, and state/tasks/permissions.py checks its queues."""
+    """Require nothing here: `refuse` checks the request's txn, and state/tasks/admission/permissions.py checks its queues."""
 
 
 # Handlers for the requests that change users and roles, keyed by the name of the Request field that they receive.
@@ -90,7 +90,7 @@ _RULES: Final[dict[str, Rule]] = {
     "cluster_version": _members,
     "feature_level": _members,
     **dict.fromkeys(_MANAGE, _root),
-    "ack": _user,  # state/tasks/attempts.py checks the queues
+    "ack": _user,  # state/tasks/commands/attempts.py checks the queues
     "history": _history,
     "time": _time,
     "quota": _quota,

@@ -15,7 +15,7 @@ from kvstore.state.expiry import delete_expired
 from kvstore.state.leases import apply_checkpoint, apply_grant
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.quota_commands import apply_quota
-from kvstore.state.tasks.txns import run_signals
+from kvstore.state.tasks.commands.txns import run_signals
 from kvstore.state.txn import AppliedResult, single, txn
 
 Result: TypeAlias = AppliedResult | KvError

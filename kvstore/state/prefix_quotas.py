@@ -4,7 +4,7 @@ Only the net effect counts, and only where it is growth. So a txn may replace on
 a prefix that is above its quota can always shrink.
 
 New messages are also refused while the backlog is above the limit (server/space/meter.py). The quotas of
-queues are in tasks/quotas.py.
+queues are in tasks/admission/quotas.py.
 """
 
 from collections.abc import Iterable

@@ -39,11 +39,12 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state.cluster_time import time_offset
 from kvstore.state.command import UnknownRequest
-from kvstore.state.tasks import appends, attempts, deletion, indexing, level7_quotas, quotas, submission, timers
-from kvstore.state.tasks.ids import resolve
+from kvstore.state.tasks.admission import level7_quotas, quotas
+from kvstore.state.tasks.admission.ids import resolve
+from kvstore.state.tasks.admission.limits import check_room
+from kvstore.state.tasks.admission.permissions import refuse, refuse_isolated
+from kvstore.state.tasks.commands import appends, attempts, deletion, indexing, submission, timers
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.tasks.limits import check_room
-from kvstore.state.tasks.permissions import refuse, refuse_isolated
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND, TIMERS

@@ -44,10 +44,10 @@ from kvstore.state.origins import encode_author, encode_plain_origin
 from kvstore.state.plain_puts import Run, runs_of
 from kvstore.state.queue_commands import Tasks
 from kvstore.state.receipts import Receipts
-from kvstore.state.tasks import appends, attempts
-from kvstore.state.tasks.ids import id_in_queue
+from kvstore.state.tasks.admission.ids import id_in_queue
+from kvstore.state.tasks.admission.quotas import exceeded_limit
+from kvstore.state.tasks.commands import appends, attempts
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.tasks.quotas import exceeded_limit
 from kvstore.state.txn import AppliedResult
 
 # The general path for one request. It gets the request's position in the entry, and whether a caller waits here.

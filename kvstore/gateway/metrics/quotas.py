@@ -9,8 +9,8 @@ from kvstore.mvcc.quotas import QuotaTable
 from kvstore.server.server import KvServer
 from kvstore.server.user_quotas import UserQuotas
 from kvstore.state.quota_commands import EVERYONE
+from kvstore.state.tasks.admission.quotas import kept_bytes
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.quotas import kept_bytes
 
 
 def space_metrics(server: KvServer) -> Iterable[Metric]:

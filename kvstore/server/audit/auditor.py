@@ -26,7 +26,7 @@ from kvstore.server.audit.describe import TEXT_MAX, Description, kind_of, outcom
 from kvstore.server.audit.record import STREAM, address_of, record
 from kvstore.server.audit.record import log as member_log
 from kvstore.server.audit.stream import encode, timestamp
-from kvstore.state.tasks.ids import id_to_change
+from kvstore.state.tasks.admission.ids import id_to_change
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
 

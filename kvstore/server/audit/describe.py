@@ -21,7 +21,7 @@ from kvstore.common.topics import pattern_prefix
 from kvstore.errors import Code, KvError
 from kvstore.pb import POOL
 from kvstore.pb.tasks_pb2 import Subscription
-from kvstore.state.tasks.permissions import permission_key
+from kvstore.state.tasks.admission.permissions import permission_key
 
 MESSAGES_MAX: Final = 1000  # of one request; describing more would block the event loop
 TEXT_MAX: Final = 1024  # bytes of a key, or characters of a name

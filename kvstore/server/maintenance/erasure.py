@@ -40,8 +40,8 @@ from kvstore.server.members.peers import Peers
 from kvstore.server.recovery.shipper import LogShipper
 from kvstore.server.replica import Replica
 from kvstore.state.command import Op
-from kvstore.state.tasks.journals import read_entries
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.journals import read_entries
 from kvstore.state.tasks.timer_rows import JOURNAL, TIMERS, timers_until
 from raft.storage.base import LogStorage
 

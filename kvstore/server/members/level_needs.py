@@ -15,12 +15,12 @@ from kvstore.pb.command_pb2 import Request
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import TaskCommand
 from kvstore.state.auth import refuse_at_once
-from kvstore.state.tasks.attempts import STALE_ATTEMPT
+from kvstore.state.tasks.admission.permissions import refuse_isolated
+from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.permissions import refuse_isolated
 from kvstore.state.tasks.reads import NO_TASK, queue_of
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import NO_SCHEDULE, has_schedule
+from kvstore.state.tasks.tables.schedules import NO_SCHEDULE, has_schedule
 
 
 def needed_level(request: Request, is_tagged: bool) -> tuple[int, str]:

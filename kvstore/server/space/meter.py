@@ -22,8 +22,8 @@ from kvstore.server.space.tenants import is_large, queue_quotas, tenant_of
 from kvstore.server.space.topic_backlogs import TopicBacklogs, id_bytes
 from kvstore.state.command import Op
 from kvstore.state.prefix_quotas import is_backlog_full
-from kvstore.state.tasks.indexing import needs_step
-from kvstore.state.tasks.quotas import backlog_bytes, finished_bytes
+from kvstore.state.tasks.admission.quotas import backlog_bytes, finished_bytes
+from kvstore.state.tasks.commands.indexing import needs_step
 from kvstore.state.topics.quotas import backlogs
 
 REPORT_SECONDS: Final = 1.0  # minimum time between proposals, unless a backlog has crossed its limit

@@ -12,16 +12,16 @@ from kvstore.pb.tasks_pb2 import FAILED, TaskCommand, TasksDue
 from kvstore.server.replica import Replica
 from kvstore.server.space.retention import HIGH_SHARE, TASK_AGE_MS_MIN, TASK_TARGET_SHARE
 from kvstore.state.command import Op
-from kvstore.state.tasks.consumer_groups import is_subscription
-from kvstore.state.tasks.groups import GROUPS
-from kvstore.state.tasks.index import TASK_BYTES
-from kvstore.state.tasks.journals import HEADS, read_head
+from kvstore.state.tasks.commands.timers import may_expire_early
 from kvstore.state.tasks.ledger.assignment import DELIVERIES, Ledger
 from kvstore.state.tasks.options import KEEP_MS
 from kvstore.state.tasks.reads import ENDS, TASKS, UNSUCCESSFUL, queue_of, read_end
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.state.tasks.tables.groups import GROUPS
+from kvstore.state.tasks.tables.index import TASK_BYTES
+from kvstore.state.tasks.tables.journals import HEADS, read_head
 from kvstore.state.tasks.timer_rows import MILLISECOND, TIMERS, timers_until
-from kvstore.state.tasks.timers import may_expire_early
 
 TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 

@@ -29,7 +29,7 @@ from kvstore.server.space.tenants import is_large, own_limits
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.prefix_quotas import RETRY_MS
-from kvstore.state.tasks.permissions import is_job_queue, refuse_isolated
+from kvstore.state.tasks.admission.permissions import is_job_queue, refuse_isolated
 from kvstore.state.tasks.rows import TaskRows
 
 log = structlog.get_logger(__name__)

@@ -38,8 +38,8 @@ from kvstore.server.replica import Replica
 from kvstore.server.space.prefix_holds import Hold, PrefixHolds
 from kvstore.server.space.unread import Search, may_hide_unread, oldest_dead_letter, queued, search_all
 from kvstore.state.command import Op
-from kvstore.state.tasks.consumer_groups import next_revision
 from kvstore.state.tasks.ledger.assignment import Ledger
+from kvstore.state.tasks.tables.consumer_groups import next_revision
 from kvstore.state.topics.gaps import message_revision, resume_revision
 from kvstore.state.topics.offsets import offset_of, unregistered
 from kvstore.state.topics.selection import may_read

@@ -11,10 +11,10 @@ from kvstore.server.replica import Replica
 from kvstore.server.space.old_levels import delete_oldest_tasks
 from kvstore.server.space.retention import TASK_AGE_MS_MIN
 from kvstore.state.command import Op
-from kvstore.state.tasks import index
-from kvstore.state.tasks.deletion import PRUNED_BYTES_MAX, may_prune
+from kvstore.state.tasks.commands.deletion import PRUNED_BYTES_MAX, may_prune
 from kvstore.state.tasks.reads import read_end
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables import index
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 log = structlog.get_logger(__name__)

@@ -4,7 +4,7 @@ from kvstore.common.reserved import QUEUE_KEYS
 from kvstore.mvcc.quotas import QuotaTable
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.server.replica import Replica
-from kvstore.state.tasks.permissions import permission_key
+from kvstore.state.tasks.admission.permissions import permission_key
 
 
 def queue_quotas(table: QuotaTable, queue: str) -> list[PrefixQuota]:

@@ -17,7 +17,7 @@ from kvstore.pb.tasks_pb2 import Subscription
 from kvstore.server.replica import Replica
 from kvstore.server.space.tally import Tally
 from kvstore.server.space.unread import queued
-from kvstore.state.tasks.consumer_groups import message_offset
+from kvstore.state.tasks.tables.consumer_groups import message_offset
 from kvstore.state.topics.gaps import resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of
 from kvstore.state.topics.selection import may_read

@@ -19,7 +19,7 @@ from kvstore.server.replica import Replica
 from kvstore.server.tasks.cron import next_time
 from kvstore.server.tasks.timers import CALENDAR_SECONDS, POLL_SECONDS
 from kvstore.state.command import Op
-from kvstore.state.tasks.schedules import list_schedules
+from kvstore.state.tasks.tables.schedules import list_schedules
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 CHECK_SECONDS: Final = 1.0

@@ -20,11 +20,11 @@ from kvstore.state.applier import Result
 from kvstore.state.cluster.alarms import raised
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import Tasks
-from kvstore.state.tasks import schedules
+from kvstore.state.tasks.commands.timers import deletes_dead_letter
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import read_schedule
+from kvstore.state.tasks.tables import schedules
+from kvstore.state.tasks.tables.schedules import read_schedule
 from kvstore.state.tasks.timer_rows import MILLISECOND, timers_until
-from kvstore.state.tasks.timers import deletes_dead_letter
 
 POLL_SECONDS: Final = 0.1  # the polling interval, and so the longest delay of a task that is due
 REFUSED_SECONDS: Final = 1.0

@@ -30,7 +30,7 @@ from kvstore.common.fsync import sync_directory
 from kvstore.common.reserved import BACKUP_QUEUE, BACKUPS_KEPT
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.server import KvServer
-from kvstore.state.tasks.schedules import given_name, list_schedules
+from kvstore.state.tasks.tables.schedules import given_name, list_schedules
 
 log = structlog.get_logger(__name__)
 

@@ -46,15 +46,15 @@ from kvstore.pb.tasks_pb2 import (
     TaskWorkRequest,
 )
 from kvstore.state.checks import check_all_ops, check_txn
-from kvstore.state.tasks.consumer_groups import is_subscription
+from kvstore.state.tasks.admission.limits import check_room
+from kvstore.state.tasks.admission.permissions import refuse_change, refuse_isolated
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.lifecycle import unknown_tasks
-from kvstore.state.tasks.limits import check_room
 from kvstore.state.tasks.options import with_handlers
-from kvstore.state.tasks.permissions import refuse_change, refuse_isolated
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import read_schedule
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.state.tasks.tables.schedules import read_schedule
 
 DEFAULT_QUEUE: Final = "default"
 ANY_ID_BYTES_MAX: Final = 256  # for existing tasks, since ids that the cluster generates can be longer

@@ -7,7 +7,7 @@ from kvstore.errors import KvError
 from kvstore.mvcc.encoding import field
 from kvstore.pb.tasks_pb2 import TaskCompletion
 from kvstore.state.applier import AppliedResult, Result
-from kvstore.state.tasks.attempts import COMPLETED
+from kvstore.state.tasks.commands.attempts import COMPLETED
 
 
 def _attempt(response: bytes) -> bytes:

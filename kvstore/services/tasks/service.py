@@ -48,13 +48,13 @@ from kvstore.services.writes import Writes, request_id_of
 from kvstore.state.checks import check_txn
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import TaskEvents
-from kvstore.state.tasks.ids import id_to_read
-from kvstore.state.tasks.journals import read_entries, read_head
+from kvstore.state.tasks.admission.ids import id_to_read
+from kvstore.state.tasks.admission.permissions import refuse_queue, refuse_task
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.permissions import refuse_queue, refuse_task
 from kvstore.state.tasks.reads import NO_TASK, PAGE_BYTES, PRUNED, no_journal, queue_of, read_status
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import read_schedule, stored_name
+from kvstore.state.tasks.tables.journals import read_entries, read_head
+from kvstore.state.tasks.tables.schedules import read_schedule, stored_name
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 WAITING_MAX: Final = 20_000  # calls that wait for a task to finish

@@ -18,9 +18,9 @@ from kvstore.rpc.server.base import Call
 from kvstore.server.server import KvServer
 from kvstore.server.space.demand import key_cost, schedule_growth
 from kvstore.state.space_cost import task_cost
-from kvstore.state.tasks.attempts import is_completed
-from kvstore.state.tasks.index import TASK_BYTES
+from kvstore.state.tasks.commands.attempts import is_completed
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.index import TASK_BYTES
 
 
 def admit(

@@ -16,8 +16,8 @@ from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
+from kvstore.state.tasks.admission.permissions import refuse_work_isolated
 from kvstore.state.tasks.ledger.queue_state import Worker
-from kvstore.state.tasks.permissions import refuse_work_isolated
 
 GONE_SECONDS: Final = 2.0  # the time that a worker has to reconnect before its tasks are reassigned
 # The same for a worker that this member has sent away. If all members have done so, as without a quorum, the worker is

@@ -33,10 +33,10 @@ from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.state.applier import Result
 from kvstore.state.command import Op
 from kvstore.state.queue_commands import TaskEvents
-from kvstore.state.tasks.consumer_groups import is_subscription
-from kvstore.state.tasks.permissions import refuse_task, refuse_work_isolated
+from kvstore.state.tasks.admission.permissions import refuse_task, refuse_work_isolated
 from kvstore.state.tasks.reads import read_options
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
 
 MESSAGE_BYTES: Final = 1 << 20  # the size limit of a response; sending pauses while this much is unread
 QUEUED_BYTES_MAX: Final = 16 << 20  # a stream with more unread bytes is closed

@@ -38,10 +38,10 @@ from kvstore.services.topics import dispatch
 from kvstore.services.topics.lag import LagMeter
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
-from kvstore.state.tasks.consumer_groups import NO_SUBSCRIPTION, OPTIONS, has_start, keys_of, updated
-from kvstore.state.tasks.permissions import refuse, refuse_change, refuse_queue, refuse_work_isolated
+from kvstore.state.tasks.admission.permissions import refuse, refuse_change, refuse_queue, refuse_work_isolated
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.consumer_groups import NO_SUBSCRIPTION, OPTIONS, has_start, keys_of, updated
 from kvstore.state.tasks.timer_rows import SECOND
 from kvstore.state.topics.gaps import has_open_gap, resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of, stored_offset

@@ -33,17 +33,8 @@ from kvstore.pb.tasks_pb2 import (
     TaskState,
 )
 from kvstore.state import cluster_time
-from kvstore.state.tasks import finished
-from kvstore.state.tasks.aliases import count_alias
-from kvstore.state.tasks.consumer_groups import (
-    KEEP_MESSAGE_MS,
-    is_subscription,
-)
-from kvstore.state.tasks.groups import Groups
-from kvstore.state.tasks.index import PRUNABLE, TASK_BYTES, is_run, listing_of, prunable_definition_bytes, write_rows
-from kvstore.state.tasks.journals import RECORD_BYTES_MAX, Journals, journal_bytes
+from kvstore.state.tasks.admission.limits import has_room_later
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.limits import has_room_later
 from kvstore.state.tasks.options import failure_bytes, keep_ms
 from kvstore.state.tasks.reads import (
     ENDS,
@@ -56,7 +47,23 @@ from kvstore.state.tasks.reads import (
     read_task,
 )
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import Schedules
+from kvstore.state.tasks.tables import finished
+from kvstore.state.tasks.tables.aliases import count_alias
+from kvstore.state.tasks.tables.consumer_groups import (
+    KEEP_MESSAGE_MS,
+    is_subscription,
+)
+from kvstore.state.tasks.tables.groups import Groups
+from kvstore.state.tasks.tables.index import (
+    PRUNABLE,
+    TASK_BYTES,
+    is_run,
+    listing_of,
+    prunable_definition_bytes,
+    write_rows,
+)
+from kvstore.state.tasks.tables.journals import RECORD_BYTES_MAX, Journals, journal_bytes
+from kvstore.state.tasks.tables.schedules import Schedules
 from kvstore.state.tasks.timer_rows import DEADLINE, DELETE, GROUP_FAILED, JOURNAL, LATE, MILLISECOND, timer_row
 
 RESERVATIONS: Final = b"R"

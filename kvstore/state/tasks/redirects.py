@@ -11,10 +11,10 @@ from typing import Final
 
 from kvstore.common.task_rules import GENERATED_ID
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.state.tasks import finished
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS, read_options
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables import finished
 from kvstore.state.tasks.timer_rows import REDIRECT, SECOND
 
 CHECK_SECONDS: Final = 3600  # how often a redirect's timer checks that the task still exists

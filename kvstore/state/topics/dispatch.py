@@ -2,11 +2,11 @@
 
 from kvstore.mvcc.encoding import field
 from kvstore.pb.tasks_pb2 import Delivery, TasksFeed
-from kvstore.state.tasks.consumer_groups import OFFSET_ADVANCED, advance_offset
-from kvstore.state.tasks.ids import id_in_queue
-from kvstore.state.tasks.index import TASK_BYTES
+from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS
+from kvstore.state.tasks.tables.consumer_groups import OFFSET_ADVANCED, advance_offset
+from kvstore.state.tasks.tables.index import TASK_BYTES
 
 
 def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:

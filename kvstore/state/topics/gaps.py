@@ -12,10 +12,10 @@ from kvstore.common.offsets import END_OF_REVISION
 from kvstore.mvcc import schema
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Gap, Subscription, SubscriptionCheck, Task, TaskCancelRequest, TasksChecked
-from kvstore.state.tasks.consumer_groups import message_offset, next_revision
-from kvstore.state.tasks.ids import id_in_queue
+from kvstore.state.tasks.admission.ids import id_in_queue
+from kvstore.state.tasks.commands.submission import cancel
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.tasks.submission import cancel
+from kvstore.state.tasks.tables.consumer_groups import message_offset, next_revision
 
 # A task that reports a gap (pruned messages) has this sub-revision in its id. No real change uses it, so older clients
 # treat the task as a pruned message.

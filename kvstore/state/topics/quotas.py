@@ -14,10 +14,10 @@ from kvstore.mvcc.slices import Budget
 from kvstore.pb.quota_pb2 import PrefixQuota
 from kvstore.pb.tasks_pb2 import TaskCommand
 from kvstore.state.prefix_quotas import RETRY_MS, backlog_limit, is_backlog_full, refusal, shown_prefix
-from kvstore.state.tasks.consumer_groups import is_subscription
-from kvstore.state.tasks.index import TASK_BYTES
+from kvstore.state.tasks.admission.permissions import permission_key
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.permissions import permission_key
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.state.tasks.tables.index import TASK_BYTES
 
 SHORT_ERROR_LENGTH: Final = 200  # how much of an error is stored while a quota is exceeded
 _QUEUES: Final = SUBSCRIPTION_QUEUE.encode()

@@ -21,14 +21,21 @@ from kvstore.pb.tasks_pb2 import (
     TaskWorkRequest,
 )
 from kvstore.state import prefix_quotas
-from kvstore.state.tasks import consumer_groups
-from kvstore.state.tasks.clearing import begin_clearing
-from kvstore.state.tasks.consumer_groups import NO_SUBSCRIPTION, OTHER_KEYS, has_start, keys_of, start_of, updated
-from kvstore.state.tasks.ids import id_in_queue
-from kvstore.state.tasks.index import TASK_BYTES
+from kvstore.state.tasks.admission.ids import id_in_queue
+from kvstore.state.tasks.commands.clearing import begin_clearing
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.lifecycle import Lifecycle, new_delivery
 from kvstore.state.tasks.reads import TASKS
+from kvstore.state.tasks.tables import consumer_groups
+from kvstore.state.tasks.tables.consumer_groups import (
+    NO_SUBSCRIPTION,
+    OTHER_KEYS,
+    has_start,
+    keys_of,
+    start_of,
+    updated,
+)
+from kvstore.state.tasks.tables.index import TASK_BYTES
 from kvstore.state.topics.offsets import stored_offset, subscribers
 
 IS_ORDERED: Final = KvError(

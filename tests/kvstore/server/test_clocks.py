@@ -22,7 +22,7 @@ from kvstore.server.members.leader_calls import CLOCK
 from kvstore.services.tasks.backup_job import BackupJob
 from kvstore.state.command import Op
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import read_schedule
+from kvstore.state.tasks.tables.schedules import read_schedule
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
 

@@ -14,7 +14,7 @@ from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.services.tasks import checks, lists, text_filter
 from kvstore.state.command import Op
-from kvstore.state.tasks import indexing
+from kvstore.state.tasks.commands import indexing
 from kvstore.state.tasks.reads import list_tasks
 from tests.kvstore.services.member import RunningMember
 from tests.kvstore.state.task_index import assert_index_matches

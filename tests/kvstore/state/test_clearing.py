@@ -11,7 +11,7 @@ from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskCancelRequest, TaskSetSubscriptionRequest, TasksFeed, TaskState
 from kvstore.state.applier import Result
-from kvstore.state.tasks import clearing, timers
+from kvstore.state.tasks.commands import clearing, timers
 from kvstore.state.tasks.reads import list_tasks
 from tests.kvstore.state.test_tasks import MAIL, Cluster
 

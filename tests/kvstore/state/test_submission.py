@@ -20,9 +20,9 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitResponse,
 )
 from kvstore.services.tasks.checks import check_early, check_submit
+from kvstore.state.tasks.commands.staging import IDLE_SECONDS, PART_LOST, submit_part
+from kvstore.state.tasks.commands.submission import GROUP_TAKEN
 from kvstore.state.tasks.reads import list_tasks
-from kvstore.state.tasks.staging import IDLE_SECONDS, PART_LOST, submit_part
-from kvstore.state.tasks.submission import GROUP_TAKEN
 from tests.kvstore.state.test_tasks import Cluster, group, put
 
 GROUP = group("a", "b", "c", "d", "e")

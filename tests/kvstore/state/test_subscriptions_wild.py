@@ -17,7 +17,7 @@ from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.pb.tasks_pb2 import Delivery, Task, TaskCommand, TaskSubmitRequest
 from kvstore.services.tasks.checks import check_submit
-from kvstore.state.tasks import clearing
+from kvstore.state.tasks.commands import clearing
 from kvstore.state.tasks.reads import list_tasks
 from tests.kvstore.state.support import State, entry, state_hash
 from tests.kvstore.state.test_tasks import MAIL, WORKER, Cluster, ack, put

@@ -12,10 +12,10 @@ from kvstore.pb.command_pb2 import FeatureLevel, LeaseRevoke, Request
 from kvstore.pb.tasks_pb2 import BLOCKED, CANCELLED, DELAYED, FAILED, RUNNING, WAITING, Task, TaskFailure
 from kvstore.server.members.level_needs import needed_level
 from kvstore.services.tasks.checks import fill_in
-from kvstore.state.tasks.attempts import STALE_ATTEMPT
-from kvstore.state.tasks.deletion import NOT_DISMISSIBLE
+from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
+from kvstore.state.tasks.commands.deletion import NOT_DISMISSIBLE
+from kvstore.state.tasks.commands.submission import REPLACED_MAX
 from kvstore.state.tasks.reads import NO_TASK, list_tasks, read_status
-from kvstore.state.tasks.submission import REPLACED_MAX
 from tests.kvstore.state.test_tasks import WORKER, Cluster
 
 HANDLER = Task(queue="alerts")

@@ -10,10 +10,10 @@ from kvstore.pb.tasks_pb2 import CANCELLED, Task, TaskCommand, TasksDue
 from kvstore.state import queue_commands as tasks
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import UnknownRequest
-from kvstore.state.tasks import limits
+from kvstore.state.tasks.admission import limits
 from kvstore.state.tasks.reads import list_tasks, read_options
 from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
-from kvstore.state.tasks.schedules import list_schedules
+from kvstore.state.tasks.tables.schedules import list_schedules
 from kvstore.state.tasks.timer_rows import MILLISECOND
 from tests.kvstore.state.support import State, entry
 from tests.kvstore.state.test_tasks import WORKER, Cluster, cluster  # noqa: F401

@@ -23,11 +23,11 @@ from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.server.requests.proposal import Proposal
 from kvstore.services.topics.dispatch import fed
 from kvstore.state.command import Op
-from kvstore.state.tasks.attempts import STALE_ATTEMPT
+from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.options import KEEP_MS
 from kvstore.state.tasks.reads import read_status
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import NO_SCHEDULE, read_schedule
+from kvstore.state.tasks.tables.schedules import NO_SCHEDULE, read_schedule
 from raft.testing.loop import MILLISECOND, SECOND
 from tests.sim.member.clients import BACKOFF_SECONDS, Client
 from tests.sim.member.clocks import WALL

@@ -21,9 +21,9 @@ from kvstore.pb.tasks_pb2 import (
 )
 from kvstore.state.applier import AppliedResult, Applier, Result
 from kvstore.state.command import encode_batch, encode_request
-from kvstore.state.tasks.journals import HEADS, read_entries, read_head
 from kvstore.state.tasks.ledger.storage import all_rows
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.journals import HEADS, read_entries, read_head
 from kvstore.state.tasks.timer_rows import MILLISECOND
 from kvstore.state.tasks.totals import count_totals
 from tests.kvstore.state.support import MEMBER, Entry, State, state_hash

@@ -7,8 +7,9 @@ from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task
-from kvstore.state.tasks import appends, journals
+from kvstore.state.tasks.commands import appends
 from kvstore.state.tasks.reads import read_status
+from kvstore.state.tasks.tables import journals
 from tests.kvstore.state.test_tasks import WORKER
 from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, increment, signal, then
 

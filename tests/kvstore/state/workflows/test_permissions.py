@@ -14,7 +14,7 @@ from kvstore.services.tasks.checks import check_early
 from kvstore.state.receipts import OPAQUE
 from kvstore.state.tasks import redirects
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import list_schedules
+from kvstore.state.tasks.tables.schedules import list_schedules
 from tests.kvstore.state.test_auth import HASHED, permission, setup
 from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, assert_counters_match, increment, run, signal, then
 

@@ -11,8 +11,8 @@ from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task, TaskCommand
 from kvstore.services.tasks.checks import fill_in
-from kvstore.state.tasks import journals
 from kvstore.state.tasks.reads import list_tasks
+from kvstore.state.tasks.tables import journals
 from tests.kvstore.state.test_tasks import WORKER, ack
 from tests.kvstore.state.workflows.support import DAY, NEVER_TRUE, Kind, increment, run, signal
 from tests.support.seed import tiered

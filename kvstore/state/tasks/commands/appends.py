@@ -19,12 +19,12 @@ from kvstore.pb.tasks_pb2 import (
     TaskCompleteResponse,
     TaskParent,
 )
-from kvstore.state.tasks import signals
-from kvstore.state.tasks.attempts import STALE_ATTEMPT, check_following, create_following, held_attempt
-from kvstore.state.tasks.journals import NOT_A_RUN, RECORD_BYTES_MAX, RECORDS_MAX
+from kvstore.state.tasks.commands import signals
+from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT, check_following, create_following, held_attempt
+from kvstore.state.tasks.commands.txns import run_txn, with_txn
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import read_options
-from kvstore.state.tasks.txns import run_txn, with_txn
+from kvstore.state.tasks.tables.journals import NOT_A_RUN, RECORD_BYTES_MAX, RECORDS_MAX
 
 DEPTH_MAX: Final = 50  # levels of children
 # A run whose journal is full can still continue as new, fail or be cancelled: those entries get twice the room.

@@ -8,13 +8,13 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.keys_pb2 import SignalRequest
 from kvstore.pb.tasks_pb2 import FAILED, JournalEntry, JournalHead, Task
-from kvstore.state.tasks import level7_quotas
-from kvstore.state.tasks.ids import id_to_change
-from kvstore.state.tasks.journals import NOT_A_RUN, SIGNAL_BYTES_MAX, SIGNALS_MAX
+from kvstore.state.tasks.admission import level7_quotas
+from kvstore.state.tasks.admission.ids import id_to_change
+from kvstore.state.tasks.admission.permissions import refuse_change
+from kvstore.state.tasks.admission.quotas import check_new
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.tasks.permissions import refuse_change
-from kvstore.state.tasks.quotas import check_new
 from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, no_journal, queue_of, read_end
+from kvstore.state.tasks.tables.journals import NOT_A_RUN, SIGNAL_BYTES_MAX, SIGNALS_MAX
 
 
 def check(tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task], succeeded: bool, ops: list[AnyOp]) -> None:

@@ -28,18 +28,19 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitResponse,
 )
 from kvstore.state.draining import advanced_queue
-from kvstore.state.tasks import level7_quotas, signals
-from kvstore.state.tasks.consumer_groups import is_subscription
-from kvstore.state.tasks.deletion import dismiss
-from kvstore.state.tasks.groups import GROUP_TAKEN
-from kvstore.state.tasks.ids import isolate
+from kvstore.state.tasks.admission import level7_quotas
+from kvstore.state.tasks.admission.ids import isolate
+from kvstore.state.tasks.commands import signals
+from kvstore.state.tasks.commands.deletion import dismiss
+from kvstore.state.tasks.commands.staging import PART_LOST, submit_part
+from kvstore.state.tasks.commands.txns import run_txn, txn_field, with_txn
 from kvstore.state.tasks.lifecycle import Lifecycle, first_by_unique_key, new_delivery, unique_row, unknown_tasks
 from kvstore.state.tasks.options import queues_of
 from kvstore.state.tasks.reads import NO_TASK, TASKS, no_journal, read_end, read_options, read_task
 from kvstore.state.tasks.rows import PIECE_BYTES
-from kvstore.state.tasks.staging import PART_LOST, submit_part
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
+from kvstore.state.tasks.tables.groups import GROUP_TAKEN
 from kvstore.state.tasks.timer_rows import MILLISECOND, RECEIPT
-from kvstore.state.tasks.txns import run_txn, txn_field, with_txn
 
 NOT_RETRYABLE: Final = KvError(
     Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be retried"

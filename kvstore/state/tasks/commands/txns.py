@@ -8,9 +8,9 @@ from kvstore.errors import KvError
 from kvstore.mvcc.encoding import field
 from kvstore.mvcc.transaction import WriteGroup
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
-from kvstore.state.tasks import signals
+from kvstore.state.tasks.admission.quotas import check_new
+from kvstore.state.tasks.commands import signals
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.tasks.quotas import check_new
 from kvstore.state.txn import AppliedResult, txn
 
 

@@ -14,14 +14,17 @@ from kvstore.pb.tasks_pb2 import (
     TasksDue,
 )
 from kvstore.state import cluster_time
-from kvstore.state.tasks import level7_quotas, redirects, schedules, staging, submission
-from kvstore.state.tasks.clearing import continue_clearing
-from kvstore.state.tasks.consumer_groups import is_subscription
-from kvstore.state.tasks.ids import id_in_queue
+from kvstore.state.tasks import redirects
+from kvstore.state.tasks.admission import level7_quotas
+from kvstore.state.tasks.admission.ids import id_in_queue
+from kvstore.state.tasks.admission.permissions import is_job_queue
+from kvstore.state.tasks.commands import staging, submission
+from kvstore.state.tasks.commands.clearing import continue_clearing
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.tasks.permissions import is_job_queue
 from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, is_needed, read_end, read_options, read_task
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables import schedules
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
 from kvstore.state.tasks.timer_rows import (
     CLEAR,
     DEADLINE,

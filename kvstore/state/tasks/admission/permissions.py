@@ -11,12 +11,12 @@ from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, QUEUE_KEYS, SUBS
 from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.mvcc.store import EngineReader
 from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCommand
-from kvstore.state.tasks.consumer_groups import is_subscription, message_key
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.options import with_handlers
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import read_schedule
+from kvstore.state.tasks.tables.consumer_groups import is_subscription, message_key
+from kvstore.state.tasks.tables.schedules import read_schedule
 
 
 def permission_key(queue: str) -> bytes:

@@ -26,20 +26,21 @@ from kvstore.pb.tasks_pb2 import (
     TaskState,
     TaskWorkRequest,
 )
-from kvstore.state.tasks import redirects, signals
-from kvstore.state.tasks.consumer_groups import (
-    is_subscription,
-)
-from kvstore.state.tasks.ids import isolate
-from kvstore.state.tasks.index import TASK_BYTES, is_run
+from kvstore.state.tasks import redirects
+from kvstore.state.tasks.admission.ids import isolate
+from kvstore.state.tasks.admission.permissions import refuse_work, refuse_work_isolated
+from kvstore.state.tasks.commands import signals
+from kvstore.state.tasks.commands.losses import COUNT_MAX, attempt_lost
+from kvstore.state.tasks.commands.submission import check_replaced, duplicates
+from kvstore.state.tasks.commands.txns import run_txn, with_txn
 from kvstore.state.tasks.lifecycle import Lifecycle, unknown_tasks
-from kvstore.state.tasks.losses import COUNT_MAX, attempt_lost
-from kvstore.state.tasks.permissions import refuse_work, refuse_work_isolated
 from kvstore.state.tasks.reads import TASKS, read_end
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.submission import check_replaced, duplicates
+from kvstore.state.tasks.tables.consumer_groups import (
+    is_subscription,
+)
+from kvstore.state.tasks.tables.index import TASK_BYTES, is_run
 from kvstore.state.tasks.timer_rows import MILLISECOND, NEVER
-from kvstore.state.tasks.txns import run_txn, with_txn
 from kvstore.state.txn import AppliedResult
 
 COMPLETED: Final = TaskCompleteResponse(completed=True).SerializeToString()

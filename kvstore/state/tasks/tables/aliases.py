@@ -9,9 +9,9 @@ from typing import Final
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import asked_id, is_generated_at, qualified
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
 
 HOLDERS_MAX: Final = 10  # an empty name stands for all further queues
 _ALIASES: Final = b"A"

@@ -11,9 +11,9 @@ from typing import Final
 
 from kvstore.common.task_rules import needs_start, runs_at_most_once
 from kvstore.pb.tasks_pb2 import Delivery
-from kvstore.state.tasks.consumer_groups import is_subscription
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import read_options
+from kvstore.state.tasks.tables.consumer_groups import is_subscription
 
 WORKER_GONE: Final = "the worker is gone"
 COUNT_MAX: Final = 2**32 - 1

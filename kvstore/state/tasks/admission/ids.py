@@ -20,13 +20,13 @@ from kvstore.errors import Code, KvError
 from kvstore.mvcc import schema
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import TaskCommand, TaskCompleteRequest, TaskSchedule, TaskSubmitRequest
-from kvstore.state.tasks.aliases import read_aliases
-from kvstore.state.tasks.limits import SCHEDULES_MAX
-from kvstore.state.tasks.permissions import refuse_change, refuse_queue
+from kvstore.state.tasks.admission.limits import SCHEDULES_MAX
+from kvstore.state.tasks.admission.permissions import refuse_change, refuse_queue
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.redirects import follow
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import SCHEDULES, has_schedule, read_schedule, stored_name
+from kvstore.state.tasks.tables.aliases import read_aliases
+from kvstore.state.tasks.tables.schedules import SCHEDULES, has_schedule, read_schedule, stored_name
 
 MATCHES_MAX: Final = 10  # how many matches of an ambiguous name are read and reported
 

@@ -10,11 +10,11 @@ that the count has not reached are ignored, since the count will see their resul
 from typing import Final
 
 from kvstore.pb.tasks_pb2 import FAILED, TaskEnd
-from kvstore.state.tasks.index import TASK_BYTES, is_run
-from kvstore.state.tasks.journals import journal_bytes, read_head
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, exact_definition_bytes, read_end
 from kvstore.state.tasks.rows import TaskRows
+from kvstore.state.tasks.tables.index import TASK_BYTES, is_run
+from kvstore.state.tasks.tables.journals import journal_bytes, read_head
 
 ALL_COUNTED: Final = b"\xff"  # sorts after every row
 

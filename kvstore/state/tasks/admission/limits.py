@@ -14,12 +14,12 @@ from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.pb.tasks_pb2 import TaskCommand
+from kvstore.state.tasks.admission.permissions import is_job_queue, permission_key
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.options import with_handlers
-from kvstore.state.tasks.permissions import is_job_queue, permission_key
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.schedules import has_schedule
+from kvstore.state.tasks.tables.schedules import has_schedule
 
 QUEUES_ALL_MAX: Final = 10_000
 WORKERS_MAX: Final = 10_000

@@ -1,0 +1,1 @@
+"""Decides whether a command may be applied: its ids, permissions, limits and quotas."""

@@ -1,0 +1,1 @@
+"""What each command of submitters, workers and the leader does to the tasks."""
