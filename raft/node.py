@@ -166,7 +166,7 @@ class Node(Copyable):
             self._storage.close()
             raise
         self._tasks = [loop.create_task(self._drive()), loop.create_task(self._apply())]
-        self._ticker.start()
+        self._ticker.start(self._raw)
         if config.check_fitness:
             self._monitor.start(self._raw)
 

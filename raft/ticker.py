@@ -8,18 +8,25 @@ After a stall:
 - A leader that was stalled for an election timeout or longer replays that time as ticks before it reads any message,
   so that CheckQuorum fails and the leader steps down. Its followers may have elected another leader, and
   acknowledgements from before the stall must not count as a current quorum.
+
+An overloaded leader is not stalled. Its driver needs several iterations of the event loop for one turn, and together
+they may outlast the election timeout. So with `check_fitness`, the timer stands in for a late driver and sends
+heartbeats. It does so only for a few iterations, which pass quickly if the driver is waiting for a hung disk.
 """
 
 import asyncio
 from collections.abc import Callable
-from typing import final
+from typing import Final, final
 
 from raft.config import NodeConfig
 from raft.core import quorum
 from raft.core.raw_node import RawNode
+from raft.messages import Heartbeat, Message
 from raft.runtime import Runtime
 from raft.transport.base import Transport
 from raft.types import NO_NODE, Role
+
+STAND_IN_ITERATIONS: Final = 7
 
 
 @final
@@ -31,6 +38,9 @@ class Ticker:
         self.due_ns = 0  # the time of the next tick
         self.late_heartbeats = 0  # heartbeats that this node sent as leader after more than two intervals
         self._defers_until = 0
+        self._stand_in_iterations = STAND_IN_ITERATIONS if config.check_fitness else 0
+        self._late_iterations = 0  # how often the timer has found the next tick to be due
+        self._stood_in_at_ns: int | None = None  # since the last tick
         self._core = config.core
         self._interval_seconds = config.tick_seconds
         self._fast_forward = config.initial_election_tick_advance
@@ -39,9 +49,9 @@ class Ticker:
         self._wake = wake
         self._timer: asyncio.TimerHandle | None = None
 
-    def start(self) -> None:
+    def start(self, raw: RawNode) -> None:
         self.due_ns = self._runtime.clock() + self.interval_ns
-        self._on_timer()
+        self._on_timer(raw)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -53,7 +63,10 @@ class Ticker:
         if not self._core.lease_reads:  # add jitter, so that two members do not always campaign at the same moment
             self.due_ns += self._runtime.rng.below(self.interval_ns // 2) - self.interval_ns // 4
         self.count += 1
-        self.late_heartbeats += passed > 2 * self._core.heartbeat_ticks and raw.role is Role.LEADER
+        self._late_iterations = 0
+        self._stood_in_at_ns = None
+        if passed > 2 * self._core.heartbeat_ticks and raw.role is Role.LEADER:
+            self.late_heartbeats += 1
         is_deferring = self.count <= self._defers_until and raw.leader_id == NO_NODE
         if not is_deferring:
             raw.tick(passed)
@@ -70,6 +83,8 @@ class Ticker:
 
     def replay_stall(self, raw: RawNode) -> None:
         """Tick a stalled leader for two election timeouts, so that its quorum check fails and it steps down."""
+        if self._silent_ticks() < self._core.election_ticks:
+            return
         for _ in range(2 * self._core.election_ticks):
             if raw.role is not Role.LEADER:
                 return
@@ -93,10 +108,30 @@ class Ticker:
             ticks -= 1
         return True
 
-    def _on_timer(self) -> None:
+    def _on_timer(self, raw: RawNode) -> None:
         left = (self.due_ns - self._runtime.clock()) / 1_000_000_000
         if left <= 0:
             self._wake()
+            self._stand_in(raw)
             # Check again soon; the driver will have ticked and set a new `due_ns` by then
             left = self._interval_seconds / 4
-        self._timer = asyncio.get_running_loop().call_later(max(left, 0.001), self._on_timer)
+        self._timer = asyncio.get_running_loop().call_later(max(left, 0.001), self._on_timer, raw)
+
+    def _stand_in(self, raw: RawNode) -> None:
+        """Send heartbeats for a late driver. They only keep the followers from campaigning, and confirm nothing."""
+        self._late_iterations += 1
+        if raw.role is not Role.LEADER or self._late_iterations > self._stand_in_iterations:
+            return
+        if not self._core.heartbeat_ticks < self._silent_ticks() < self._core.election_ticks:
+            return
+        self._stood_in_at_ns = self._runtime.clock()
+        own_id = self._core.node_id
+        heartbeats: list[Message] = [
+            Heartbeat(peer, own_id, raw.term, commit=0, quiet=True) for peer in raw.raft.progress if peer != own_id
+        ]
+        self._transport.send(heartbeats)
+
+    def _silent_ticks(self) -> int:
+        """Return the number of intervals since the driver has last ticked, or the timer has stood in for it."""
+        since_ns = self.due_ns - self.interval_ns if self._stood_in_at_ns is None else self._stood_in_at_ns
+        return (self._runtime.clock() - since_ns) // self.interval_ns

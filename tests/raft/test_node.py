@@ -10,6 +10,7 @@ from raft.errors import ConfigError, LostEntries, NotLeader, RaftError, Stopped,
 from raft.messages import AppendEntries, Forward, Heartbeat, ReadIndex, TimeoutNow
 from raft.node import Node, NodeConfig, ProposalQueue, ProposalSource, Status
 from raft.storage.memory import MemoryStorage
+from raft.ticker import STAND_IN_ITERATIONS
 from raft.transport.memory import MemoryNetwork, MemoryTransport
 from raft.types import Configuration, Entry, HardState, NodeId, Role
 from tests.raft.nodes import Cluster, Machine, RecordingTransport, turns, until
@@ -451,6 +452,32 @@ async def test_a_short_stall_does_not_depose_a_leader() -> None:
         await cluster.tick(count=20)
         assert cluster.leaders() == [leader.node.status().node_id]
         assert leader.node.late_heartbeats == 1
+
+
+@pytest.mark.parametrize(("iterations", "stays"), [(5, True), (12, False)], ids=["overloaded", "hung"])
+async def test_leader_stays_while_its_driver_needs_a_few_long_iterations(iterations: int, stays: bool) -> None:
+    async with Cluster(3, clock=True, hold=True, election_ticks=10, node={"check_fitness": True}) as cluster:
+        leader = (await cluster.leader()).node
+        node_id = leader.status().node_id
+        await cluster.tick(count=3)
+        disk = cluster.executors[node_id]
+        disk.holding = True
+        leader.propose(b"x")
+        await until(lambda: bool(disk.held))
+        cluster.sent(node_id).clear()
+
+        for _ in range(iterations):
+            cluster.clocks[node_id].now += 4 * 20_000_000
+            leader._ticker.stop()
+            leader._ticker._on_timer(leader._raw)
+        heartbeats = [message for message in cluster.sent(node_id) if isinstance(message, Heartbeat)]
+        assert len(heartbeats) == 2 * min(iterations, STAND_IN_ITERATIONS)
+
+        cluster.network.isolate(node_id)  # so that it is not elected again
+        disk.holding = False
+        disk.release()
+        await turns()
+        assert (leader.status().role is Role.LEADER) == stays
 
 
 async def test_a_single_member_survives_any_stall() -> None:
