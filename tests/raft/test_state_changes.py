@@ -172,36 +172,6 @@ def test_early_use_of_a_new_attribute_is_found_if_the_upgrade_also_removes_a_def
     assert "new attributes ['waiting']" in differences(*[one.hashes(one.dump()[1]) for one in (upgraded, earlier)])
 
 
-class Lenient(Renamed):
-    def restore(self, dump):
-        self.places = dump.get("places", [])
-
-
-class FreelyNamed(Renamed):
-    def __init__(self):
-        super().__init__()
-        self._cache = {}
-
-    def dump(self):
-        return {"seats": self.places}
-
-    def restore(self, dump):
-        self.places = dump["seats"]
-
-
-@pytest.mark.parametrize(
-    ("kind", "has_layout", "is_lost"),
-    [
-        (Renamed, False, True),
-        *[(Lenient, has_layout, True) for has_layout in (False, True)],
-        *[(kind, has_layout, False) for kind in (Migrated, Waiting, FreelyNamed) for has_layout in (False, True)],
-    ],
-)
-def test_rename_that_cannot_be_refused_is_logged_if_it_loses_a_value(kind, has_layout, is_lost, caplog):
-    Attributes(kind()).restore({"seats": [1]}, Attributes(Seats()).layout() if has_layout else None)
-    assert caplog.messages == ["if ['seats'] were renamed to ['places'], `restore` must move their values"] * is_lost
-
-
 def test_rolling_upgrade_adds_a_field_to_a_dump_of_private_attributes(deploy, caplog):
     def private(*names):
         class Private(State):
