@@ -75,7 +75,8 @@ def main() -> int:
 
 def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bool]:
     """Run the measurements. Returns the results, and False if the run was interrupted."""
-    commit, release = report.commit(), "" if options.only == "kvstore" else etcd_release()
+    commit = report.commit()
+    release = "" if options.only == "kvstore" else etcd_release()
     path = report.RESULTS / f"{commit}{'-publish' if options.publish else ''}.jsonl"
     only = options.builds if options.only == "kvstore" else [options.only]
     needed = {(system, name) for system, name in wanted(rows, options.builds) if not options.only or system in only}
@@ -92,7 +93,8 @@ def _run(options: argparse.Namespace, rows: list[Row]) -> tuple[list[Result], bo
     print(f"{commit} on {MACHINE}{release and ', etcd '}{release}; results go to {path}", flush=True)
     effort = QUICK if options.quick else FULL
     effort = replace(effort, seconds=options.seconds or effort.seconds, history=not options.no_history)
-    done, progress = {(one["measure"], one["round"]) for one in results}, Progress()
+    done = {(one["measure"], one["round"]) for one in results}
+    progress = Progress()
 
     def keep(result: Result) -> None:
         # The commit is read again, since each new member runs the code that is in the checkout at that moment.

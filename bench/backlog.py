@@ -64,9 +64,12 @@ async def claims(client: Client, scene: Scene) -> Numbers:
     async with Session(client, 10) as session:
         serving = asyncio.create_task(serve(session))
         await started.wait()
-        before, began, cpu = done, time.perf_counter(), cpu_seconds(scene.members.pids)
+        before = done
+        began = time.perf_counter()
+        cpu = cpu_seconds(scene.members.pids)
         await asyncio.sleep(scene.effort.seconds)
-        counted, seconds = done - before, time.perf_counter() - began
+        counted = done - before
+        seconds = time.perf_counter() - began
         cpu = cpu_seconds(scene.members.pids) - cpu
         serving.cancel()
         await asyncio.gather(serving, return_exceptions=True)

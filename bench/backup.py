@@ -47,7 +47,8 @@ def values(kind: str, size: int) -> Iterator[bytes]:
 
 async def fill(url: str, count: int, kind: str, size: int) -> None:
     puts = min(max(TXN_BYTES // size, 1), TXN_PUTS)
-    firsts, source = iter(range(0, count, puts)), values(kind, size)
+    firsts = iter(range(0, count, puts))
+    source = values(kind, size)
 
     async def write(client: Client) -> None:
         for first in firsts:
@@ -73,7 +74,8 @@ def run(command: list[str], members: Members) -> Run:
         began = time.monotonic()
         with subprocess.Popen(command, stdout=output, stderr=output) as process:
             while process.poll() is None:
-                largest, peak = max(largest, members.rss_each()[0]), max(peak, peak_resident_bytes(process.pid))
+                largest = max(largest, members.rss_each()[0])
+                peak = max(peak, peak_resident_bytes(process.pid))
                 time.sleep(POLL_SECONDS)
         seconds = time.monotonic() - began
         if process.returncode:
@@ -104,7 +106,8 @@ def commands(system: str, url: str, file: Path, restored: Path, key_file: Path |
 def compare(systems: dict[str, Members], folder: Path, rounds: int, key_file: Path | None) -> None:
     runs: dict[tuple[str, str], list[Run]] = defaultdict(list)
     sizes = {}
-    file, restored = folder / "backup.db", folder / "restored"
+    file = folder / "backup.db"
+    restored = folder / "restored"
     for _ in range(rounds):
         for system, members in systems.items():
             wait_until_idle(members)

@@ -96,7 +96,8 @@ class Clients:
 
     async def during(self, work: "asyncio.Future[None]") -> float:
         """Put until `work` is done, and return the p99 latency in milliseconds."""
-        put, found = self._keys.put(), Histogram()
+        put = self._keys.put()
+        found = Histogram()
         while not work.done():
             measured = await Load(self._connections, lambda: put, self._pids).paced(RATE, 1.0)
             if measured.failed:
@@ -117,25 +118,30 @@ async def fill(members: Members, leader: int, size: int) -> None:
 
 async def join(members: Growing, leader: int, way: str, clients: Clients) -> Numbers:
     """Add a new member, measure how it catches up, and remove it again."""
-    number, members.flags = members.size, WAYS[way]
+    number = members.size
+    members.flags = WAYS[way]
     busy = members.pid(leader)
     await asyncio.to_thread(os.sync)  # unsynced writes of the last step would distort the idle baseline
     await clients.during(asyncio.ensure_future(asyncio.sleep(IDLE_SECONDS / 2)))
-    cpu, began = cpu_seconds([busy]), time.perf_counter()
+    cpu = cpu_seconds([busy])
+    began = time.perf_counter()
     idle = await clients.during(asyncio.ensure_future(asyncio.sleep(IDLE_SECONDS)))
     rate = (cpu_seconds([busy]) - cpu) / (time.perf_counter() - began)
 
     async def caught_up() -> bool:
-        ahead, behind = await members.state(leader), await members.state(number)
+        ahead = await members.state(leader)
+        behind = await members.state(number)
         return ahead is not None and behind is not None and behind.applied >= ahead.applied - RATE
 
-    cpu, began = cpu_seconds([busy]), time.perf_counter()
+    cpu = cpu_seconds([busy])
+    began = time.perf_counter()
     members.start_member(number)
     members.size += 1
     p99 = await clients.during(asyncio.ensure_future(members.until(caught_up)))
     seconds = time.perf_counter() - began
     cpu = cpu_seconds([busy]) - cpu
-    state, new = await members.state(leader), await members.state(number)
+    state = await members.state(leader)
+    new = await members.state(number)
     assert state is not None
     assert new is not None
     given = members.logged(number, "fetched a snapshot")

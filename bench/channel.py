@@ -43,7 +43,9 @@ class Messages:
         if not self._buffer and int.from_bytes(data[1:MESSAGE_HEADER], "big") == len(data) - MESSAGE_HEADER:
             return [data[MESSAGE_HEADER:]]  # nearly always the data are one whole message
         self._buffer += data
-        found, place, buffer = [], 0, self._buffer
+        found = []
+        place = 0
+        buffer = self._buffer
         while len(buffer) - place >= MESSAGE_HEADER:
             start = place + MESSAGE_HEADER
             end = start + int.from_bytes(buffer[place + 1 : start], "big")
@@ -106,7 +108,8 @@ class Channel(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         if not self._lost.done():
             self._lost.set_result(None)
-        streams, self._streams = self._streams, {}
+        streams = self._streams
+        self._streams = {}
         for stream in streams.values():
             stream.ended(STATUS_UNAVAILABLE)
 

@@ -114,7 +114,9 @@ class Members:
             self._flags += tls_flags(certificates, certificates.server)
         scheme = "https" if tls else "http"
         urls = [f"{scheme}://127.0.0.1:{port}" for port in free_ports((3 if proxied else 2) * size)]
-        self.urls, self.listen_peer_urls, self.peer_urls = urls[:size], urls[size : 2 * size], urls[-size:]
+        self.urls = urls[:size]
+        self.listen_peer_urls = urls[size : 2 * size]
+        self.peer_urls = urls[-size:]
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self._channels: dict[int, Channel] = {}
 
@@ -180,7 +182,8 @@ class Members:
         while time.monotonic() < deadline:
             self.check_running()
             states = [state for number in range(self.size) if (state := await self.state(number)) is not None]
-            ids, leaders = [state.member_id for state in states], {state.leader for state in states}
+            ids = [state.member_id for state in states]
+            leaders = {state.leader for state in states}
             applied = [state.applied for state in states]
             if len(states) == self.size and len(leaders) == 1 and max(applied) - min(applied) < 100:
                 leader = leaders.pop()
@@ -201,7 +204,8 @@ class Members:
 
         The user has the name in the client certificate, so that requests for a member's status need no token.
         """
-        pair, name = self.certificates.client, USER
+        pair = self.certificates.client
+        name = USER
         ranges = [{"key": key, "range_end": end, "permType": "READWRITE"} for key, end in keys]
         for method, request in [
             *[("UserAdd", pb.AuthUserAddRequest(name=one, password=PASSWORD)) for one in ("root", name)],

@@ -44,10 +44,13 @@ async def _swap(connection: Connection, end: float) -> int:
         request = txn.txn([txn.mod_revision(KEY).equals(revision)], [txn.put(KEY, str(number + 1))], [txn.get(KEY)])
         response = pb.TxnResponse.FromString(await _ask(connection, TXN, request.SerializeToString()))
         if response.succeeded:
-            done, number, revision = done + 1, number + 1, response.header.revision
+            done = done + 1
+            number = number + 1
+            revision = response.header.revision
         else:
             (kv,) = response.responses[0].response_range.kvs
-            number, revision = int(kv.value), kv.mod_revision
+            number = int(kv.value)
+            revision = kv.mod_revision
     return done
 
 
@@ -82,7 +85,8 @@ async def expiry(scene: Scene) -> Numbers:
             await asyncio.sleep(1)
     finally:
         await disconnect(connections)
-    p99_ratio, rss_ratio = busy["p99_ms"] / quiet["p99_ms"], busy["rss_mb"] / quiet["rss_mb"]
+    p99_ratio = busy["p99_ms"] / quiet["p99_ms"]
+    rss_ratio = busy["rss_mb"] / quiet["rss_mb"]
     return busy | {
         "quiet_p99_ms": quiet["p99_ms"],
         "p99_ratio": p99_ratio,
@@ -97,7 +101,9 @@ async def _load(scene: Scene, connections: list[Connection], count: int, first: 
     starts = itertools.count(0, TXN_KEYS)
 
     def message() -> bytes:
-        request, start, wait = keys_pb2.KeysTxnRequest(), next(starts), first - time.monotonic()
+        request = keys_pb2.KeysTxnRequest()
+        start = next(starts)
+        wait = first - time.monotonic()
         for number in range(start, start + TXN_KEYS):
             ttl_ms = int(1000 * (wait + number / KEYS_PER_SECOND))
             request.success.add(request_put={"key": b"ttl/%012d" % number, "value": bytes(100), "ttl_ms": ttl_ms})

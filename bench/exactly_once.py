@@ -85,7 +85,8 @@ class _NoSinks:
 
 
 def _entry(number: int, has_keys: bool, puts: list[bytes]) -> bytes:
-    time_ms, head = 1_700_000_000_000 + number * ENTRY_WRITES * 1000 // LOG_RATE, encode_head(1, 1)
+    time_ms = 1_700_000_000_000 + number * ENTRY_WRITES * 1000 // LOG_RATE
+    head = encode_head(1, 1)
     tag = bytes(DIGEST_BYTES) + generation_of(time_ms) + timed_key(time_ms, "").encode()
     requests = [
         encode_tail(head, Op.PUT, put, sequence, "", 0, "", tag + os.urandom(8).hex().encode() if has_keys else b"")

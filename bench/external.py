@@ -65,7 +65,8 @@ async def install(*command: str) -> None:
 async def python_with(requirements: Path) -> str:
     """Install the requirements into a virtual environment in the user's cache, and return its Python."""
     venv = CACHE / requirements.parent.name
-    python, installed = str(venv / "bin/python"), venv / requirements.name
+    python = str(venv / "bin/python")
+    installed = venv / requirements.name
     if not installed.exists() or not filecmp.cmp(installed, requirements):
         await install(sys.executable, "-m", "venv", str(venv))
         await install(python, "-m", "pip", "install", "-q", "-r", str(requirements))
@@ -89,14 +90,16 @@ async def h2load(scene: Scene, *, put: bool, connections: int = 100, each: int =
     with tempfile.NamedTemporaryFile(prefix="bench-body-") as body:
         body.write(framed(message))
         body.flush()
-        before, cpu = await scene.state(), cpu_seconds(scene.members.pids)
+        before = await scene.state()
+        cpu = cpu_seconds(scene.members.pids)
         code, output = await run(
             *(tool, "-n", str(count), "-c", str(connections), "-m", str(each), "-t", "1", "-d", body.name),
             *("-H", "content-type: application/grpc", "-H", "te: trailers"),
             scene.leader_url + (PUT if put else RANGE),
             seconds=PERF_SECONDS,
         )
-        cpu, after = cpu_seconds(scene.members.pids) - cpu, await scene.state()
+        cpu = cpu_seconds(scene.members.pids) - cpu
+        after = await scene.state()
     rate = re.search(r"finished in [\d.]+\w+, ([\d.]+) req/s", output)
     succeeded = re.search(r"(\d+) succeeded", output)
     sizes = re.search(r"\((\d+)\) data", output)

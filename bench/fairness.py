@@ -35,7 +35,8 @@ VALUE: Final = bytes(100)
 
 async def _flood(target: str, calls: int, seconds: float) -> dict[str, int]:
     """Return the number of responses by status, and whether the flooder's own lease was lost."""
-    channel, counts = make_channel(target), Counter[str]()
+    channel = make_channel(target)
+    counts = Counter[str]()
     auth: Any = rpc_pb2_grpc.AuthStub(channel)
     kv: Any = rpc_pb2_grpc.KVStub(channel)
     leases: Any = rpc_pb2_grpc.LeaseStub(channel)

@@ -20,7 +20,8 @@ async def load(
 ) -> Numbers:
     """Run a workload of the Go program. `share` is the fraction of `effort.keys` that the workload creates first."""
     program = await asyncio.to_thread(go_program)
-    urls, effort = scene.members.urls, scene.effort
+    urls = scene.members.urls
+    effort = scene.effort
     first = urls.index(scene.follower_url if follower else scene.leader_url)
     described = {
         "Workload": workload,

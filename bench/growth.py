@@ -139,7 +139,8 @@ def main() -> int:
     if options.tenfold:
         event_loop()(tenfold.measure(effort, 2 if options.quick else tenfold.TURNS))
         return 0
-    commit, progress = report.commit(), Progress()
+    commit = report.commit()
+    progress = Progress()
     results: list[dict[str, Any]] = []
 
     def keep(point: dict[str, Any], numbers: Numbers) -> None:

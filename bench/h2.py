@@ -19,8 +19,16 @@ from typing import Final, cast
 from kvstore.rpc.client import nghttp2
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
-END_STREAM, END_HEADERS, ACK = 1, 4, 1
+DATA = 0
+HEADERS = 1
+RST_STREAM = 3
+SETTINGS = 4
+PING = 6
+GOAWAY = 7
+WINDOW_UPDATE = 8
+END_STREAM = 1
+END_HEADERS = 4
+ACK = 1
 WINDOW_START = 65535  # of the connection; settings cannot change it (RFC 9113 section 6.9.2)
 WINDOW_BIG = 2**30
 FRAME_MAX = 16_384  # bytes, which every peer accepts
@@ -159,7 +167,8 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         data = self._buffer + data if self._buffer else data
-        place, end = 0, len(data)
+        place = 0
+        end = len(data)
         while end - place >= 9:
             high, low, kind, flags, stream = FRAME.unpack_from(data, place)
             start = place + 9

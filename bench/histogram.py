@@ -30,8 +30,11 @@ class Histogram:
 
     def percentiles(self, percents: Iterable[float]) -> list[float]:
         """Return several percentiles in one pass. `percents` must be in ascending order."""
-        ordered, found = sorted(self.buckets.items()), []
-        place, below, total = -1, 0, self.count
+        ordered = sorted(self.buckets.items())
+        found = []
+        place = -1
+        below = 0
+        total = self.count
         for percent in percents:
             while below < max(1, math.ceil(total * percent / 100)) and place + 1 < len(ordered):
                 place += 1

@@ -73,7 +73,8 @@ def run_pysyncobj(folder: Path, address: str, peers: list[str], gauges: Gauges, 
             with contextlib.suppress(SyncObjException):
                 return counter.add(0, sync=True, timeout=2)
 
-    counter, files = ReplCounter(), {"journalFile": str(folder / "journal"), "fullDumpFile": str(folder / "dump")}
+    counter = ReplCounter()
+    files = {"journalFile": str(folder / "journal"), "fullDumpFile": str(folder / "dump")}
     member = SyncObj(address, peers, SyncObjConf(connectionRetryTime=0.1, **files, **options), consumers=[counter])
     for request in sys.stdin:
         for _ in range(int(request)):
@@ -86,7 +87,8 @@ class Trio:
 
     def __init__(self, library: str, folder: Path) -> None:
         self._addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
-        self._library, self._folders = library, [folder / str(number) for number in range(3)]
+        self._library = library
+        self._folders = [folder / str(number) for number in range(3)]
         self.processes: list[subprocess.Popen[str]] = []
         for path in self._folders:
             path.mkdir()
@@ -118,7 +120,8 @@ class Trio:
 
     def rate(self, number: int, seconds: float) -> float:
         time.sleep(0.3)
-        before, began = self.gauges[number][0], time.perf_counter()
+        before = self.gauges[number][0]
+        began = time.perf_counter()
         time.sleep(seconds)
         return (self.gauges[number][0] - before) / (time.perf_counter() - began)
 
@@ -141,7 +144,8 @@ def measure(library: str, seconds: float) -> dict[str, float]:
         trio.ask(leader, 49)
         found["50 callers, per s"] = trio.rate(leader, seconds)
         trio.kill()
-        acknowledged, successor = trio.gauges[leader][1], trio.start()
+        acknowledged = trio.gauges[leader][1]
+        successor = trio.start()
         found["lost after kill -9 of all"] = max(acknowledged - trio.ask(successor, -1), 0)
         found["failover after kill -9, ms"] = failover(trio, successor, signal.SIGKILL)
     with running(library) as (trio, leader):

@@ -66,11 +66,14 @@ class Window:
         gc.freeze()  # so that the garbage collector skips all existing objects during the window
         self._pids = pids
         self.histogram = Histogram()
-        self._server, self._own, self._began = cpu_seconds(pids), time.process_time(), time.perf_counter()
+        self._server = cpu_seconds(pids)
+        self._own = time.process_time()
+        self._began = time.perf_counter()
 
     def close(self, writes: int, failed: Counter[str]) -> Measured:
         seconds = time.perf_counter() - self._began
-        server, own = cpu_seconds(self._pids) - self._server, time.process_time() - self._own
+        server = cpu_seconds(self._pids) - self._server
+        own = time.process_time() - self._own
         done = self.histogram.count
         return Measured(done, writes, dict(failed), seconds, self.histogram, server, own)
 
@@ -95,7 +98,8 @@ class Load:
         self._begin(in_flight)
         await self._until(warm_up)
         await self._until_answered(in_flight)
-        window, answered = self._window(), self.answered
+        window = self._window()
+        answered = self.answered
         await self._until(seconds)
         await self._until_answered(answered + 1)  # a stall makes the window longer, and not empty
         measured = window.close(0, self.failed)
@@ -120,7 +124,8 @@ class Load:
         """Start `rate` calls per second, without waiting for responses."""
         window = self._window()
         began = time.perf_counter()
-        number, last = 0, int(rate * seconds)
+        number = 0
+        last = int(rate * seconds)
         while number < last and sum(self.failed.values()) < FAILURES_MAX:
             due = min(last, int((time.perf_counter() - began) * rate) + 1)
             while number < due:

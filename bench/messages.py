@@ -16,7 +16,9 @@ STRIDE: Final = 7919  # between the keys of two gets; a prime, so that all keys 
 UNSURE: Final = 2000  # newest keys that are not read, since their puts may still be under way
 POOL: Final = random.Random(1).randbytes(4 << 20)
 STEP: Final = 257  # between two values in the pool, so that values of neighbouring keys do not overlap
-PUT, RANGE, TXN = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"
+PUT = "/etcdserverpb.KV/Put"
+RANGE = "/etcdserverpb.KV/Range"
+TXN = "/etcdserverpb.KV/Txn"
 SUCCEEDED: Final = b"\x10\x01"  # field 2 of TxnResponse, right after the header
 MIX_WRITES: Final = 0.2
 
@@ -66,7 +68,8 @@ class Keys:
     def put(self, value_bytes: int = VALUE_BYTES) -> Operation:
         starts = len(POOL) - value_bytes
         first = self.key(0)  # all keys have the same length
-        key_head, head = field(1, first)[: -len(first)], field(2, b"v" * value_bytes)[:-value_bytes]
+        key_head = field(1, first)[: -len(first)]
+        head = field(2, b"v" * value_bytes)[:-value_bytes]
 
         def message() -> bytes:
             key = self.fresh()
@@ -82,7 +85,9 @@ class Keys:
 
     def mix(self) -> Callable[[], Operation]:
         """Return a function that picks a put one time in five, and otherwise a linearizable get."""
-        put, get, chance = self.put(), self.get(), random.Random(1).random
+        put = self.put()
+        get = self.get()
+        chance = random.Random(1).random
         return lambda: put if chance() < MIX_WRITES else get
 
     def txn(self) -> Operation:

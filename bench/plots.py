@@ -108,7 +108,8 @@ def panels(found: list[Panel], name: str, *, columns: int = 2, folder: Path | No
     made, axes = figure(4.6 * columns, 2.9 * rows, rows=rows, columns=columns)
     for panel, place in zip(found, axes, strict=False):
         for label, points in panel.curves.items():
-            xs, ys = [x for x, _ in points], [y for _, y in points]
+            xs = [x for x, _ in points]
+            ys = [y for _, y in points]
             place.plot(xs, ys, marker="o" if panel.logarithmic else "", ms=4, label=label, color=COLORS.get(label))
         place.set(title=panel.title, xlabel=panel.x, ylabel=panel.y)
         if panel.logarithmic:

@@ -29,7 +29,8 @@ async def main() -> None:
     print("| row | without: /s | leader, us | with a relay: /s | leader, us | relay, us |\n|---|--:|--:|--:|--:|--:|")
     for tls, rows in ROWS.items():
         async with cluster("kvstore", tls=tls) as first, cluster("kvstore", tls=tls, flags=["--relays=1"]) as second:
-            without, relayed = Scene(*first, EFFORT), Scene(*second, EFFORT)
+            without = Scene(*first, EFFORT)
+            relayed = Scene(*second, EFFORT)
             for scene in (without, relayed):
                 await seed(scene, EFFORT.seed)
             for row in rows:

@@ -110,7 +110,8 @@ def one(operation: Callable[[Keys], Operation]) -> Callable[[Keys], Callable[[],
     return pick
 
 
-PUT, GET = one(Keys.put), one(Keys.get)
+PUT = one(Keys.put)
+GET = one(Keys.get)
 SERIALIZABLE = one(partial(Keys.get, serializable=True))
 
 
@@ -232,7 +233,8 @@ def _network_rows(network: str) -> list[Row]:
 
 
 def _task_rows(peer: str) -> list[Row]:
-    row, prefix = partial(Row, peers=(peer,)), f"tasks-{peer}"
+    row = partial(Row, peers=(peer,))
+    prefix = f"tasks-{peer}"
     found = []
     for count in tasks.CONCURRENCIES:
         start = f"from submit to start, concurrency {count}"

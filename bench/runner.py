@@ -130,7 +130,8 @@ class Runner:
 
     async def _measure(self, system: str, name: str, scene: Scene | None = None) -> None:
         self._progress.begin(system, name)
-        began, stolen = time.monotonic(), stolen_seconds()
+        began = time.monotonic()
+        stolen = stolen_seconds()
         try:
             if scene is not None:
                 numbers = await MEASURES[name].run(scene)

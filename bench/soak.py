@@ -169,7 +169,8 @@ async def soak(members: Members, backups: Path, options: argparse.Namespace, kee
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     await members.enable_auth([(b"\0", b"\0")])
     await administer(members, backup_seconds=options.minutes * 60 / (BACKUPS + 0.5))
-    programs, began = Programs(members, options.megabytes * MIB), time.monotonic()
+    programs = Programs(members, options.megabytes * MIB)
+    began = time.monotonic()
 
     async def sample(phase: str, **more: float) -> None:
         found = {"phase": phase, "minute": (time.monotonic() - began) / 60, **more, **await look(members, backups)}
@@ -177,8 +178,10 @@ async def soak(members: Members, backups: Path, options: argparse.Namespace, kee
         check_shipping(found)
 
     await sample("before")
-    clients, opened = Clients(), await connect(members.urls, CONNECTIONS, members.context)
-    writes, pick = 0, mixed()
+    clients = Clients()
+    opened = await connect(members.urls, CONNECTIONS, members.context)
+    writes = 0
+    pick = mixed()
     try:
         await clients.start(members)
         await programs.start()

@@ -70,7 +70,8 @@ async def count_backups(members: Members) -> int:
 class Programs:
     def __init__(self, members: Members, bytes_per_second: float) -> None:
         login = members.client_options(USER)
-        self._app, self._client = App(members.urls, **login), Client(members.urls, **login)
+        self._app = App(members.urls, **login)
+        self._client = Client(members.urls, **login)
         self._open = AsyncExitStack()
         self._app.functions.update({invoice.name: invoice, order.name: order})
         self._worker = Worker(self._app, concurrency=WRITERS)

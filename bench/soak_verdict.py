@@ -11,7 +11,9 @@ from typing import Any, Final, NamedTuple
 from kvstore.common.idempotency import RETENTION_MS
 
 Sample = dict[str, Any]
-LEVEL, GROWS, NOT_SHOWN = "levels off", "GROWS", "NOT SHOWN"
+LEVEL = "levels off"
+GROWS = "GROWS"
+NOT_SHOWN = "NOT SHOWN"
 FILLED_MINUTES: Final = 2 * RETENTION_MS / 60_000  # idempotency keys and message ids are remembered for this long
 
 

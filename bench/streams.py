@@ -17,7 +17,8 @@ from kvstore.pb import rpc_pb2 as pb
 from raft.varint import varint_at
 
 WATCH: Final = "/etcdserverpb.Watch/Watch"
-GRANT, REVOKE = "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseRevoke"
+GRANT = "/etcdserverpb.Lease/LeaseGrant"
+REVOKE = "/etcdserverpb.Lease/LeaseRevoke"
 KEEP_ALIVE: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 WATCHES_EACH: Final = 10  # on a stream; each stream has its own connection
 AHEAD: Final = 20  # the most puts whose events have not reached all watchers yet
@@ -95,7 +96,8 @@ class Watcher:
 
     async def until(self, revisions: int, seconds: float = math.inf) -> None:
         """Wait until each watch has this many events, or for the first response after `seconds`. More are an error."""
-        events, end = revisions * self._watches, time.perf_counter() + seconds
+        events = revisions * self._watches
+        end = time.perf_counter() + seconds
         while self.events < events and self.last < end:
             self._moved.clear()
             if self.ended is not None:
@@ -153,7 +155,8 @@ class FanOut:
 
 async def fan_out(scene: Scene) -> Numbers:
     """Measure the events per second that all watchers of one prefix receive together."""
-    prefix, count = b"fan-out/", scene.effort.watchers
+    prefix = b"fan-out/"
+    count = scene.effort.watchers
     channels = [await dial(scene.leader_url, scene.members.context) for _ in range(count // WATCHES_EACH)]
     [putting] = await connect([scene.leader_url], 1, scene.members.context)
     try:
@@ -164,7 +167,8 @@ async def fan_out(scene: Scene) -> Numbers:
         before = await scene.state()
         fan.start()
         await asyncio.sleep(scene.effort.warm_up)
-        window, delivered = Window(scene.members.pids), fan.delivered
+        window = Window(scene.members.pids)
+        delivered = fan.delivered
         await asyncio.sleep(scene.effort.seconds)
         events, measured = fan.delivered - delivered, window.close(0, fan.failed)
         fan.stop()

@@ -31,10 +31,13 @@ MAP_LOCKED: Final = 0x2000  # Linux's value; Python does not name it
 async def fill(data_dir: Path, keys: Keys, count: int) -> None:
     """Adds keys to the store of a stopped member, as entries of plain puts would, and waits for the compactions."""
     store = MvccStore.open(StateFolders(data_dir).find())
-    index, term, author = store.applied_index, store.applied_term, encode_author(1, "")
+    index = store.applied_index
+    term = store.applied_term
+    author = encode_author(1, "")
     with contextlib.closing(store):
         while keys.count < count:
-            group, origins = WriteGroup(store, emit_events=False), []
+            group = WriteGroup(store, emit_events=False)
+            origins = []
             fresh = [keys.fresh() for _ in range(min(READ_AHEAD, count - keys.count))]
             group.read_ahead(fresh)
             for at, key in enumerate(fresh):

@@ -31,5 +31,7 @@ async def compare(sides: dict[str, Callable[[], Awaitable[Numbers]]], turns: int
         medians = " | ".join(f"{statistics.median([one[name] for one in side]):,.1f}" for side in (first, second))
         ratios = sorted([b[name] / a[name] for a, b in zip(first, second, strict=True)])
         outside = max(int(turns / 2 - sqrt(turns)), 0)  # the sign test, which assumes nothing about the noise
-        low, middle, high = ratios[outside], statistics.median(ratios), ratios[-1 - outside]
+        low = ratios[outside]
+        middle = statistics.median(ratios)
+        high = ratios[-1 - outside]
         print(f"| {name} | {medians} | {middle:.2f} | {low:.2f} to {high:.2f} |", flush=True)

@@ -56,7 +56,8 @@ class CommittedQueue:
             await self._waiter
         if self._closed:
             return []
-        entries, self._entries = self._entries, []
+        entries = self._entries
+        self._entries = []
         return entries
 
     def done(self, entries: list[Entry]) -> None:

@@ -42,7 +42,8 @@ class Changes:
 
     def propose(self, raw: RawNode) -> None:
         """Propose the requested changes to the core."""
-        asked, self._asked = self._asked, []
+        asked = self._asked
+        self._asked = []
         for change, future in asked:
             if future.done():
                 continue  # its caller has given up

@@ -223,7 +223,9 @@ def decode_batch(frame: bytes) -> list[Message]:
 
 
 def _decode(message: pb.Message) -> Message:
-    to, sender, term = message.to, message.sender, message.term
+    to = message.to
+    sender = message.sender
+    term = message.term
     body = message.WhichOneof("body")
     if body is None:
         raise MalformedMessage("a message without a body, or of an unknown type")
@@ -244,12 +246,14 @@ def _decode_request_vote_response(to: NodeId, sender: NodeId, term: Term, body: 
 
 
 def _decode_append_entries(to: NodeId, sender: NodeId, term: Term, body: pb.AppendEntries) -> Message:
-    prev_index, prev_term = body.prev_index, body.prev_term
+    prev_index = body.prev_index
+    prev_term = body.prev_term
     _check(prev_index, prev_term, body.commit, body.read_round, body.replicated_index)
     if len(body.entries) > ENTRIES_MAX:
         raise MalformedMessage(f"{len(body.entries)} entries in one message are too many")
     entries: list[Entry] = []
-    index, entry_term = prev_index, prev_term
+    index = prev_index
+    entry_term = prev_term
     for entry in body.entries:
         index += 1
         if entry.index != index or not entry_term <= entry.term <= term or entry.term == 0:

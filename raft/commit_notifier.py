@@ -55,7 +55,8 @@ class CommitNotifier:
         """Return the heartbeats that have waited long enough. `applied` is true if the state machine is idle."""
         if not self._waiting or not ((applied and self._is_old) or tick > self._since):
             return []
-        messages, self._waiting = list(self._waiting.values()), {}
+        messages = list(self._waiting.values())
+        self._waiting = {}
         return messages
 
     @property

@@ -36,7 +36,8 @@ class Compactions:
         if self._must_seal:
             self._must_seal = False
             await runtime.run(self._storage.seal)
-        index, sealed = self._target(raw, applied, pinned), self._storage.sealed_index
+        index = self._target(raw, applied, pinned)
+        sealed = self._storage.sealed_index
         if sealed is not None and sealed <= min(max([asked for asked, _ in self._asked]), applied):
             # Remove the sealed segments even if a lagging member needs their entries
             index = max(index, sealed, self._storage.first_index - 1)

@@ -49,7 +49,8 @@ def _load(recorded: dict[str, Any], loaded: dict[str, list[type[Exception]]], fa
         message, members = recorded["group"]
         recorded = {**recorded, "args": [message, [_load(one, loaded, fallback) for one in members]]}
     # Classes that a library makes at run time may share their name, or be missing in this process.
-    names, kinds = set(recorded["classes"]), []
+    names = set(recorded["classes"])
+    kinds = []
     for name in filter(loaded.__contains__, recorded["classes"]):
         fitting = [one for one in loaded[name] if names.issuperset(map(_name, one.__mro__))]
         kinds += fitting[-1:] or [
@@ -86,7 +87,8 @@ def _restore(kind: type[Exception], recorded: dict[str, Any]) -> Exception:
 
 
 def _exception_classes() -> dict[str, list[type[Exception]]]:
-    found, by_name = Exception.__subclasses__(), defaultdict(list)
+    found = Exception.__subclasses__()
+    by_name = defaultdict(list)
     for kind in found:
         found += type.__subclasses__(kind)
         if "_is_restored" not in vars(kind):

@@ -25,7 +25,9 @@ class RequestVote:
         pre_vote: bool = False,
         transfer: bool = False,
     ) -> None:
-        self.to, self.sender, self.term = to, sender, term
+        self.to = to
+        self.sender = sender
+        self.term = term
         self.last_index = last_index
         self.last_term = last_term
         self.pre_vote = pre_vote
@@ -39,7 +41,9 @@ class RequestVoteResponse:
     __slots__ = ("granted", "pre_vote", "sender", "term", "to")
 
     def __init__(self, to: NodeId, sender: NodeId, term: Term, granted: bool, pre_vote: bool = False) -> None:
-        self.to, self.sender, self.term = to, sender, term
+        self.to = to
+        self.sender = sender
+        self.term = term
         self.granted = granted
         self.pre_vote = pre_vote
 
@@ -72,7 +76,9 @@ class AppendEntries:
         read_round: int = 0,
         replicated_index: Index = 0,
     ) -> None:
-        self.to, self.sender, self.term = to, sender, term
+        self.to = to
+        self.sender = sender
+        self.term = term
         self.prev_index = prev_index
         self.prev_term = prev_term
         self.entries = entries
@@ -96,7 +102,9 @@ class AppendEntriesResponse:
         hint_term: Term = 0,
         read_round: int = 0,
     ) -> None:
-        self.to, self.sender, self.term = to, sender, term
+        self.to = to
+        self.sender = sender
+        self.term = term
         # On acceptance, the index up to which the follower has stored the leader's log. On rejection, the index that
         # the leader should probe next.
         self.match_index = match_index
@@ -123,7 +131,9 @@ class Heartbeat:
         quiet: bool = False,
         stored_index: Index = 0,
     ) -> None:
-        self.to, self.sender, self.term = to, sender, term
+        self.to = to
+        self.sender = sender
+        self.term = term
         self.commit = commit  # capped at the receiver's match_index, since the logs may differ after it
         self.read_round = read_round
         self.replicated_index = replicated_index
@@ -154,7 +164,9 @@ class HeartbeatResponse:
     def __init__(
         self, to: NodeId, sender: NodeId, term: Term, read_round: int = 0, vitals: Vitals | None = None
     ) -> None:
-        self.to, self.sender, self.term = to, sender, term
+        self.to = to
+        self.sender = sender
+        self.term = term
         self.read_round = read_round
         self.vitals = vitals
 
@@ -166,7 +178,9 @@ class ReadIndex:
     __slots__ = ("context", "sender", "term", "to")
 
     def __init__(self, to: NodeId, sender: NodeId, term: Term, context: int) -> None:
-        self.to, self.sender, self.term = to, sender, term
+        self.to = to
+        self.sender = sender
+        self.term = term
         self.context = context  # identifies the request; never reused, not even after a restart
 
 
@@ -177,7 +191,9 @@ class ReadIndexResponse:
     def __init__(
         self, to: NodeId, sender: NodeId, term: Term, context: int, index: Index, uncommitted: bool = False
     ) -> None:
-        self.to, self.sender, self.term = to, sender, term
+        self.to = to
+        self.sender = sender
+        self.term = term
         self.context = context
         self.index = index
         self.uncommitted = uncommitted  # the leader has stored `index`, but does not know yet that it is committed
@@ -190,7 +206,9 @@ class TimeoutNow:
     __slots__ = ("sender", "term", "to")
 
     def __init__(self, to: NodeId, sender: NodeId, term: Term) -> None:
-        self.to, self.sender, self.term = to, sender, term
+        self.to = to
+        self.sender = sender
+        self.term = term
 
 
 @final
@@ -200,7 +218,9 @@ class Forward:
     __slots__ = ("data", "follower_commit", "sender", "term", "to")
 
     def __init__(self, to: NodeId, sender: NodeId, term: Term, data: list[bytes], follower_commit: bool = True) -> None:
-        self.to, self.sender, self.term = to, sender, term
+        self.to = to
+        self.sender = sender
+        self.term = term
         self.data = data
         self.follower_commit = follower_commit  # the sender reads `Heartbeat.stored_index`; older releases do not
 
@@ -224,7 +244,9 @@ class InstallSnapshot:
         configuration: Configuration,
         context: bytes = b"",
     ) -> None:
-        self.to, self.sender, self.term = to, sender, term
+        self.to = to
+        self.sender = sender
+        self.term = term
         self.index = index  # the last entry that the snapshot contains
         self.snapshot_term = snapshot_term  # that entry's term
         self.configuration = configuration  # the configuration in force at `index`

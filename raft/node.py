@@ -175,7 +175,8 @@ class Node(Copyable):
         if self._raw is None:
             return
         self._end(None)
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         if not tasks:
             return
         await asyncio.gather(*tasks)
@@ -427,7 +428,9 @@ class Node(Copyable):
     def _feed_messages(self, raw: RawNode) -> None:
         """Pass the received messages to the core. Raises LostEntries before any response to them can be sent."""
         ticks = self._ticker.count
-        inbox, self._inbox, self._inbox_bytes = self._inbox, [], 0
+        inbox = self._inbox
+        self._inbox = []
+        self._inbox_bytes = 0
         for message in inbox:
             if isinstance(message, (Forward, ReadIndex)):
                 self._thrifty.asked(message.sender, ticks)

@@ -172,7 +172,8 @@ class SnapshotInstaller(SnapshotReceiver):
 
     async def settle(self, installed: bool) -> None:
         """Complete the transfer after the core has either installed the snapshot or found it unnecessary."""
-        whole, self.whole = self.whole, None
+        whole = self.whole
+        self.whole = None
         assert whole is not None, "settle() without a snapshot"
         if not installed:
             await self._runtime.run_aside(whole.received.writer.discard)
@@ -185,7 +186,8 @@ class SnapshotInstaller(SnapshotReceiver):
 
     def stop(self, reason: str) -> None:
         self._stopped = True
-        whole, self.whole = self.whole, None
+        whole = self.whole
+        self.whole = None
         if whole is not None and not whole.done.done():
             whole.fail(reason)
 

@@ -127,10 +127,12 @@ class SnapshotSender:
 
     def _give_up(self) -> None:
         """Cancel every transfer, and then close the snapshot."""
-        tasks, self._tasks = list(self._tasks.values()), {}
+        tasks = list(self._tasks.values())
+        self._tasks = {}
         for task in tasks:
             task.cancel()
-        kept, self._kept = self._kept, None
+        kept = self._kept
+        self._kept = None
         if tasks or kept is not None:
             closing = asyncio.get_running_loop().create_task(self._close(tasks, kept))
             self._closing.add(closing)

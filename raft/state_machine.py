@@ -117,7 +117,8 @@ class FileStateMachine(StateMachine):
         state = self._writer.state
         self._writer.discard()
         self._installed = snapshot.meta
-        self._applied, self._term = snapshot.meta.index, snapshot.meta.term
+        self._applied = snapshot.meta.index
+        self._term = snapshot.meta.term
         self._store(state)
         self.restore(state)
 
@@ -182,4 +183,5 @@ class SmallStateMachine(FileStateMachine):
         for entry in entries:
             if entry.kind is EntryKind.COMMAND:
                 self.command(entry.data)
-            self._applied, self._term = entry.index, entry.term
+            self._applied = entry.index
+            self._term = entry.term

@@ -42,7 +42,8 @@ class ThriftyReplication:
         r = raw.raft
         if r.role is not Role.LEADER or not self._seconds:
             return
-        is_due, self._is_due = self._is_due, False
+        is_due = self._is_due
+        self._is_due = False
         if is_due and self._is_missed(r):
             self._owed = r.log.last_index
             raw.defer([])
@@ -58,29 +59,32 @@ class ThriftyReplication:
         """
         if r.read_rounds and r.read_rounds[0].number <= self._round:
             return True
-        return any(one not in r.progress or r.progress[one].commit_told < r.log.last_index for one in r.deferred)
+        return any(
+            member not in r.progress or r.progress[member].commit_told < r.log.last_index for member in r.deferred
+        )
 
     def _deferrable(self, r: Raft, tick: int) -> list[NodeId]:
-        voters, progress = r.configuration.voters, r.progress
+        voters = r.configuration.voters
+        progress = r.progress
         if r.configurations[-1][0] > r.log.commit_index or r.leaving or r.transfer_target != NO_NODE:
             return []  # the membership or leadership is changing, and with it the majority
         ranks = [
-            (progress[one].match_index, progress[one].echoed_round, one in self._fastest, one)
-            for one in voters
-            if one != r.node_id
+            (progress[member].match_index, progress[member].echoed_round, member in self._fastest, member)
+            for member in voters
+            if member != r.node_id
         ]
         ranks.sort(reverse=True)
         self._fastest = [rank[-1] for rank in ranks[: len(voters) // 2]]
         if tick % RACE_TICKS == 0:
             return []
         return [
-            one
-            for one, peer in progress.items()
-            if one not in self._fastest
-            and one != r.node_id
+            member
+            for member, peer in progress.items()
+            if member not in self._fastest
+            and member != r.node_id
             and peer.state is ProgressState.REPLICATE
             and peer.next_index > self._owed
-            and tick > self._asked.get(one, -2) + 1
+            and tick > self._asked.get(member, -2) + 1
         ]
 
     def _on_timer(self) -> None:

@@ -96,7 +96,8 @@ class Ticker:
         As in etcd, this waits until a quorum is reachable, because an earlier campaign could not succeed. A single
         voter does not wait at all.
         """
-        core, reached = self._core, self._transport.connected()
+        core = self._core
+        reached = self._transport.connected()
         if raw.leader_id != NO_NODE or raw.role is not Role.FOLLOWER:
             return True
         others = [voter for voter in raw.configuration.voters if voter != core.node_id]

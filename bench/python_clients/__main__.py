@@ -77,7 +77,8 @@ async def _caller(side: Side, endpoints: str, rows: list[Row]) -> AsyncIterator[
 
 
 async def _tables(what: str, release: str) -> list[tuple[dict[str, Side], list[Row]]]:
-    ours, blocking = (sys.executable, "Client"), (sys.executable, "SyncClient")
+    ours = (sys.executable, "Client")
+    blocking = (sys.executable, "SyncClient")
     if what == "keys":
         return [({"without keys": (sys.executable, "Client without keys"), "with keys": ours}, [("put", 50), PUBLISH])]
     if what == "release":

@@ -73,7 +73,8 @@ def main(library: str, endpoints: str) -> None:
         for line in sys.stdin:
             name, callers, seconds = line.split()
             call = operation(client, name)
-            began, cpu = time.monotonic(), time.process_time()
+            began = time.monotonic()
+            cpu = time.process_time()
             if library in BLOCKING:
                 calls = call_blocking(call, float(seconds))
             else:

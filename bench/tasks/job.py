@@ -19,7 +19,9 @@ class Producer:
     """Times a program that submits tasks. Its arguments are the seconds, the concurrency, and the pause in seconds."""
 
     def __init__(self) -> None:
-        self._seconds, self.at_once, self.pause = float(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])
+        self._seconds = float(sys.argv[1])
+        self.at_once = int(sys.argv[2])
+        self.pause = float(sys.argv[3])
         self._counts: list[int] = []
         self._began = time.perf_counter()
 

@@ -63,7 +63,9 @@ class Tally:
 class Race:
     def __init__(self, system: System) -> None:
         self._system = system
-        self._part, self._seconds, self._rate = sys.argv[1], float(sys.argv[2]), float(sys.argv[3])
+        self._part = sys.argv[1]
+        self._seconds = float(sys.argv[2])
+        self._rate = float(sys.argv[3])
 
     async def run(self) -> None:
         await self._system.connect(CLIENTS)
@@ -74,7 +76,8 @@ class Race:
 
     async def _subscribed(self, part: str) -> dict[str, float]:
         """Measure the rate of a topic with one subscription, and then, except in "publish", its delivery latency."""
-        system, tally = self._system, Tally()
+        system = self._system
+        tally = Tally()
         await system.make(part)
         if part in ("group", "shared"):
             await system.share(GROUP if part == "group" else 1, part, tally.note)
@@ -90,12 +93,14 @@ class Race:
         offered = (self._rate or rate) / 2
         await tally.reach(count + await self._publish_paced(part, offered))
         waits = sorted(tally.waits)
-        p50, p99 = waits[len(waits) // 2], waits[len(waits) * 99 // 100]
+        p50 = waits[len(waits) // 2]
+        p99 = waits[len(waits) * 99 // 100]
         return {"rate": rate, "offered": offered, "p50_ms": 1000 * p50, "p99_ms": 1000 * p99}
 
     async def _fan(self, readers: int) -> float:
         """Return the messages delivered per second, from the first publish on."""
-        topic, tally = f"fan{readers}", Tally()
+        topic = f"fan{readers}"
+        tally = Tally()
         await self._system.make(topic)
         for reader in range(readers):
             await self._system.listen(reader % CLIENTS, topic, tally.note)

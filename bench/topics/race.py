@@ -61,7 +61,8 @@ async def _race(part: str, program: list[str], system: str, target: str, effort:
 async def _servers() -> AsyncIterator[str]:
     """Run three NATS servers, and yield their client URLs."""
     ports = free_ports(2 * SERVERS)
-    clients, routes = ports[:SERVERS], ports[SERVERS:]
+    clients = ports[:SERVERS]
+    routes = ports[SERVERS:]
     peers = ", ".join([f'"nats://127.0.0.1:{port}"' for port in routes])
     processes = []
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:

@@ -71,7 +71,8 @@ async def fanning(count: int) -> int:
 async def fan_in(count: int) -> None:
     """Run a parent whose children finish one at a time, each when the parent is suspended again."""
     tasks = app.client.tasks
-    handle, lease = await app.submit(fanning, count), (await app.client.lease_grant(3600)).id
+    handle = await app.submit(fanning, count)
+    lease = (await app.client.lease_grant(3600)).id
     attempts = []
     async with aclosing(aiter(tasks.work(lease, ["children"], count))) as stream:
         while len(attempts) < count:

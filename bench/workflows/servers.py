@@ -50,7 +50,8 @@ def temporal_program() -> str:
 @contextlib.asynccontextmanager
 async def postgres() -> AsyncIterator[str]:
     """Run a new Postgres server, and yield its URL."""
-    programs, [port] = postgres_folder(), free_ports(1)
+    programs = postgres_folder()
+    [port] = free_ports(1)
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         options: dict[str, Any] = {"cwd": folder}
         if os.geteuid() == 0:  # Postgres must run as an unprivileged user
@@ -83,7 +84,8 @@ async def postgres() -> AsyncIterator[str]:
 @contextlib.asynccontextmanager
 async def temporal() -> AsyncIterator[str]:
     """Run Temporal's development server on a new database file, and yield its address."""
-    program, [port] = temporal_program(), free_ports(1)
+    program = temporal_program()
+    [port] = free_ports(1)
     address = f"127.0.0.1:{port}"
     serve = [program, "server", "start-dev", "--db-filename=temporal.db", f"--port={port}", *TEMPORAL_FLAGS]
     probe = [program, "operator", "namespace", "describe", "--namespace=default", f"--address={address}"]

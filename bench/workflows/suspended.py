@@ -20,12 +20,14 @@ PARTS: Final = 4  # memory is measured after each part of the runs
 async def sleeping(count: int, effort: Effort, turns: int) -> None:
     """Print the memory while `count` runs go to sleep. Then compare put-50 with a cluster that has no runs."""
     async with cluster(OURS) as one, cluster(OURS) as other:
-        empty, loaded = Scene(*one, effort), Scene(*other, effort)
+        empty = Scene(*one, effort)
+        loaded = Scene(*other, effort)
         system = System(OURS, loaded.leader_url, tuned_for=AT_ONCE)
         async with system.program("worker") as worker, system.program("caller") as caller:
             print("\nMiB of memory, resident / anonymous:\n")
             print("| sleeping runs | leader | follower | follower | worker | seconds |\n|--:|--:|--:|--:|--:|--:|")
-            pids, began = loaded.members.pids, time.perf_counter()
+            pids = loaded.members.pids
+            began = time.perf_counter()
             pids = [pids.pop(loaded.leader), *pids, worker.pid]
             for part in range(PARTS + 1):
                 wanted = part * (count // PARTS)

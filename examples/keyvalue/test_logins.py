@@ -7,7 +7,8 @@ from logins import SESSION_SECONDS, open_logins
 
 def test_servers_share_their_logins(kvstore):
     async def scenario():
-        first, second = open_logins(kvstore), open_logins(kvstore)
+        first = open_logins(kvstore)
+        second = open_logins(kvstore)
         async with first.store, second.store:
             token = await first.log_in("ann")
             assert await second.user_of(token) == "ann"

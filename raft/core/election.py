@@ -122,7 +122,8 @@ def handle_request_vote(r: Raft, m: RequestVote) -> None:
     else:
         free = r.vote == m.sender or (r.vote == NO_NODE and r.leader_id == NO_NODE)
     # A log is more up to date if its last term is later, or if it is longer with the same last term (3.6.1).
-    theirs, ours = (m.last_term, m.last_index), (r.log.last_term, r.log.last_index)
+    theirs = (m.last_term, m.last_index)
+    ours = (r.log.last_term, r.log.last_index)
     granted = free and theirs >= ours
     is_rival = r.role is Role.PRE_CANDIDATE and r.clock < r.failover_until
     if granted and not m.pre_vote:

@@ -182,7 +182,8 @@ def _probe_snapshot(r: Raft, peer: Progress) -> None:
 
     The member's acknowledgement of the snapshot may have been lost. If it rejects this append, nothing happens.
     """
-    prev_index, prev_term = peer.snapshot_index, peer.snapshot_term
+    prev_index = peer.snapshot_index
+    prev_term = peer.snapshot_term
     send(r, AppendEntries(peer.node_id, r.node_id, r.term, prev_index, prev_term, [], r.log.commit_index))
 
 

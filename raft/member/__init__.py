@@ -118,7 +118,8 @@ class Member(Generic[S]):
     ) -> Any:
         """Apply `command` once on every member. Return the result of State.apply, or raise its exception."""
         self._life.check()
-        cluster, outbox = self._life.cluster, self._life.outbox
+        cluster = self._life.cluster
+        outbox = self._life.outbox
         if changes_keys(command, data := encode(command)):
             warnings.warn("JSON turns a key of this command into a string; use str(key) or pairs", stacklevel=2)
         call = outbox.add(data, b"" if idempotency_key is None else str(idempotency_key).encode())

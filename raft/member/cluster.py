@@ -123,7 +123,8 @@ class Cluster:
 
     def on_configuration(self, configurations: Configurations) -> None:
         self.roster = _parse(Roster, json.loads(configurations[-1][2] or b"{}"))
-        own, members = self._own, self.roster.members
+        own = self._own
+        members = self.roster.members
         if [*members.values()] == [own.node_id] and own.address not in members:
             # A cluster of one has moved. The next change of its members writes the new address into the log.
             self.roster = Roster(self.roster.version + 1, {own.address: own.node_id}, self.roster.removed)
@@ -157,7 +158,8 @@ class Cluster:
             report = Report(
                 own.address, own.node_id, own.cluster_id, self._peers, self.roster, removed, self._machine.digests
             )
-            report.hashes, report.unreachable = self._machine.hashes, self._candidate | self.unreachable
+            report.hashes = self._machine.hashes
+            report.unreachable = self._candidate | self.unreachable
             return asdict(report)
         try:
             return self.is_running and cluster_id == own.cluster_id and await self._change(method, address, node_id)
@@ -191,7 +193,9 @@ class Cluster:
 
     async def survey(self) -> dict[str, Report]:
         """Return the report of every reachable member by address. Raises Removed, PeerRefused."""
-        own, reports, asked = self._own, {}, set[str]()
+        own = self._own
+        reports = {}
+        asked = set[str]()
         while addresses := sorted({*self._seeds, *self._reported.members, *self.roster.members} - asked):
             asked.update(addresses)
             for address, report in zip(addresses, await asyncio.gather(*map(self._report_of, addresses)), strict=True):
@@ -260,10 +264,13 @@ class Cluster:
             self._candidate = {address: self._candidate.get(address, "no response")}
             if (report := await self._report_of(address)) is None:
                 self._candidate = {address: self.unreachable[address]}
-        status, roster = self.node.status(), self.roster
+        status = self.node.status()
+        roster = self.roster
         if status.role is not Role.LEADER or status.pending_change:
             return False
-        members, removed, voters = dict(roster.members), dict(roster.removed), status.configuration.voters
+        members = dict(roster.members)
+        removed = dict(roster.removed)
+        voters = status.configuration.voters
         if method == "find":
             if address not in members and address not in removed:
                 raise ConfigError(f"{address} is not a member; the members are {', '.join(members)}")

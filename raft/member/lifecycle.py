@@ -124,7 +124,9 @@ class Lifecycle:
             await self._start_node()
 
     async def _start_node(self) -> None:
-        cluster, directory, own = self.cluster, self.directory, self.directory.identity
+        cluster = self.cluster
+        directory = self.directory
+        own = self.directory.identity
         core = Config(node_id=own.node_id, election_ticks=ELECTION_TICKS)
         cluster.transport = self._network.transport(own.cluster_id, own.node_id, self.address, cluster.respond)
         cluster.node = Node(
@@ -183,12 +185,15 @@ class Lifecycle:
 
     async def _maintain(self) -> None:
         """Wait for a cluster. Then resend lost commands, propose save points, and compact the log."""
-        cluster, machine, now = self.cluster, self.machine, asyncio.get_running_loop().time
+        cluster = self.cluster
+        machine = self.machine
+        now = asyncio.get_running_loop().time
         bootstrap_at = now() + BOOTSTRAP_TICKS * self.tick_seconds
         while not cluster.is_running:
             await asyncio.sleep(self.tick_seconds)
             await self._discover(now() >= bootstrap_at)
-        save_point_at, saved = now(), 0
+        save_point_at = now()
+        saved = 0
         while True:
             try:
                 async with asyncio.timeout(min(self._election_seconds, self._save_point_seconds)):
@@ -210,12 +215,14 @@ class Lifecycle:
                 self.outbox.put(SAVE_POINT)
             cluster.node.wake()
             if machine.saved_index > saved:  # keep the entries since the previous save point for members that lag
-                previous, saved = saved, machine.saved_index
+                previous = saved
+                saved = machine.saved_index
                 with suppress(Stopped):  # if the node has failed, the next `wait_failed` returns the cause
                     await cluster.node.compact(previous)
 
     async def _survey(self) -> None:
-        cluster, own = await self.ready(), self.outbox.node_id
+        cluster = await self.ready()
+        own = self.outbox.node_id
         while True:
             reports = await cluster.survey()
             cluster.link()

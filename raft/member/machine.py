@@ -93,7 +93,8 @@ class Machine(FileStateMachine):
                         # records which ones, so they are not applied twice.
                         await asyncio.sleep(0)
                         yield_at = clock() + SLICE_NS
-            self._applied, self._term = entry.index, entry.term
+            self._applied = entry.index
+            self._term = entry.term
             if entry.data == SAVE_POINT:
                 await self._save_point()
 
@@ -174,7 +175,8 @@ class Machine(FileStateMachine):
 
     def capture(self) -> tuple[bytes, Callable[[], tuple[str, Hashes]], bool]:
         """Return the dump, a function that hashes the present state, and whether that function runs the user's code."""
-        (dump, parts), digest = self._attributes.dump(), self._state.digest()
+        dump, parts = self._attributes.dump()
+        digest = self._state.digest()
         if callable(digest):
             return dump, lambda: (hashed(encode(digest())), {}), True
         data, parts = (dump, parts) if digest is None else (encode(digest), None)

@@ -99,7 +99,8 @@ class Outbox(ProposalQueue):
         entries = super().take(bytes_max, leading)
         if len(self):  # the queue is backed up, and adding resent commands would only make it longer
             return entries
-        batch, size = [], 0
+        batch = []
+        size = 0
         while self._unsent and size < bytes_max:
             if call := self.waiting.get(self._unsent.popleft()):
                 call.is_sent = True

@@ -28,8 +28,7 @@ class State(ABC):
         """Return the whole state as bytes or as a JSON value. By default, that is the instance's attributes."""
         for kind in type(self).__mro__:
             for name, value in vars(kind).items():
-                is_mutable = isinstance(value, MutableMapping | MutableSequence | MutableSet) and not name.isupper()
-                if (is_mutable and not name.startswith("__")) or (name == "__slots__" and value):
+                if _keeps_state_elsewhere(name, value):
                     raise TypeError(f"{kind.__name__}.{name} would not be saved; create attributes in __init__")
         _check_exact(vars(self), type(self).__name__, set())
         return vars(self)
@@ -44,6 +43,15 @@ class State(ABC):
         If that takes long, return a function that computes it from a copy. It runs in a thread, while commands go on.
         """
         return None
+
+
+def _keeps_state_elsewhere(name: str, value: Any) -> bool:
+    """Return whether this attribute of a class holds state outside the instance's `__dict__`."""
+    if name == "__slots__":
+        return bool(value)
+    if name.isupper() or name.startswith("__"):
+        return False
+    return isinstance(value, MutableMapping | MutableSequence | MutableSet)
 
 
 def _check_exact(value: Any, where: str, seen: set[int]) -> None:
@@ -62,14 +70,21 @@ def _check_exact(value: Any, where: str, seen: set[int]) -> None:
 
 def encode(value: Any) -> bytes:
     """Encode bytes or a JSON value. Raises TypeError or ValueError for anything else."""
-    if value is None or type(value) is int:  # a fast path for the most common results; the encoder is ten times slower
-        return b"jnull" if value is None else b"j%d" % value
-    return b"b" + value if isinstance(value, bytes | bytearray | memoryview) else b"j" + _to_json(value).encode()
+    # None and integers are the most common results, and the JSON encoder would take ten times as long.
+    if value is None:
+        return b"jnull"
+    if type(value) is int:
+        return b"j%d" % value
+    if isinstance(value, bytes | bytearray | memoryview):
+        return b"b" + value
+    return b"j" + _to_json(value).encode()
 
 
 def changes_keys(value: Any, encoded: bytes | None = None) -> bool:
     """Whether JSON turns a key in `value` into a string. With `encoded`, most values need not be traversed."""
-    if not isinstance(value, dict | list | tuple) or (encoded and not _LIKE_OTHER_KEY.search(encoded)):
+    if not isinstance(value, dict | list | tuple):
+        return False
+    if encoded and not _LIKE_OTHER_KEY.search(encoded):
         return False
     if isinstance(value, dict):
         return any(not isinstance(key, str) or changes_keys(item) for key, item in value.items())
@@ -83,7 +98,8 @@ def decode(data: bytes) -> Any:
 def encode_error(error: Exception) -> bytes:
     """Encode the class and `args` on one line, which is all that earlier releases read, and the details on a second."""
     name = [type(error).__module__, type(error).__qualname__]
-    brief, details = _to_json([*name, []]), b""
+    brief = _to_json([*name, []])
+    details = b""
     with suppress(Exception):  # applying must not fail, whatever the exception holds
         brief = _to_json([*name, [a if isinstance(a, str | int | None) else repr(a) for a in error.args]])
         details = b"\n" + dump_error(error)

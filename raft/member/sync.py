@@ -88,7 +88,8 @@ class SyncMember(Generic[S]):
     @contextmanager
     def leadership(self) -> Iterator[tuple[int, threading.Event]]:
         """Wait until this member leads. Yield its term, and an event that is set when it stops leading."""
-        term, lost = Future[int](), threading.Event()
+        term = Future[int]()
+        lost = threading.Event()
 
         async def lead() -> None:
             try:

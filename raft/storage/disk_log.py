@@ -182,7 +182,9 @@ class DiskLog(Copyable):
 
     def _append_entries(self, buffers: list[Buffer], entries: list[Entry], offset: int) -> list[int]:
         """Add headers and data to `buffers` without copying the data, and return the offsets of the records."""
-        chain, tag, batch = self._chain, self._segments[-1].tag, self._batch
+        chain = self._chain
+        tag = self._segments[-1].tag
+        batch = self._batch
         index = entries[0].index if entries else 0
         offsets: list[int] = []
         for entry in entries:
@@ -290,7 +292,8 @@ class DiskLog(Copyable):
             try:
                 segment = self._start_segment(is_reset=True, base=(index, term))
                 fail("walAfterReset")
-                old, self._segments = self._segments, [segment]
+                old = self._segments
+                self._segments = [segment]
                 self._cache.cut(0)
                 self._last_index = index
                 self._directory.remove([segment.path for segment in old])
@@ -386,9 +389,13 @@ class DiskLog(Copyable):
         self._directory.lock()
         self._segments = recovery.segments  # set before the recovery, so that close() finds the segments if it fails
         recovery.run()
-        self._hard_state, self._compacted = recovery.hard_state, recovery.compacted
-        self._configuration, self._context = recovery.configuration, recovery.context
-        self._last_index, self._chain, self._batch = recovery.last_index, recovery.chain, recovery.batch
+        self._hard_state = recovery.hard_state
+        self._compacted = recovery.compacted
+        self._configuration = recovery.configuration
+        self._context = recovery.context
+        self._last_index = recovery.last_index
+        self._chain = recovery.chain
+        self._batch = recovery.batch
         self._clamp_commit()
         self._directory.remove_unused([segment.path for segment in self._segments])
 

@@ -66,7 +66,8 @@ class LogImage:
 
     def entries(self, low: Index, high: Index) -> Iterator[Entry]:
         """The entries of the log from `low` to `high`, as far as they exist. Raises OSError."""
-        low, high = max(low, self.first_index), min(high, self.last_index)
+        low = max(low, self.first_index)
+        high = min(high, self.last_index)
         for index in [index for index in self._places if low <= index <= high]:
             path, offset, length, term, kind = self._places[index]
             with path.open("rb") as file:
@@ -87,26 +88,31 @@ class LogImage:
         if record.type is RecordType.ENTRY:
             place = (record.path, record.offset + HEAD_SIZE, len(record.body), record.term, int(record.kind))
             self._places[record.index] = place
-            self.last_index, self.last_term = record.index, record.term
+            self.last_index = record.index
+            self.last_term = record.term
         elif record.type is RecordType.STATE:
             self.hard_state = HardState(record.term, VOTE.unpack(record.body)[0], record.index)
         elif record.type is RecordType.TRUNCATE:
             self._cut(record.index, record.term)
         elif record.type is RecordType.COMPACT:
-            self.compacted_index, self.compacted_term = record.index, record.term
+            self.compacted_index = record.index
+            self.compacted_term = record.term
             self.configuration, self.context = decode_configuration(record.body)
 
     def _begin(self, read: OriginRead) -> None:
         origin = read.origin
         self.hard_state = origin.hard_state
-        self.compacted_index, self.compacted_term = origin.compacted_index, origin.compacted_term
-        self.configuration, self.context = origin.configuration, origin.context
+        self.compacted_index = origin.compacted_index
+        self.compacted_term = origin.compacted_term
+        self.configuration = origin.configuration
+        self.context = origin.context
         self._cut(origin.base_index, origin.base_term)
 
     def _cut(self, index: Index, term: Term) -> None:
         while self._places and next(reversed(self._places)) > index:
             self._places.popitem()
-        self.last_index, self.last_term = index, term
+        self.last_index = index
+        self.last_term = term
 
 
 def read_log(path: Path) -> LogImage:
@@ -120,7 +126,8 @@ def read_log(path: Path) -> LogImage:
         data = file.read_bytes()
         image.segments.append(file)
         image._begin(read)
-        chain, end = read.crc, read.end
+        chain = read.crc
+        end = read.end
         try:
             for record in _records(file, data, read):
                 image._take(record)
@@ -173,14 +180,18 @@ def _origin_record(path: Path, data: bytes, read: OriginRead) -> Record:
 
 def _records(path: Path, data: bytes, read: OriginRead) -> Iterator[Record]:
     """Yield records up to the first invalid one. Raises Malformed if recovery would reject an intact record."""
-    offset, chain, tag, last = read.end, read.crc, read.origin.tag, read.origin.base_index
+    offset = read.end
+    chain = read.crc
+    tag = read.origin.tag
+    last = read.origin.base_index
     while offset + HEAD_SIZE <= len(data):
         crc, previous, found_tag, _, length, type_, kind, _, index, term = HEAD.unpack_from(data, offset)
         stop = offset + HEAD_SIZE + length
         whole = previous == chain and found_tag == tag and stop <= len(data)
         if not whole or crc32(memoryview(data)[offset + 4 : stop]) != crc:
             return
-        body, kind = data[offset + HEAD_SIZE : stop], kind if type_ == RecordType.ENTRY else EntryKind.NOOP
+        body = data[offset + HEAD_SIZE : stop]
+        kind = kind if type_ == RecordType.ENTRY else EntryKind.NOOP
         is_next_entry = type_ == RecordType.ENTRY and kind in KINDS and index == last + 1
         if is_next_entry or (type_ == RecordType.TRUNCATE and index < last):
             last = index
@@ -189,7 +200,8 @@ def _records(path: Path, data: bytes, read: OriginRead) -> Iterator[Record]:
         elif type_ != RecordType.STATE or length != VOTE.size:
             raise Malformed(f"a record of type {type_}, kind {kind} and index {index} after entry {last}")
         yield Record(path, offset, RecordType(type_), index, term, EntryKind(kind), body)
-        chain, offset = crc, stop
+        chain = crc
+        offset = stop
 
 
 def _look_behind(image: LogImage, file: Path, data: bytes, end: int, read: OriginRead, *, is_last: bool) -> None:

@@ -101,7 +101,8 @@ class Recovery:
         self.segments.append(segment)
         self.hard_state = origin.hard_state
         self.compacted = (origin.compacted_index, origin.compacted_term)
-        self.configuration, self.context = origin.configuration, origin.context
+        self.configuration = origin.configuration
+        self.context = origin.context
         self.last_index = origin.base_index
         self.chain = read.crc
         data = segment.file.pread(segment.filled, 0)
@@ -111,9 +112,14 @@ class Recovery:
     def _scan(self, segment: Segment, data: bytes) -> None:
         """Replay records up to the first invalid one, and set `segment.end` and `batch` accordingly."""
         offset = batch = segment.begin
-        tag, chain = segment.tag, self.chain
-        view, size, unpack = memoryview(data), len(data), HEAD.unpack_from
-        terms, offsets, lengths = segment.terms, segment.offsets, segment.lengths
+        tag = segment.tag
+        chain = self.chain
+        view = memoryview(data)
+        size = len(data)
+        unpack = HEAD.unpack_from
+        terms = segment.terms
+        offsets = segment.offsets
+        lengths = segment.lengths
         while offset + HEAD_SIZE <= size:
             crc, previous, found_tag, found_batch, length, type_, kind, _, index, term = unpack(data, offset)
             stop = offset + HEAD_SIZE + length
@@ -134,8 +140,12 @@ class Recovery:
                 raise UnknownFormat(
                     f"{segment.path}: entry of kind {kind} at byte {offset}: written by a later version"
                 )
-            chain, batch, offset = crc, found_batch, stop
-        self.chain, self.batch, segment.end = chain, batch, offset
+            chain = crc
+            batch = found_batch
+            offset = stop
+        self.chain = chain
+        self.batch = batch
+        segment.end = offset
 
     def _replay_other(self, path: Path, offset: int, type_: int, index: Index, term: Term, body: bytes) -> None:
         if type_ == RecordType.STATE and len(body) == VOTE.size:

@@ -62,7 +62,8 @@ class Segment:
 
     def read(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
         """Return entries from `low` up to `high`: at least one, and as many as fit in `bytes_max` and in one pread."""
-        offsets, lengths = self.offsets, self.lengths
+        offsets = self.offsets
+        lengths = self.lengths
         i = low - self.start
         begin = offsets[i]
         end = begin + HEAD_SIZE + lengths[i]

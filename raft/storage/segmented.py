@@ -27,7 +27,8 @@ class SegmentedStorage(DiskLog, LogStorage):
         cache_bytes: int = CACHE_BYTES,
         file_system: FileSystem | None = None,
     ) -> None:
-        segment_bytes, cache_bytes = as_int(segment_bytes), as_int(cache_bytes)
+        segment_bytes = as_int(segment_bytes)
+        cache_bytes = as_int(cache_bytes)
         super().__init__(path, segment_bytes=segment_bytes, cache_bytes=cache_bytes, file_system=file_system)
 
     def reset(self, index: Index, term: Term, configuration: Configuration, context: bytes = b"") -> None:

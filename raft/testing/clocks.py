@@ -12,7 +12,9 @@ from typing import Any, Final
 STEP_SECONDS: Final = 400 * 86_400 + 3661  # changes every field of a date and of a time
 
 _ahead: Final = ContextVar("seconds ahead", default=0)  # other threads keep the true time
-_time, _localtime, _strftime = time.time, time.localtime, time.strftime
+_time = time.time
+_localtime = time.localtime
+_strftime = time.strftime
 
 
 def _counting(read: Callable[[], Any], unit: int) -> Callable[[], Any]:

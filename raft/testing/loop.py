@@ -75,7 +75,8 @@ class Process:
 
     def resume(self) -> None:
         self.paused = False
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         for handle in held:
             self._loop.again(handle, self._loop.now)
 
@@ -191,9 +192,11 @@ class SimLoop(BaseEventLoop):
     def _work(self, done: "asyncio.Future[Any]", func: Callable[..., Any], args: Any, delay: int) -> None:
         self.in_thread = True
         try:
-            result, error = func(*args), None
+            result = func(*args)
+            error = None
         except Exception as raised:
-            result, error = None, raised
+            result = None
+            error = raised
         finally:
             self.in_thread = False
         self.at(self.now + delay + self.thread_busy, _finish, done, result, error)
@@ -211,12 +214,14 @@ class SimLoop(BaseEventLoop):
     # The loop
 
     def _run_once(self) -> None:
-        heap, ready = self._heap, self._ready
+        heap = self._heap
+        ready = self._ready
         while not ready:
             if not heap:
                 raise Stuck(f"nothing is left to happen at {self.now / SECOND:.3f} s")
             if heap[0][0] > self.now:
-                self.now, self._turns_before = heap[0][0], self.turns
+                self.now = heap[0][0]
+                self._turns_before = self.turns
             while heap and heap[0][0] <= self.now:
                 handle = heappop(heap)[2]
                 if not handle._cancelled:

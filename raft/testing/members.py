@@ -105,7 +105,8 @@ class SimulatedCluster(Generic[S]):
         await self.at(address, member.start())
         self.members[address] = member
         if self._checks:
-            machine, seconds = member._life.machine, [*self.processes].index(address) * STEP_SECONDS
+            machine = member._life.machine
+            seconds = [*self.processes].index(address) * STEP_SECONDS
             modules = [kind.__module__ for kind in type(machine._state).__mro__]
             machine.apply_command = functools.partial(call_ahead, seconds, modules, machine.apply_command)
 
@@ -239,7 +240,8 @@ class _Transport(Transport):
         self._peers: dict[NodeId, list[str]] = {}
 
     async def start(self, receive: Receive, receive_snapshot: SnapshotReceiver | None = None) -> None:
-        self._receive, self._receive_snapshot = receive, receive_snapshot
+        self._receive = receive
+        self._receive_snapshot = receive_snapshot
         self._cluster.listeners[self._address] = self
 
     def _peer(self, node_id: NodeId) -> "_Transport | None":

@@ -233,11 +233,13 @@ class GrpcTransport(Transport):
 
     async def stop(self) -> None:
         self._receive = None
-        links, self._links = list(self._links.values()), {}
+        links = list(self._links.values())
+        self._links = {}
         for link in links:
             link.close()
         await asyncio.gather(*[link.task for link in links], return_exceptions=True)
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is not None:
             await server.stop(None)
         self.runtime.close()
@@ -381,7 +383,8 @@ class _Link:
 
     async def _run(self) -> None:
         runtime = self._transport.runtime
-        failures, quiet_until = 0, runtime.clock() + self._transport.quiet_seconds * 1e9
+        failures = 0
+        quiet_until = runtime.clock() + self._transport.quiet_seconds * 1e9
         while True:
             url = self.url = self.urls[failures % len(self.urls)]
             began = runtime.clock()

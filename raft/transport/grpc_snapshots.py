@@ -238,7 +238,8 @@ class _Order:
 
     def check(self, piece: Piece) -> None:
         """Check and count the next piece. Raises MalformedMessage."""
-        position, offset = self._position, self._offsets[self._position]
+        position = self._position
+        offset = self._offsets[self._position]
         if (piece.file, piece.offset) != (position, offset) or offset + len(piece.data) > self._files[position].size:
             raise MalformedMessage(f"a piece of file {piece.file} at {piece.offset}, not of {position} at {offset}")
         self._offsets[position] += len(piece.data)

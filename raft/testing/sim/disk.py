@@ -68,7 +68,8 @@ class SimDisk(ABC):
 
     def load(self) -> Loaded:
         """Load the log. If a crash came right after a snapshot was installed, reset the log, as raft/node.py does."""
-        loaded, installed = self._load(), self.flushed.installed
+        loaded = self._load()
+        installed = self.flushed.installed
         if installed is None:
             return loaded
         repaired = repair_log(self.storage, loaded, installed)
@@ -287,11 +288,13 @@ class SegmentedDisk(SimDisk):
         state = self.durable.load().hard_state
         for part in parts:
             if isinstance(part, Entry):
-                last_index, last_term = part.index, part.term
+                last_index = part.index
+                last_term = part.term
             elif isinstance(part, HardState):
                 state = part
             else:
-                last_index, last_term = part, self.durable.term_at(part)
+                last_index = part
+                last_term = self.durable.term_at(part)
         found = self._loaded.hard_state
         return (
             (self._log.last_index, self._log.term_at(self._log.last_index)) == (last_index, last_term)
@@ -308,7 +311,8 @@ class SegmentedDisk(SimDisk):
         if index >= self.durable.first_index:
             configuration, context = _configuration_at(self.durable.load(), index)
             self.durable.compact(index, configuration, context)
-        loaded, durable = self._loaded, self.durable.load()
+        loaded = self._loaded
+        durable = self.durable.load()
         found = (loaded.configuration, loaded.context)
         assert found == (durable.configuration, durable.context), f"recovery: {found} at {index}, {durable} was there"
 

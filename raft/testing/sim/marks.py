@@ -207,7 +207,8 @@ class Marks:
         """Count the kind of membership change when a new configuration takes effect on a node."""
         if len(r.configurations) < 2:
             return
-        before, after = r.configurations[-2][1], r.configuration
+        before = r.configurations[-2][1]
+        after = r.configuration
         if before.learners != after.learners and not after.voters_outgoing:
             self.hit("changed_learners")
         if set(before.learners) & set(after.voters):

@@ -127,7 +127,8 @@ class Process:
         if self.machine.applied_index < self.applied_max:
             self.env.marks.hit("applied_again")
         loaded = self.disk.load()
-        applied_index, storage = self.machine.applied_index, self.disk.storage
+        applied_index = self.machine.applied_index
+        storage = self.disk.storage
         assert applied_index >= storage.first_index - 1, f"n{self.node_id:x}: the log is ahead of the state"
         assert storage.term_at(applied_index) == self.machine.applied_term, (
             f"n{self.node_id:x}: the log has another history than the state at {applied_index}"
@@ -147,7 +148,8 @@ class Process:
             return
         if raw.raft.vote not in (NO_NODE, raw.raft.saved_state.vote):
             self.env.marks.hit("vote_lost_in_crash")
-        disk, saving = self.disk, self.saving
+        disk = self.disk
+        saving = self.saving
         if saving is not None and saving.snapshot is not None:
             self.env.marks.hit("crash_in_install")
         if saving is not None and saving.snapshot is not None and self.resetting:
@@ -307,7 +309,8 @@ class Process:
         if due >= self.config.election_ticks:
             self._live_through_stall(raw)
         if self.inbox:
-            inbox, self.inbox = self.inbox, []
+            inbox = self.inbox
+            self.inbox = []
             for message in inbox:
                 self._step(raw, message)
         installs = self.saving is not None and self.saving.snapshot is not None
@@ -437,7 +440,9 @@ class Process:
         """Send the messages, after checking that the term, vote and entries that they report are on our disk."""
         if not messages:
             return
-        raw, checker, disk = self.raw, self.env.checker, self.disk.durable
+        raw = self.raw
+        checker = self.env.checker
+        disk = self.disk.durable
         hard_state = disk.hard_state
         for message in messages:
             # If the campaign is over, responses to its vote requests are ignored, so those requests need no check.
@@ -451,7 +456,8 @@ class Process:
         self.env.network.send(messages)
 
     def _on_saved(self, boot: int) -> None:
-        raw, ready = self.raw, self.saving
+        raw = self.raw
+        ready = self.saving
         if boot != self.boot or raw is None or ready is None:
             return
         if self.paused:
@@ -494,7 +500,8 @@ class Process:
 
     def _on_installed(self, boot: int) -> None:
         """Let the state machine install the snapshot, durably and in one step. The log is not reset yet."""
-        env, whole = self.env, self.whole
+        env = self.env
+        whole = self.whole
         snapshot = self.saving.snapshot if self.saving is not None else None
         if boot != self.boot or snapshot is None or whole is None:
             return
@@ -529,23 +536,28 @@ class Process:
 
     def _settle(self, installed: bool) -> None:
         """Finish a transfer after the core has installed the snapshot or found it unnecessary."""
-        whole, self.whole = self.whole, None
+        whole = self.whole
+        self.whole = None
         assert whole is not None, "no snapshot has arrived"
         self.disk.incoming = None
-        whole.settled, whole.installed = True, installed
+        whole.settled = True
+        whole.installed = installed
 
     # The state machine
 
     def _begin_apply(self) -> None:
-        self.applying, self.apply_queue = self.apply_queue, []
+        self.applying = self.apply_queue
+        self.apply_queue = []
         self.env.clock.after(self.env.apply_time(), self._on_applied, self.boot)
 
     def _on_applied(self, boot: int) -> None:
         raw = self.raw
         if boot != self.boot or raw is None:
             return
-        entries, self.applying = self.applying, []
-        machine, checker = self.machine, self.env.checker
+        entries = self.applying
+        self.applying = []
+        machine = self.machine
+        checker = self.env.checker
         duplicates = machine.duplicates
         for entry in entries:
             machine.apply(entry)
@@ -589,7 +601,8 @@ class Process:
 
     def _check(self, raw: RawNode) -> None:
         """Check the invariants after an iteration of the driver: first this node's, then the cluster's."""
-        r, before = raw.raft, self.moment
+        r = raw.raft
+        before = self.moment
         invariants.check(r)
         self.moment = invariants.observe(r) if before is None else invariants.check_delta(before, r)
         self.env.after_turn(before, r)

@@ -59,7 +59,8 @@ class Shrinker:
             salted = candidate.salted(other)
             outcome = run(salted, safety_only=self._safety_only)
             if outcome.signature == self.outcome.signature:
-                self.plan, self.outcome = salted, outcome
+                self.plan = salted
+                self.outcome = outcome
                 return True
         return False
 

@@ -72,7 +72,8 @@ class Sending:
     def take(self) -> Registers:
         if self._kept is None:
             self._process.env.marks.hit("snapshot_taken")
-            machine, raw = self._process.machine, self._process.raw
+            machine = self._process.machine
+            raw = self._process.raw
             assert raw is not None, "only a leader sends snapshots"
             told = raw.configuration_at(machine.applied_index)
             assert told == (machine.configuration, machine.context), (
@@ -102,7 +103,8 @@ class Transfer:
         self._term = term
 
     def run(self) -> Script[None]:
-        sender, to = self._sender, self._receiver.node_id
+        sender = self._sender
+        to = self._receiver.node_id
         yield self._env.apply_time()
         if not self._lives():
             return
@@ -120,7 +122,8 @@ class Transfer:
 
     def _stream(self, kept: Registers) -> Script[PendingSnapshot | None]:
         """Send the chunks and wait for the installation. Return None if the transfer has failed."""
-        env, receiver = self._env, self._receiver
+        env = self._env
+        receiver = self._receiver
         if not (yield from self._passes()) or receiver.raw is None:
             return None
         boot = receiver.boot
@@ -144,7 +147,8 @@ class Transfer:
 
     def _begin(self, raw: RawNode, snapshot: SnapshotMeta) -> Incoming | None:
         """Announce the snapshot to the receiver. Return what the receiver has already, or None if it refuses."""
-        receiver, marks = self._receiver, self._env.marks
+        receiver = self._receiver
+        marks = self._env.marks
         disk = receiver.disk
         receiver.arrival = None
         if receiver.paused or self._term < raw.term or receiver.whole is not None:
@@ -173,7 +177,8 @@ class Transfer:
 
     def _passes(self) -> Script[bool]:
         """Wait for the round trip of one chunk. Return False if the stream has broken."""
-        options, network = self._env.options, self._env.network
+        options = self._env.options
+        network = self._env.network
         there = (self._sender.node_id, self._receiver.node_id)
         yield network.time_for(there) + options.chunk_time
         while self._sender.paused and self._lives():

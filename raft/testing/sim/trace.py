@@ -22,9 +22,12 @@ class Trace:
 
     def line(self, now: int, node: int, r: Raft | None, event: str, detail: str) -> None:
         name = f"n{node:x}" if node else "-"
-        role, term, log = "-", "-", ""
+        role = "-"
+        term = "-"
+        log = ""
         if r is not None:
-            role, term = _ROLES[r.role], f"t{r.term}"
+            role = _ROLES[r.role]
+            term = f"t{r.term}"
             indexes = (
                 r.log.first_index - 1,
                 r.log.applied_index,

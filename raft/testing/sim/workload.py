@@ -36,12 +36,14 @@ def draw_requests(options: Options) -> list[Request]:
         number = len(requests) + 1
         register = at // PERIOD * _REGISTERS + rng.below(_REGISTERS)
         node_id = rng.choice(options.nodes)
-        kind, expected = READ, None
+        kind = READ
+        expected = None
         if not rng.chance(share):
             values = written.setdefault(register, [0])
             kind = WRITE
             if rng.chance(0.3):
-                kind, expected = SWAP, rng.choice(values[-4:])
+                kind = SWAP
+                expected = rng.choice(values[-4:])
             values.append(number)
         requests.append(Request(at, number, node_id, kind, register, expected))
         at += rng.exponential(gap)
