@@ -109,7 +109,8 @@ class AdminSocket:
     # Commands
 
     def _set(self, request: Request) -> dict[str, Any]:
-        name, actions = _text(request, "name"), _text(request, "actions")
+        name = _text(request, "name")
+        actions = _text(request, "actions")
         arm(name, actions)
         log.warning("failpoint armed", name=name, actions=actions)
         return {}

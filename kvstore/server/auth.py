@@ -363,7 +363,8 @@ class Auth:
         self._announce()
 
     def _announce(self) -> None:
-        before, self._announced = self._announced, self.table
+        before = self._announced
+        self._announced = self.table
         if self.is_on and self.table is not before:
             for changed in self.on_change:
                 changed()

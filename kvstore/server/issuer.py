@@ -81,7 +81,9 @@ class Issuer:
     async def run(self) -> None:
         while True:
             self._wanted.clear()
-            fetched, self._next_fetch, self._is_fetching = self._next_fetch, asyncio.Event(), True
+            fetched = self._next_fetch
+            self._next_fetch = asyncio.Event()
+            self._is_fetching = True
             await self._refresh()
             self._is_fetching = False
             fetched.set()
@@ -89,7 +91,8 @@ class Issuer:
             await is_set_within(self._wanted, RETRY_SECONDS if self._problem else REFRESH_SECONDS)
 
     async def _refresh(self) -> None:
-        before, self._problem = self._problem, ""
+        before = self._problem
+        self._problem = ""
         try:
             async with asyncio.timeout(FETCH_SECONDS):
                 key_set = await in_daemon_thread(partial(_fetch_keys, self._options))

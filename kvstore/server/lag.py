@@ -40,7 +40,9 @@ class LoopLag:
 
     async def _run(self) -> None:
         while True:
-            asked, waited, used = time.perf_counter(), core_wait_seconds(), time.thread_time()
+            asked = time.perf_counter()
+            waited = core_wait_seconds()
+            used = time.thread_time()
             await asyncio.sleep(EVERY_SECONDS)
             late = time.perf_counter() - asked - EVERY_SECONDS
             self._late = max(self._late, late)

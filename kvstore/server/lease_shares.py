@@ -24,7 +24,8 @@ class LeaseShares:
 
     def reserve(self, user: str, limit: int) -> None:
         """Count a grant that is about to be proposed. Raises KvError if the user has used up its share."""
-        share, ids = limit // SHARE_PARTS + 1, self._granted[user]
+        share = limit // SHARE_PARTS + 1
+        ids = self._granted[user]
         if len(ids) + self._pending[user] >= share:
             # Check only a few leases each time, in rotation, so that a flood of refused requests stays cheap.
             ids[:] = ids[SHARE_PARTS:] + [id_ for id_ in ids[:SHARE_PARTS] if id_ in self._lessor]

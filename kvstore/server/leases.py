@@ -217,7 +217,9 @@ class Leases:
             count = self._asked_ids
             if not count or self._linger.should_wait(count):
                 continue
-            asked, self._asked, self._asked_ids = self._asked, [], 0
+            asked = self._asked
+            self._asked = []
+            self._asked_ids = 0
             self._renewing = asked
             try:
                 if self.lessor.term:
@@ -237,7 +239,8 @@ class Leases:
         """Wait for a ReadIndex round that starts after these keep-alives arrived, then renew their leases."""
         if not self.lessor.term:
             raise LEADER_CHANGED.fresh()
-        steps, now = 0, self._replica.now()
+        steps = 0
+        now = self._replica.now()
         checkpointed: list[tuple[_KeepAlive, int]] = []
         for one in asked:
             # Check in every iteration, because this member may have lost the leadership during the sleep below.
@@ -256,7 +259,8 @@ class Leases:
             steps += len(one.ids)
             if steps >= RENEWALS_MAX:
                 await asyncio.sleep(0)
-                steps, now = 0, self._replica.now()
+                steps = 0
+                now = self._replica.now()
         if checkpointed:
             self._clear_checkpoints(checkpointed)
 
@@ -398,7 +402,8 @@ class Leases:
     def stop(self) -> None:
         """Fail all keep-alives that still wait."""
         self._stopped = True
-        asked, self._asked = self._asked, []
+        asked = self._asked
+        self._asked = []
         for one in asked:
             one.done(STOPPED)
         self.lessor.demote()

@@ -184,7 +184,8 @@ class Lessor:
         self._turns.append(list(self._leases.values()))
 
     def demote(self) -> None:
-        waiting, self._revoking = self._revoking, {}
+        waiting = self._revoking
+        self._revoking = {}
         self.term = 0
         self._clear(0.0)
         for outcomes in waiting.values():

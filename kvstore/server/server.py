@@ -549,7 +549,8 @@ class KvServer:
             self._role = status.role
         self.leases.role_changed(status.role is Role.LEADER, status.term)
         if status.leader_id != self.leader_id:
-            before, self.leader_id = self.leader_id, status.leader_id
+            before = self.leader_id
+            self.leader_id = status.leader_id
             if status.leader_id == NO_NODE:
                 log.warning("lost leader", leader=self.peers.name_of(before), term=status.term)
             else:

@@ -82,8 +82,10 @@ class Auditor:
             return self.auth.signed_name(caller) or (caller.user if isinstance(caller, _AuditedStream) else "")
 
     def flush(self) -> None:
-        ended, self.ended = self.ended, []
-        lines, failures = [], 0
+        ended = self.ended
+        self.ended = []
+        lines = []
+        failures = 0
         for event in ended:
             try:
                 if line := event.line():
@@ -220,7 +222,8 @@ class Event:
             self._queues: dict[tuple[str, bool], str] = {}
         if not self._queues.get((id_, is_exact)):
             store = self._method.auditor.server.store
-            rows, stored = TaskRows(store), id_
+            rows = TaskRows(store)
+            stored = id_
             if not is_exact:
                 with suppress(KvError):
                     stored = id_to_change(rows, store.auth, self._who[0], id_, False)
@@ -229,7 +232,8 @@ class Event:
 
     def describe(self) -> Description:
         method = self._method
-        sources, find = method.auditor.server.tasks.ledger.sources, self._find_queue if method.names_task else None
+        sources = method.auditor.server.tasks.ledger.sources
+        find = self._find_queue if method.names_task else None
         return Description(method.request_type, self.request, method.kind, sources, find)
 
     def end(self, error: KvError | None, response: bytes = b"", *, is_logged: bool = True) -> None:
@@ -268,7 +272,8 @@ class Event:
         stream = self._method.auditor.stream
         if stream is None:
             return False
-        wants, user = stream.settings.wants, self._who[0]
+        wants = stream.settings.wants
+        user = self._who[0]
         ranges = request.ranges or [(request.kind, b"", b"")]
         if request.is_truncated:  # the part that was not described may name any key
             ranges = [(request.kind, b"", None), ("read", b"", None)]
@@ -279,10 +284,12 @@ class Event:
 
     def line(self) -> str:
         """Return the event's line for the stream, or "" if it has none."""
-        method, head = self._method, self._head
+        method = self._method
+        head = self._head
         if self._error is not None:
             return self._line(outcome_of(self._error, method.kind))
-        revision, end = 0, 2 + head[1] if head[:1] == b"\n" else 0
+        revision = 0
+        end = 2 + head[1] if head[:1] == b"\n" else 0
         try:
             revision = ResponseHeader.FromString(head[2:end]).revision
         except DecodeError:
@@ -301,7 +308,8 @@ class Event:
     def _line_of_put(self, revision: int) -> str:
         """Return what `_line` would for a plain put, but faster. Return "" for any other put."""
         put = PutRequest.FromString(self.request)
-        key, stream = put.key, self._method.auditor.stream
+        key = put.key
+        stream = self._method.auditor.stream
         if put.lease or put.prev_kv or put.ignore_value or put.ignore_lease or len(key) > TEXT_MAX or not key.isascii():
             return ""
         assert stream is not None
@@ -475,7 +483,8 @@ class _AuditedStream(_Proxy):
         self._caller.close(error)
 
     def _end(self, error: KvError | None) -> None:
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for event in waiting:
             event.end(error)
 

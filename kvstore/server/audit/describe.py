@@ -99,7 +99,8 @@ def request_type(method: str) -> type[Message] | None:
 def outcome_of(error: KvError | None, kind: str) -> dict[str, Any]:
     if error is None or error.message.startswith(errors.APPLIED):
         return {"outcome": "ok"}
-    outcome, text = "failed", error.message
+    outcome = "failed"
+    text = error.message
     has_denial_text = text in _DENIALS or text.startswith(errors.TOKEN_REFUSED)
     if has_denial_text or error.code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED):
         outcome = "denied"

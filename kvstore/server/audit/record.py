@@ -79,7 +79,8 @@ def report_gap(data_dir: Path) -> None:
 
     Call this before serving, and only with the lock of the data directory, whose marker may be another process's.
     """
-    stream, marker = STREAM.get(), data_dir / OPEN_FILE
+    stream = STREAM.get()
+    marker = data_dir / OPEN_FILE
     if stream is None or stream.marker is not None:
         return
     with suppress(FileNotFoundError):

@@ -125,7 +125,8 @@ class AuditStream:
         while self._offset < len(chunk):
             self._offset += os.write(self._file, memoryview(chunk)[self._offset :])
         self._chunks.popleft()
-        self._offset, self._error = 0, ""
+        self._offset = 0
+        self._error = ""
         self._written_bytes += len(chunk)
         self.written += chunk.count(b"\n")
 
@@ -144,7 +145,8 @@ class AuditStream:
             self._file = os.dup(1)
             return
         # Without O_NONBLOCK, opening a named pipe would wait for its reader.
-        old, self._file = self._file, os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
+        old = self._file
+        self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
         if old >= 0:
             os.close(old)
         os.set_blocking(self._file, True)

@@ -150,7 +150,8 @@ async def open_member(
         found = adopt_restored(path) or read_identity(path)
         if config.discovery.domain:
             config = await discovered(config, has_data=found is not None and found.bootstrapped)
-        joining, with_features = None, False
+        joining = None
+        with_features = False
         if found is None or not found.bootstrapped:
             _check_no_restore(path)
             config, joining, with_features = await _find_cluster(config, channel_factory, server_factory)
@@ -312,7 +313,8 @@ def _identify(
         own = next(member.id for member in members if member.name == config.name)
         cluster = cluster_id([member.id for member in members])
     else:
-        own, cluster = joining.member_id, joining.cluster_id
+        own = joining.member_id
+        cluster = joining.cluster_id
     if found is None:
         _check_empty(path)
         found = new_identity(config, cluster, own, new_instance())
@@ -376,7 +378,8 @@ async def _check_restart(config: ServerConfig, found: Identity, channel_factory:
 
 def _check_address(config: ServerConfig, member: OpenMember) -> None:
     """Warn if the peer URLs that the cluster has recorded for this member differ from those in its settings."""
-    row, urls = member.cluster.member(member.identity.member_id), config.initial_advertise_peer_urls
+    row = member.cluster.member(member.identity.member_id)
+    urls = config.initial_advertise_peer_urls
     if row is not None and urls not in ((), (LOCAL_PEER,)) and sorted(row.peer_urls) != sorted(urls):
         log.warning(
             "this member's data has other peer URLs for it than --initial-advertise-peer-urls",

@@ -138,7 +138,9 @@ class _Transfer:
                     self._common[member].clear()
 
     async def _take(self, at: int, member: int) -> None:
-        file, began, size = self._files[at], self._here[at], 0
+        file = self._files[at]
+        began = self._here[at]
+        size = 0
         try:
             while self._here[at] < file.size:
                 # The source chooses the piece size, so fetch one piece first and then the others in parallel.

@@ -98,7 +98,8 @@ class FolderReader(SnapshotReader):
 
         `known` is this method's result for an earlier frozen copy. Those checksums are reused.
         """
-        known, fixed = known or {}, {}
+        known = known or {}
+        fixed = {}
         self.files = []
         for path in sorted(self._folder.iterdir()):
             found = path.stat()
@@ -168,7 +169,8 @@ class FolderWriter(SnapshotWriter):
 
     def _keep_what_is_in(self, index: Index) -> None:
         """Reuse the folder of the previous snapshot, and keep only the files that the new snapshot has too."""
-        before, self.index = self.folder, index
+        before = self.folder
+        self.index = index
         if before.exists():
             before.rename(self.folder)
         self.folder.mkdir(mode=0o700, exist_ok=True)
@@ -221,7 +223,8 @@ class FolderWriter(SnapshotWriter):
         try:
             while data:
                 written = os.pwrite(descriptor, data, offset)
-                data, offset = data[written:], offset + written
+                data = data[written:]
+                offset = offset + written
             if offset // _SYNC_BYTES > began // _SYNC_BYTES:
                 sync_data(descriptor)
         finally:
@@ -278,7 +281,9 @@ class FolderWriter(SnapshotWriter):
         with self._lock:
             if self.index and self.folder != self._folders.current:
                 shutil.rmtree(self.folder, ignore_errors=True)
-            self._meta, self._files, self.index = None, {}, 0
+            self._meta = None
+            self._files = {}
+            self.index = 0
             self.finished = False
 
 
@@ -359,8 +364,10 @@ class Snapshots:
 
         Raises StoreError, OSError. After such an error it is unknown which state is in use, so the process must end.
         """
-        store, folders = self._store, self._folders
-        index, writer = source.meta.index, source.writer
+        store = self._store
+        folders = self._folders
+        index = source.meta.index
+        writer = source.writer
         assert isinstance(writer, FolderWriter)
         assert writer.finished, "a snapshot that was not verified is to be installed"
         if index <= store.applied_index:

@@ -35,7 +35,8 @@ class Alarms:
 
     def refresh(self) -> None:
         """Reread the alarms. Call it when they or the cluster version may have changed."""
-        before, self.active = self.active, read_alarms(self._replica.store)
+        before = self.active
+        self.active = read_alarms(self._replica.store)
         for alarm in self.active:
             if alarm not in before:
                 log.warning("alarm", type=name_of(alarm), member=f"{alarm.memberID:x}")
@@ -43,7 +44,8 @@ class Alarms:
             if alarm not in self.active:
                 log.info("alarm disarmed", type=name_of(alarm), member=f"{alarm.memberID:x}")
         if self._early and self._versions.state.cluster is not None:
-            early, self._early = self._early, set()
+            early = self._early
+            self._early = set()
             for member, kind in sorted(early):
                 self.raise_alarm(kind, member)
 

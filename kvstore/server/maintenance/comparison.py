@@ -174,7 +174,8 @@ class Comparison:
 
 
 async def _by_key(view: ReadView, wanted: HashRangesRequest) -> HashRangesResponse:
-    answer, size = HashRangesResponse(), 0
+    answer = HashRangesResponse()
+    size = 0
     end = wanted.ends[0] if wanted.ends else b""
     async with aclosing(hash_keys(view, wanted.key, end, wanted.compact_revision, wanted.revision)) as keys:
         async for one in keys:
@@ -188,7 +189,9 @@ async def _by_key(view: ReadView, wanted: HashRangesRequest) -> HashRangesRespon
 
 
 async def _by_range(view: ReadView, wanted: HashRangesRequest) -> HashRangesResponse:
-    answer, size, ends = HashRangesResponse(), 0, list(wanted.ends)
+    answer = HashRangesResponse()
+    size = 0
+    ends = list(wanted.ends)
     async with aclosing(hash_ranges(view, wanted.key, ends, wanted.compact_revision, wanted.revision)) as ranges:
         async for one in ranges:
             answer.ranges.add(end=one.end, hash=one.hash, damaged=one.damaged)

@@ -190,7 +190,8 @@ class Corruption:
         """Compare all members, and raise an alarm for each that differs from the others."""
         replica = self._replica
         damaged: set[int] = set()
-        revision, own = replica.store.current_revision, None
+        revision = replica.store.current_revision
+        own = None
         self._compared_compact_revision = replica.store.compact_revision
         try:
             own = await self._own(revision)

@@ -58,7 +58,8 @@ class Defragmenter:
         pruned = replica.store.first_revision
         while self._compactor.done_revision < pruned:  # noqa: ASYNC110  # rows that still exist would be kept
             await asyncio.sleep(POLL_SECONDS)
-        engine, begun = replica.store.engine, replica.now()
+        engine = replica.store.engine
+        begun = replica.now()
         before = engine.size_bytes()
         # The old files stay until the merged files are written, so the disk needs room for both. The estimate doubles
         # the size of the keys because small values are stored twice.

@@ -129,7 +129,8 @@ class Eraser:
         found = ErasureProgress(finished=self.finished, activity=activity, problem=self._problem)
         if self._store.erasures and any(name.startswith("state-") for name in self._other_folders()):
             # Report no progress while a snapshot arrives: its sender may not have erased the values yet.
-            found.finished, found.activity = 0, "receiving a snapshot"
+            found.finished = 0
+            found.activity = "receiving a snapshot"
         found.no_room = self._no_room()
         return found
 
@@ -176,7 +177,8 @@ class Eraser:
         while True:
             await self._files_due.wait()
             self._files_due.clear()
-            number, state = store.erased, store.engine.path.name
+            number = store.erased
+            state = store.engine.path.name
             if self.finished >= number:
                 continue
             log.info("removing erased values from the files", erasure=number)
@@ -193,10 +195,12 @@ class Eraser:
 
     async def _purge_log(self, shipper: LogShipper) -> None:
         """Delete the Raft log's current files, after giving lagging members and the shipper time to read them."""
-        replica, store = self._replica, self._store
+        replica = self._replica
+        store = self._store
         self._activity = "deleting the Raft log's files"
         await replica.node.seal_log()
-        deadline, durable = replica.now() + CATCH_UP_SECONDS, 0
+        deadline = replica.now() + CATCH_UP_SECONDS
+        durable = 0
         while (last := self._storage.sealed_index) is not None:
             if durable < last <= store.applied_index:
                 durable = await store.flush()
@@ -233,7 +237,9 @@ class Eraser:
 
     async def _wait_for_journals(self) -> None:
         """Wait until the timers have deleted the journals of the workflow runs that are deleted by now."""
-        store, budget, serials = self._store, self._store.budget(), list[int]()
+        store = self._store
+        budget = self._store.budget()
+        serials = list[int]()
         with closing(store.view()) as view:
             timers = view.scan(schema.TASK + TIMERS, schema.TASK + timers_until(store.last_entry_time))
             while rows := timers.rows(_TIMERS):

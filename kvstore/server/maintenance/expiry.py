@@ -65,7 +65,8 @@ class KeyExpiry:
             await asyncio.sleep(max(wait, GATHER_SECONDS))
 
     async def _delete_due(self) -> None:
-        store, now = self._store, self._replica.now
+        store = self._store
+        now = self._replica.now
         self._created = store.deadlines.created
         while self._is_in_charge():
             began = now()
@@ -81,12 +82,14 @@ class KeyExpiry:
 
     def _next_limit(self) -> int:
         """Return how many keys the next proposal may delete."""
-        now, created = self._replica.now(), self._store.deadlines.created
+        now = self._replica.now()
+        created = self._store.deadlines.created
         requests = sum([sequence for _, sequence in self._store.seen.values()])
         if requests != self._requests + 1:  # a request other than our own last proposal was applied
             self._busy_at = now
         keys = (BUSY_KEYS if self._is_busy(now) else IDLE_KEYS) + max(created - self._created, 0)
-        self._requests, self._created = requests, created
+        self._requests = requests
+        self._created = created
         return min(keys, EXPIRED_KEYS_MAX)
 
     async def _propose(self, request: KeysExpiry) -> bool:
@@ -117,10 +120,13 @@ class KeyExpiry:
 
         Returns the keys whose TTL was cancelled, and the row at which to continue (b"" at the end).
         """
-        store, size, at = self._store, 0, b""
+        store = self._store
+        size = 0
+        at = b""
         cancelled = []
         for row in store.scan(first, schema.after(schema.DEADLINE)).keys(SWEEP_KEYS):
-            key, at = split_deadline(row)[1], row + b"\0"
+            key = split_deadline(row)[1]
+            at = row + b"\0"
             kv = store.get_latest(key)
             if kv is None or store.deadline_of(key, kv) == NEVER:
                 cancelled.append(key)

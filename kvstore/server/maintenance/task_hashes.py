@@ -30,7 +30,8 @@ _HASH: Final = Struct(">I")
 
 
 async def hash_tasks(view: ReadView) -> int:
-    budget, value = view.budget(), 0
+    budget = view.budget()
+    value = 0
     for kind in (schema.TASK, schema.RECEIPT, schema.QUOTA, schema.TTL, schema.DEADLINE):
         scan = view.scan(kind, schema.after(kind))
         while rows := scan.rows(_CHUNK):

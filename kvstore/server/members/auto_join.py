@@ -123,7 +123,8 @@ async def _ask(urls: list[str], request: bytes, channel_factory: ChannelFactory)
     loop = asyncio.get_running_loop()
     until = loop.time() + WAIT_SECONDS
     while True:
-        reasons, may_pass = [], False
+        reasons = []
+        may_pass = False
         for url in urls:
             try:
                 return _checked(await ask_peer(url, JOIN, request, RESPONSE_SECONDS, channel_factory))

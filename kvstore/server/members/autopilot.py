@@ -93,7 +93,8 @@ class Autopilot:
         self._unreachable_since = {
             one.id: self._unreachable_since.get(one.id, now) for one in away if not one.is_reached
         }
-        self._looked, self._last_index = now, last_index
+        self._looked = now
+        self._last_index = last_index
         too_many = f"there are {len(voters)} voters, and {wanted} are wanted" if 0 < wanted < len(voters) else ""
         plans = [self._plan_unreachable(now, one, too_many) for one in away]
         if too_many and not away:

@@ -140,7 +140,8 @@ class Clocks:
         return {member: wall - agreed for member, wall in self._walls().items()}
 
     def _walls(self) -> dict[int, int]:
-        own, now = self._replica.wall_clock(), self._monotonic()
+        own = self._replica.wall_clock()
+        now = self._monotonic()
         walls = {member: reading.at(now, own) for member, reading in self._readings.items()}
         walls[self._replica.member_id] = own
         return walls
@@ -174,7 +175,8 @@ class Clocks:
 
         If so, start from the earliest plausible clock, because the log time can later jump forward but never back.
         """
-        now, applied_time = self._replica.now(), self._replica.store.last_entry_time
+        now = self._replica.now()
+        applied_time = self._replica.store.last_entry_time
         if self._holds_since is None:
             self._holds_since = now
         clocks = self._voter_clocks(self._offset)
@@ -269,7 +271,8 @@ class Clocks:
         if self.cluster_time() - self.agreed_time() <= SKEW_MAX_NS:
             return 0
         await self._features.require_level("time correction", schema.LEVEL_ISOLATION, user)
-        before, command = self._offset, TimeCommand(correct_to=self.agreed_time())
+        before = self._offset
+        command = TimeCommand(correct_to=self.agreed_time())
         await self._replica.propose_one(Op.TIME, command.SerializeToString(), user, auth_revision)
         self.refresh()
         log.warning("set the cluster's time back", seconds=(self._offset - before) // SECOND, user=user)

@@ -195,10 +195,12 @@ class FeatureGate:
 
     def hold_back(self, proposals: list[Proposal]) -> list[Proposal]:
         """Return the proposals that the cluster's level allows. The others are proposed once it has been raised."""
-        store, allowed = self._replica.store, []
+        store = self._replica.store
+        allowed = []
         held: dict[tuple[int, str, str], list[Proposal]] = {}
         for one in proposals:
-            level, name = 0, ""
+            level = 0
+            name = ""
             if one.op in (Op.TASK, Op.KEYS, Op.QUOTA) or (
                 one.idempotency_tag and store.feature_level < schema.LEVEL_WRITES
             ):
@@ -213,7 +215,8 @@ class FeatureGate:
         return allowed
 
     async def _raise_for(self, proposals: list[Proposal], name: str, level: int) -> None:
-        replica, waiting = self._replica, proposals
+        replica = self._replica
+        waiting = proposals
         try:
             await self.catch_up()
             if replica.store.feature_level < level:
@@ -258,13 +261,15 @@ class FeatureGate:
 
         Returns b"" if there is nothing to prepend, and None if the entry must wait until the level is decided.
         """
-        store, term = self._replica.store, self._replica.node.term
+        store = self._replica.store
+        term = self._replica.node.term
         if store.seen:
             return b""
         if store.applied_term != term:
             return None  # the log may hold requests of an earlier leader that are not applied yet
         if self._bootstrap_term != term:
-            self._bootstrap_term, self._bootstrap_level = term, None
+            self._bootstrap_term = term
+            self._bootstrap_level = None
             self._background.start(self._decide_first_level(term))
         return self._bootstrap_level
 
@@ -274,7 +279,8 @@ class FeatureGate:
         Members that do not respond may run an older release, and would exit at a level that they lack. So the
         highest level that the others support is chosen only if a quorum confirms it.
         """
-        replica, peers = self._replica, self._peers
+        replica = self._replica
+        peers = self._peers
         deadline = replica.now() + BOOTSTRAP_SECONDS
         while replica.leads and replica.node.term == term:
             others = [member.id for member in peers.table() if member.id != replica.member_id]

@@ -160,7 +160,8 @@ class MemberChannels:
         if url != urls[0]:
             if channel is not None:
                 await channel.close()
-            url, channel = urls[0], self._channel_factory(urls[0], CHANNEL_OPTIONS)
+            url = urls[0]
+            channel = self._channel_factory(urls[0], CHANNEL_OPTIONS)
             self._channels[member] = (url, channel)
         self._waiting[member] += 1
         try:
@@ -178,7 +179,8 @@ class MemberChannels:
             await channel.close()
 
     async def close(self) -> None:
-        channels, self._channels = list(self._channels.values()), {}
+        channels = list(self._channels.values())
+        self._channels = {}
         for _, channel in channels:
             await channel.close()
 

@@ -22,7 +22,8 @@ class LeaderPriority:
         self._own = own
         self._handovers: list[tuple[int, float]] = []  # the target and the time of each recent handover
         self._ready_since: dict[int, float] = {}  # keyed by voter
-        self._held_term, self._held_until = 0, float("-inf")
+        self._held_term = 0
+        self._held_until = float("-inf")
         self.preferred: list[int] = []  # other eligible voters that have a priority, highest priority first
 
     def look(self, now: float, term: int, members: list[Seen], keeps_up: dict[int, float]) -> list[Plan]:

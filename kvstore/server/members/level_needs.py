@@ -29,7 +29,8 @@ def needed_level(request: Request, is_tagged: bool) -> tuple[int, str]:
 
 
 def _needs(request: Request, is_tagged: bool) -> Iterator[tuple[int, str]]:
-    command, txn = request.task, _txn_of(request)
+    command = request.task
+    txn = _txn_of(request)
     yield newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
     for level, name, is_used in (
         (levels.DELIVERY, "ordered subscriptions", command.HasField("add_dead_letter")),
@@ -65,7 +66,9 @@ def _txn_of(request: Request) -> AnyTxn | None:
 
 def refuse_raising(store: MvccStore, ledger: Ledger, request: Request) -> KvError | None:
     """Return the error with which the request would fail even at a higher level, if that is certain."""
-    table, txn, who = store.auth, _txn_of(request), Identity(request.user, request.auth_revision)
+    table = store.auth
+    txn = _txn_of(request)
+    who = Identity(request.user, request.auth_revision)
     if table.enabled:
         refused = table.refuse_user(who) or refuse_at_once(table, who, request, txn)
         if request.HasField("task"):

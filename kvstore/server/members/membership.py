@@ -313,7 +313,8 @@ class Membership:
         members = {one.id: one.message() for one in replica.cluster.members()}
         if op == MemberChange.ADD:  # `_add_second_voter` returns before the addition is applied
             members.setdefault(change.member.ID, change.member)
-        after, index = [members[one] for one in sorted(members)], replica.store.applied_index
+        after = [members[one] for one in sorted(members)]
+        index = replica.store.applied_index
         return ChangeMembersResponse(index=index, member=change.member, members=after).SerializeToString()
 
     async def _remove(self, member: int) -> None:
@@ -344,7 +345,8 @@ class Membership:
         self, change: MemberChange, *, voters: Ids = (), learners: Ids = (), removed: Ids = ()
     ) -> None:
         """Change Raft's configuration, with `change` as its context, and wait until it is applied. Raises KvError."""
-        node, context = self._replica.node, change.SerializeToString(deterministic=True)
+        node = self._replica.node
+        context = change.SerializeToString(deterministic=True)
         wanted = ConfigurationChange(voters=voters, learners=learners, removed=removed, context=context)
         await fail_async("memberBeforePropose")
         try:

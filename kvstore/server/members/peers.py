@@ -241,9 +241,11 @@ class Peers:
     # Updating the member lists
 
     def refresh(self) -> None:
-        cluster, applied = self._replica.cluster, self._replica.store.applied_index
+        cluster = self._replica.cluster
+        applied = self._replica.store.applied_index
         configuration, _ = configuration_of(self._replica.store)
-        before, self._table = self._table, {one.id: _with_vote(one, configuration) for one in cluster.members()}
+        before = self._table
+        self._table = {one.id: _with_vote(one, configuration) for one in cluster.members()}
         self._note_own_vote()
         self._removed = set(cluster.removed())
         # An earlier release could promote a removed member, which put that member back into Raft's configuration.
@@ -372,7 +374,8 @@ class Peers:
         while True:
             await self._wanted.wait()
             self._wanted.clear()
-            asked, self._to_ask = sorted(self._to_ask - {self._replica.member_id}), set()
+            asked = sorted(self._to_ask - {self._replica.member_id})
+            self._to_ask = set()
             await asyncio.gather(*[self.exchange(node_id) for node_id in asked])
             self._exit_if_rejected()
             await asyncio.sleep(LOOK_UP_SECONDS)

@@ -69,7 +69,8 @@ class PeerTraffic:
 
     def begin(self, way: str, peer: int) -> Callable[[bool], None]:
         """Start recording a snapshot transfer. Returns a callback to call with True on success or False on failure."""
-        transfers, began = self.snapshots[way, peer], Histogram.now()
+        transfers = self.snapshots[way, peer]
+        began = Histogram.now()
         transfers.under_way += 1
 
         def end(arrived: bool) -> None:

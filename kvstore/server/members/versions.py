@@ -148,7 +148,8 @@ class ClusterVersions:
 
     async def _query_versions(self) -> list[Minor] | None:
         """Return the versions of all members that have ever started, or None if one of them does not report it."""
-        peers, own = self._peers, self._replica.member_id
+        peers = self._peers
+        own = self._replica.member_id
         started = [one.id for one in peers.table() if one.id != own and (one.name or peers.answers(one.id))]
         views = await query_members(self._calls, peers, started)
         found = [None if view is None else parse_minor(view.version) for view in views.values()]

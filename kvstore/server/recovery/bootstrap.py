@@ -59,7 +59,8 @@ async def check_backups(config: ServerConfig, channel_factory: ChannelFactory, s
 
     A restore leaves its result in RESTORED_DIRECTORY. Raises BootstrapError.
     """
-    location, action = config.backup_url or config.backup_dir, config.backup_on_bootstrap
+    location = config.backup_url or config.backup_dir
+    action = config.backup_on_bootstrap
     if not location or not (found := await _list(root := Bucket(location), config)):
         if location and action != "warn" and root.folder and not await in_daemon_thread(partial(newest, root.folder)):
             log.error(
@@ -69,7 +70,8 @@ async def check_backups(config: ServerConfig, channel_factory: ChannelFactory, s
             )
         return
     seen = await look(tuple(_peer_urls(config)), channel_factory)
-    running, empty = _running(seen, config), _empty_cluster_id(config)
+    running = _running(seen, config)
+    empty = _empty_cluster_id(config)
     if running == empty:
         theirs = [root.url(f"{FOLDER}/{view.timeline}") for view in seen.values()]
         found = [one for one in found if one.startswith(root.url(FOLDER)) and one not in theirs]
@@ -133,7 +135,8 @@ def _running(seen: dict[str, MemberView], config: ServerConfig) -> int:
 
 async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory) -> int:
     """Wait until all initial members report no data, or one reports a cluster. Returns that cluster's id, or 0."""
-    urls, logged = tuple(_peer_urls(config)), list[str]()
+    urls = tuple(_peer_urls(config))
+    logged = list[str]()
     if urls and not config.backup_url:
         raise BootstrapError("--backup-on-bootstrap=restore needs a --backup-url, so that all members restore the same")
     while True:
@@ -186,7 +189,8 @@ def _build(config: ServerConfig, root: Bucket, running: int) -> tuple[Restored, 
         timelines = [one for one in catalog.timelines if cluster_of(one.name) != running]
         files = [one for one in catalog.files if one.header.cluster_id != running]
         catalog = replace(catalog, timelines=timelines, files=files)
-    chosen, former = catalog.choose(), list[Member]()
+    chosen = catalog.choose()
+    former = list[Member]()
     log.warning("this member has no data, so it restores the latest state", timeline=chosen.name)
 
     async def source(folder: Path) -> list[str]:

@@ -72,17 +72,20 @@ class Coverage:
 
     async def list_all(self) -> None:
         """List all files again, and forget those that have vanished."""
-        unusable, added = set(self.unusable), list[Base | Part]()
+        unusable = set(self.unusable)
+        added = list[Base | Part]()
         self._added = added
         try:
             corrupt, backups = await in_daemon_thread(self._marked)
             bases, parts = await in_daemon_thread(lambda: _newest_files(self.timeline, unusable | corrupt))
         finally:
             self._added = None
-        self.corrupt, self.corrupt_count = corrupt, len(corrupt) + backups
+        self.corrupt = corrupt
+        self.corrupt_count = len(corrupt) + backups
         self.base = self.point = self.last_part = None
         self.parts, self.data_bytes, self.last, self.listed_at = [], 0, 0, self._now()
-        self._start, self._bad = bases[0].last if bases else 0, []
+        self._start = bases[0].last if bases else 0
+        self._bad = []
         listed: list[Base | Part] = [*bases[-1:], *sorted(parts, key=lambda part: part.first)]
         for file in listed + added:
             self._note(file)

@@ -86,12 +86,14 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         if tail.problems and folders.installed_index != store.applied_index:
             raise RestoreError(f"its log is damaged: {tail.problems[0]}")
         # Choose an index and a term beyond every entry, so that the next start resets the log.
-        index, term = max(log_index, store.applied_index) + 1, max(log_term, store.applied_term) + 1
+        index = max(log_index, store.applied_index) + 1
+        term = max(log_term, store.applied_term) + 1
         shutil.rmtree(folders.state(index), ignore_errors=True)
         store.engine.freeze(folders.state(index))
     async with opened(folders.state(index)) as store:
         await replay(store, [tail.entries])
-        before, own = ClusterTable(store).members(), _own_member(config, identity, store)
+        before = ClusterTable(store).members()
+        own = _own_member(config, identity, store)
         if before == [own] and not tail.entries:
             return  # Nothing would change. The next start removes the unused copy of the store.
         if len(before) > 1 and (path / FORCED_FILE).exists():

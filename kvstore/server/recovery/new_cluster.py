@@ -76,7 +76,8 @@ async def _build(
             notes.append(f"the number of voters is not restored; set it again with `kvctl member voters {voters}`")
         # The index must be at least 1, so that a member added later gets this state as a snapshot. At index 0 it would
         # just replay the log, which lacks the restored data.
-        index, term = max(store.applied_index, 1), max(store.applied_term, 1)
+        index = max(store.applied_index, 1)
+        term = max(store.applied_term, 1)
         position = (ClusterTable(store).cluster_id, index, term, store.current_revision, store.last_entry_time, bump)
         cluster = cluster_id([*(member.id for member in members), *position])
         group = WriteGroup(store, emit_events=False)
@@ -94,7 +95,8 @@ async def _build(
 
 def next_lineage(store: MvccStore, left_behind: Lineage | None = None) -> str:
     """Return the encoded lineage for a new cluster created from this store. A lineage lists ancestor timelines."""
-    table, at = ClusterTable(store), Position(store.applied_index, store.applied_term)
+    table = ClusterTable(store)
+    at = Position(store.applied_index, store.applied_term)
     return Lineage.decode(table.lineage()).branch(table.timeline(), at, left_behind or Lineage()).encode()
 
 
@@ -151,7 +153,8 @@ def _bump_revision(group: WriteGroup, bump: int, index: int, term: int) -> None:
 
 
 def _summary(store: MvccStore) -> Loaded:
-    keys, scan = 0, store.scan_latest(b"", None)
+    keys = 0
+    scan = store.scan_latest(b"", None)
     while not scan.done and keys <= COUNTED_MAX:
         keys += scan.count(_CHUNK)
     leases = len(store.cluster_rows(schema.LEASE, schema.after(schema.LEASE)))

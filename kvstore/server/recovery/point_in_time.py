@@ -198,7 +198,9 @@ class _Rebuilding:
 
     def _batches(self, store: MvccStore, before: int) -> Iterator[list[Entry]]:
         """Yield the entries after the base backup and before entry `before`, one part at a time."""
-        index, previous, name = self._base.last, "", ClusterTable(store).timeline()
+        index = self._base.last
+        previous = ""
+        name = ClusterTable(store).timeline()
         for part, download in self._downloads():
             if index + 1 >= before:
                 return
@@ -210,7 +212,8 @@ class _Rebuilding:
                 raise RestoreError(f"{error}; {advice}") from error
             self._has_plain_files |= not contents.is_encrypted
             yield contents.entries[index + 1 - part.first : before - part.first]
-            index, previous = part.last, fingerprint(contents.entries[-1])
+            index = part.last
+            previous = fingerprint(contents.entries[-1])
             self._meter.advance(part.data_bytes)
 
     def _downloads(self) -> Iterator[tuple[Part, "Future[Contents]"]]:
@@ -226,7 +229,8 @@ class _Rebuilding:
 
     def _check_end(self, store: MvccStore) -> None:
         """Raise RestoreError if the replay stopped because of a gap in the log, or before the target revision."""
-        index, revision = store.applied_index, self._target.revision
+        index = store.applied_index
+        revision = self._target.revision
         later = [(part.first - 1, part.time) for part in self._parts if part.last > index]
         later += [(base.last, base.time) for base in self._bases if base.last > index]
         state = f"{shown_ns(last_time(store))} (revision {store.current_revision})"
@@ -242,7 +246,9 @@ class _Rebuilding:
 
     def _check_heartbeat(self, store: MvccStore) -> list[str]:
         """Raise RestoreError if the log is not known to reach the target time, or return warnings if it nearly does."""
-        alive, time, lost = self._alive, self._target.time, self._alive.entry - store.applied_index
+        alive = self._alive
+        time = self._target.time
+        lost = self._alive.entry - store.applied_index
         known = last_time(store) if lost > 0 else max(last_time(store), alive.time)
         text = f"the log in {self._location} is complete only up to {shown_ns(known)}"
         if lost > 0:

@@ -94,7 +94,8 @@ class LogShipper:
         may_be_used = bool(is_upgraded or (config.backup_url and not timeline and replica.cluster.lineage()))
         # The backup job shares these, so that it does not write to a folder that has vanished either.
         self.destination = self._checked(location, config.data_dir, may_be_used) if location else None
-        self.local, self._local_identity = self.destination, None
+        self.local = self.destination
+        self._local_identity = None
         if config.backup_url and config.backup_dir:  # the folder only holds copies, so it may be a temporary one
             self._local_identity = Identity(config.backup_dir, config.data_dir)
             self.local = Bucket(config.backup_dir, self._local_identity.refresh)
@@ -148,7 +149,8 @@ class LogShipper:
         If listing the destination fails, its files may have been lost. The lag is then at least the time since the last
         successful listing.
         """
-        replica, coverage = self._replica, self._coverage
+        replica = self._replica
+        coverage = self._coverage
         if self._root is None:
             return 0.0
         if coverage is None or coverage.listed_at is None or any(one.is_unconfirmed for one in self._identities):
@@ -185,7 +187,8 @@ class LogShipper:
     def status(self) -> ShippingStatus | None:
         if self._root is None:
             return None
-        lag, problem = self.lag_seconds, self.folder_problem or self._beat_problem
+        lag = self.lag_seconds
+        problem = self.folder_problem or self._beat_problem
         if not problem and self.corrupt_files:
             problem = f"{self.corrupt_files} files are corrupt; run `kvctl backup verify --delete-corrupt DESTINATION`"
         return ShippingStatus(
@@ -236,7 +239,8 @@ class LogShipper:
 
     async def _supervise(self, root: Bucket) -> None:
         """Restart the shipping or standby tasks whenever this member's role or the timeline changes."""
-        current, is_shared = None, bool(self._replica.config.backup_url)
+        current = None
+        is_shared = bool(self._replica.config.backup_url)
         await self._published.wait()
         if root.folder and self._root and self._is_new and is_shared and self._replica.cluster.timeline():
             await self._retry(partial(in_daemon_thread, self._identities[0].expect), RETRY_SECONDS_MAX)
@@ -249,7 +253,8 @@ class LogShipper:
             self._supervisor.start(self._repeat(partial(self._check_choice, root), READ_BACK_SECONDS, WARN_SECONDS))
         while True:
             replica = self._replica
-            name, term = replica.cluster.timeline(), replica.node.term if is_shared else 0
+            name = replica.cluster.timeline()
+            term = replica.node.term if is_shared else 0
             has_stepped_in = term == self._stepped_in[0] and replica.now() < self._stepped_in[1]
             ships = not is_shared or replica.leads or has_stepped_in
             if current != (name, term, ships):
@@ -257,7 +262,9 @@ class LogShipper:
                 if current is None or name != current[0]:
                     self._coverage = Coverage(root, name, replica.now) if name else None
                     self._oldest_write = (0, 0)
-                current, self._writer, self._beat_problem = (name, term, ships), None, ""
+                current = (name, term, ships)
+                self._writer = None
+                self._beat_problem = ""
                 self._session.start(self._ship(root, self._coverage) if ships else self._stand_by(self._coverage, term))
             self._warn_if_stale()
             await asyncio.sleep(CHECK_SECONDS)
@@ -306,13 +313,17 @@ class LogShipper:
 
     async def _stand_by(self, coverage: Coverage | None, term: int) -> None:
         """Track how far another member has shipped, and take over when no member seems to ship."""
-        replica, idle_checks, audit_at = self._replica, 0, 0.0
+        replica = self._replica
+        idle_checks = 0
+        audit_at = 0.0
 
         async def check() -> None:
             nonlocal idle_checks, audit_at
-            checks, idle_checks = idle_checks, 0
+            checks = idle_checks
+            idle_checks = 0
             if coverage is not None:
-                before, applied = (coverage.last, coverage.next_part_after), replica.store.applied_index
+                before = (coverage.last, coverage.next_part_after)
+                applied = replica.store.applied_index
                 awaits_base = coverage.point is None or coverage.restorable < coverage.last
                 if replica.now() >= audit_at or (awaits_base and coverage.is_cheap_to_list):
                     await coverage.list_all()

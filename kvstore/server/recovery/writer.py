@@ -99,7 +99,8 @@ class TimelineWriter:
 
     async def audit(self) -> None:
         """List the timeline's files again, since some may have vanished. Raises Diverged."""
-        coverage, before = self._coverage, self._coverage.restorable
+        coverage = self._coverage
+        before = self._coverage.restorable
         await coverage.list_all()
         if coverage.restorable < before:
             log.warning("shipped files are gone or corrupt, so a new base backup is taken", index=coverage.restorable)
@@ -118,7 +119,8 @@ class TimelineWriter:
 
     async def read_back(self) -> None:
         """Read the last part, and the beginning of the newest usable base backup. Raises Diverged."""
-        keys, coverage = await in_daemon_thread(self._backups.keys), self._coverage
+        keys = await in_daemon_thread(self._backups.keys)
+        coverage = self._coverage
         if (part := coverage.last_part) is not None:
             # If the part ends before the base backup, read only its header. Restoring the latest state does not need
             # such a part, and it may be encrypted with an earlier key.
@@ -200,7 +202,8 @@ class TimelineWriter:
     async def _next_entries(self, high: int) -> list[Entry]:
         """Read as many entries as can be uploaded in a few seconds, so that a backlog becomes restorable in steps."""
         entries: list[Entry] = []
-        low, room = self.shipped + 1, self._bucket.link.window
+        low = self.shipped + 1
+        room = self._bucket.link.window
         while low <= high and room > 0 and (found := applied_entries(self._storage, self._store, low, high, room)):
             entries += found
             low += len(found)
@@ -233,7 +236,8 @@ class TimelineWriter:
         return self._key_count
 
     async def _require_room(self, size: int) -> None:
-        folder, store_bytes = self._bucket.folder, self._store.engine.size_bytes()
+        folder = self._bucket.folder
+        store_bytes = self._store.engine.size_bytes()
         if folder is not None:
             await in_daemon_thread(
                 lambda: require_disk("ship the log", folder, size, reserve=pruning.reserve_bytes(folder, store_bytes))
@@ -300,7 +304,8 @@ class TimelineWriter:
 
     async def prune(self) -> None:
         since = self._now() - int(self._replica.config.backup_log_retention * 1e9)
-        store_bytes, unusable = self._store.engine.size_bytes(), self._coverage.unusable | self._coverage.corrupt
+        store_bytes = self._store.engine.size_bytes()
+        unusable = self._coverage.unusable | self._coverage.corrupt
         early = await in_daemon_thread(lambda: pruning.prune_log(self._timeline, since, store_bytes, unusable))
         if early is not None:
             log.warning("pruned the shipped log early to save disk space", restorable_since=shown_ns(early.time))

@@ -239,7 +239,8 @@ class Batcher(ProposalSource):
             return []
         fail("batchBeforeTake")
         shares = 2 if leading and self._forwarded else 1  # half for our own requests, half for forwarded ones
-        own_limit, own_most = limit // shares, ENTRY_REQUESTS_MAX // shares
+        own_limit = limit // shares
+        own_most = ENTRY_REQUESTS_MAX // shares
         term = self._term()
         requests: list[bytes] = []
         size = 0
@@ -336,7 +337,8 @@ class Batcher(ProposalSource):
                 waiting.done(result)
                 if waiting.arrival is not arrival:
                     _measure(arrival, True, together)
-                    arrival, together = waiting.arrival, 0
+                    arrival = waiting.arrival
+                    together = 0
                 together += 1
         _measure(arrival, True, together)
         if results:

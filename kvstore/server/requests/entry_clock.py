@@ -74,4 +74,5 @@ class EntryClock:
             time = max(time, bounds.earliest)
             if bounds.is_agreed:
                 self._agreed_term = led_term
-        self._base, self._steered_at = time - now, now
+        self._base = time - now
+        self._steered_at = now

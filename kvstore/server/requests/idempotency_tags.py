@@ -42,7 +42,8 @@ def idempotency_tag_of(caller: Caller, method: bytes, request: bytes) -> bytes:
         return b""
     if len(key) > KEY_LENGTH_MAX or not (key.isascii() and key.isprintable()):
         raise BAD_KEY.fresh()
-    digest, generation = _hasher(), _generation(key[:_TIME_LENGTH])
+    digest = _hasher()
+    generation = _generation(key[:_TIME_LENGTH])
     # A timestamped key is reused only by the client that generated it, which resends identical bytes. Other keys may be
     # reused by a different client with a different encoding, so their requests are normalised before hashing.
     digest.update(_canonical(method, request) if generation == OPAQUE and method in _MESSAGES else method + request)

@@ -102,8 +102,12 @@ class ReadBarrier:
         if not self._waiting:  # the callers have timed out, or the barrier has stopped
             return
         self._begun += 1
-        number, reads, last_arrival = self._begun, self._reads, self._waiting[-1][0]
-        self._rounds[number], self._waiting, self._reads = self._waiting, deque(), 0
+        number = self._begun
+        reads = self._reads
+        last_arrival = self._waiting[-1][0]
+        self._rounds[number] = self._waiting
+        self._waiting = deque()
+        self._reads = 0
         began = get_running_loop().time()
         try:
             await fail_async("readBeforeRound")

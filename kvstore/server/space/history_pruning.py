@@ -125,7 +125,8 @@ class HistoryPruner:
         self._note_held(due)
 
     def _note_held(self, due: Horizon) -> None:
-        prefixes, holder = self.subscriptions.prefixes, self.subscriptions.oldest
+        prefixes = self.subscriptions.prefixes
+        holder = self.subscriptions.oldest
         self._held_bytes = held_bytes(self._replica.store, prefixes.lowered(due, due))
         self._prefix_bytes = prefixes.bytes
         if holder and holder != self._holder:
@@ -147,11 +148,14 @@ class HistoryPruner:
 
     async def _due(self, policy: HistoryBudget) -> Horizon:
         """Return the revisions up to which the policy allows pruning, ignoring subscriptions."""
-        store, budget, now = self._replica.store, HistoryBudget(), self.now()
+        store = self._replica.store
+        budget = HistoryBudget()
+        now = self.now()
         budget.CopyFrom(policy)
         due = due_horizon(store, budget, now) if budget.prefixes else Horizon()
         counters = counter_horizon(store, budget.bytes)
-        due, limit = due.raised(counters), budget.bytes + (budget.bytes // SPARED_PARTS if counters.highest() else 0)
+        due = due.raised(counters)
+        limit = budget.bytes + (budget.bytes // SPARED_PARTS if counters.highest() else 0)
         await self._measure(due.raised(store.pruned))
         if self.budget != budget:  # pruning is irreversible, so give up if the policy changed meanwhile
             return Horizon()
@@ -169,7 +173,8 @@ class HistoryPruner:
         Nothing is measured if all keys are pruned to the same revision, or below LEVEL_TRANSACTIONS. At those levels,
         pruning does not delete history records, so pruned changes still count towards the size.
         """
-        store, size = self._replica.store, None
+        store = self._replica.store
+        size = None
         if len(horizon.keys) > 1 and store.feature_level >= schema.LEVEL_TRANSACTIONS:
             size = self._size or HistorySize(store)
             await size.measure(horizon)

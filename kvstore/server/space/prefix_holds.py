@@ -55,7 +55,8 @@ class PrefixHolds:
                 wanted[prefix].append(hold)
             await budget.pause_if_spent()
         await self._count({prefix: min([one.revision for one in found]) for prefix, found in wanted.items()}, due)
-        self.kept, self.bytes = {}, 0
+        self.kept = {}
+        self.bytes = 0
         for size, prefix in sorted((one.changes.size, prefix) for prefix, one in self._counted.items()):
             if self.bytes + size <= limit:
                 self.kept[prefix], self.bytes = wanted[prefix], self.bytes + size
@@ -76,14 +77,17 @@ class PrefixHolds:
 
     async def _count(self, firsts: dict[bytes, int], due: Horizon) -> None:
         """Count each prefix's changes from its first held revision up to `due`. Only new revisions are read."""
-        known, self._counted = self._counted, {}
+        known = self._counted
+        self._counted = {}
         spans: dict[tuple[int, int], dict[bytes, Series]] = defaultdict(dict)
         for prefix, first in firsts.items():
             one = known[prefix] if prefix in known and known[prefix].first <= first else _Counted(first, first)
-            begin, end = max(first, one.end), max(one.end, due.highest(prefix, schema.after(prefix)))
+            begin = max(first, one.end)
+            end = max(one.end, due.highest(prefix, schema.after(prefix)))
             one.changes.drop_before(schema.event_from(first))
             spans[begin, end][prefix], self._counted[prefix] = one.changes, _Counted(first, end, one.changes)
-        store, budget = self._store, self._store.background_budget()
+        store = self._store
+        budget = self._store.background_budget()
         for (begin, end), series in spans.items():
             lengths = {len(prefix) for prefix in series}
             async for rows in walk(store.scan, schema.event_from(begin), schema.event_from(end), budget):

@@ -90,7 +90,8 @@ class Quota:
 
     def applied(self) -> None:
         """Update the used size after a batch has been applied, and raise the alarm if it has grown beyond the quota."""
-        before, self.used_bytes = self.used_bytes, self._counted_bytes()
+        before = self.used_bytes
+        self.used_bytes = self._counted_bytes()
         self.tight = self._is_tight()
         # Also check the alarm if the store is nearly full (`tight`), since log replay at a restart can activate it.
         if self.was_full or self.tight:

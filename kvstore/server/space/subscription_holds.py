@@ -130,7 +130,8 @@ class SubscriptionRetention:
 
         Unread messages do not delay these limits.
         """
-        sources, horizon = self._ledger.sources, starts.raised(self._replica.store.horizon)
+        sources = self._ledger.sources
+        horizon = starts.raised(self._replica.store.horizon)
         queues = [queue for queue, one in sources.items() if starts.highest(*range_bounds(one.key, one.range_end))]
         await self._record(await self._examine(queues, horizon, 1), horizon, horizon)
 
@@ -140,7 +141,8 @@ class SubscriptionRetention:
         Topics with nothing to prune are omitted. A subscription to several topics has a single offset and cannot skip
         the messages of just one topic, so pruning waits for such subscriptions.
         """
-        store, budget = self._replica.store, self._replica.store.background_budget()
+        store = self._replica.store
+        budget = self._replica.store.background_budget()
 
         def advanced(starts: dict[bytes, int], end: int) -> dict[bytes, int]:
             return {topic: min(at, end) for topic, at in starts.items() if min(at, end) > store.pruned.at(topic)}
@@ -174,7 +176,8 @@ class SubscriptionRetention:
         self._behind.add(queue)
         async with self._catching_up:
             if queue in self._behind:
-                queues, self._behind = self._behind, set()
+                queues = self._behind
+                self._behind = set()
                 horizon = self._replica.store.horizon
                 found = await self._examine(queues, horizon, 1)
                 if self._can_record:
@@ -197,7 +200,8 @@ class SubscriptionRetention:
         the list of groups.
         """
         for one in found:
-            source, first = one.source, horizon.highest(*one.bounds)
+            source = one.source
+            first = horizon.highest(*one.bounds)
             if one.resume < first:
                 place = Place(revision=first - 1, sub=END_OF_REVISION)
                 feed = TasksFeed(queue=SUBSCRIPTION_QUEUE + source.name, id=source.id, after=source.place, place=place)
@@ -216,7 +220,8 @@ class SubscriptionRetention:
         store = self._replica.store
         forced = floor.raised(store.horizon)
         latest = max([due.highest(), *due.topics.values()])
-        budget, end = store.background_budget(), min(latest + lookahead, store.current_revision + 1)
+        budget = store.background_budget()
+        end = min(latest + lookahead, store.current_revision + 1)
         found: list[_Progress] = []
         for queue in sorted(queues):
             if queue in self._ledger.sources:
@@ -237,7 +242,8 @@ class SubscriptionRetention:
         return found
 
     def _begin(self, known: Subscription) -> _Progress:
-        store, source = self._replica.store, Subscription()
+        store = self._replica.store
+        source = Subscription()
         source.CopyFrom(known)
         offset = offset_of(store, source)
         resume = resume_revision(source, offset) or store.horizon.highest(*range_bounds(source.key, source.range_end))
@@ -254,7 +260,8 @@ class SubscriptionRetention:
         Messages move from the log to the queue and then to the dead letters. The three are read in that order, so that
         no message is missed.
         """
-        store, name = self._replica.store, one.source.name
+        store = self._replica.store
+        name = one.source.name
         one.needed = one.pending = min([one.unread, *_deferred_revisions(one.source)])
         queue = self._ledger.queues.get(SUBSCRIPTION_QUEUE + name)
         if queue is not None and (queue.row.waiting or queue.row.delayed or queue.running):
@@ -288,7 +295,8 @@ class SubscriptionRetention:
             await self._propose(checks)
 
     async def _record_gap(self, one: _Progress, first: int) -> None:
-        name, check = one.source.name, _check(one, max(one.unread, first))
+        name = one.source.name
+        check = _check(one, max(one.unread, first))
         check.gap.CopyFrom(Gap(first_revision=one.pending, last_revision=first - 1))
         messages = one.droppable(await self._messages(name, self._replica.store.budget()))
         pruned, *later = _steps([delivery for revision, delivery in messages if revision < first])
@@ -337,5 +345,6 @@ def _deferred_revisions(source: Subscription) -> list[int]:
 
 
 def _check(one: _Progress, before: int) -> SubscriptionCheck:
-    source, checked = one.source, CheckedSpan(after=one.search.offset, before_revision=before)
+    source = one.source
+    checked = CheckedSpan(after=one.search.offset, before_revision=before)
     return SubscriptionCheck(queue=SUBSCRIPTION_QUEUE + source.name, id=source.id, gaps=source.gaps, checked=checked)

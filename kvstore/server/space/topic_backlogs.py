@@ -42,9 +42,11 @@ class TopicBacklogs:
             if source.kind != Change.DELETE and any(may_read(source, prefix) for prefix in prefixes):
                 offsets.append((self._first_unread(source), source))
             await budget.pause_if_spent()
-        ids, end = [source.id for _, source in offsets], schema.event_from(store.current_revision + 1)
+        ids = [source.id for _, source in offsets]
+        end = schema.event_from(store.current_revision + 1)
         if not offsets or (prefixes, ids) != (self._tally.prefixes, self._tallied_for):
-            self._tally, self._tallied_for = Tally(prefixes, min([end, *[row for row, _ in offsets]])), ids
+            self._tally = Tally(prefixes, min([end, *[row for row, _ in offsets]]))
+            self._tallied_for = ids
         await self._tally.catch_up(store)
         sizes: Counter[bytes] = Counter()
         firsts: dict[tuple[bytes, bytes], bytes] = {}
@@ -69,7 +71,8 @@ class TopicBacklogs:
         return max(min([head, *[row_after(key.place) for key in source.deferred]]), kept)
 
     async def _read_queues(self, names: list[str], budget: Budget) -> None:
-        known, self._queued = self._queued, {}
+        known = self._queued
+        self._queued = {}
         for name in names:
             async for delivery in queued(self._store, name, budget):
                 row = schema.event_row(*message_offset(delivery.item) or (0, 0))

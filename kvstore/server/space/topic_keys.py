@@ -84,10 +84,12 @@ class TopicKeys:
         count = batch_bytes = 0
         async for one in keys:
             batch.append(one)
-            count, batch_bytes = count + 1, batch_bytes + one.size
+            count = count + 1
+            batch_bytes = batch_bytes + one.size
             if len(batch) >= KEYS_MAX or batch_bytes >= BYTES_MAX:
                 await self._delete(batch)
-                batch, batch_bytes = [], 0
+                batch = []
+                batch_bytes = 0
         if batch:
             await self._delete(batch)
         return count
@@ -106,7 +108,9 @@ class TopicKeys:
     async def _logged_keys(self, since: int) -> AsyncGenerator[_Key, None]:
         """Find the keys through their events from revision `since` on. Pruning keeps each key's newest event."""
         store = self._replica.store
-        budget, first, end = store.background_budget(), schema.event_from(since), schema.event_from(self._revision + 1)
+        budget = store.background_budget()
+        first = schema.event_from(since)
+        end = schema.event_from(self._revision + 1)
         async for rows in walk(store.scan, first, end, budget):
             for row, key in [(row, event_key(event)) for row, event in rows if self._prefix in event]:
                 revision = schema.split_event(row)[0]

@@ -69,7 +69,8 @@ class TopicLimiter:
 
     def _start(self, series: Series, limit: TopicLimits) -> int:
         """Return the revision at which the topic should begin."""
-        store, start = self._replica.store, series.first_to_keep(limit.max_messages, limit.max_bytes)
+        store = self._replica.store
+        start = series.first_to_keep(limit.max_messages, limit.max_bytes)
         if limit.max_age_ms:
             oldest = self._history.now() - limit.max_age_ms * MILLISECOND
             revision = newest_at(store, oldest)
@@ -86,7 +87,9 @@ class TopicLimiter:
 
         The history may no longer have a message's timestamp, because a key's newest message outlives pruning.
         """
-        store, times, start = self._replica.store, self._times[limit.topic], 0
+        store = self._replica.store
+        times = self._times[limit.topic]
+        start = 0
         if not times or last_time(store) >= times[-1][0] + limit.max_age_ms * MILLISECOND // SLACK:
             times.append((last_time(store), store.current_revision))
         while times and times[0][0] <= oldest:

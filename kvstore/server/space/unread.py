@@ -88,7 +88,8 @@ async def search_all(store: MvccStore, searches: Sequence[Search], end_revision:
     The pass also covers pruned revisions, where only the newest put of each key remains. Finding such a put shows that
     the subscription has missed a change. Missed changes of deleted keys cannot be detected this way.
     """
-    budget, end = store.background_budget(), schema.event_from(end_revision)
+    budget = store.background_budget()
+    end = schema.event_from(end_revision)
     later = sorted(searches, key=lambda one: one.start, reverse=True)
     active: list[Search] = []
     begin = b""
@@ -124,7 +125,8 @@ def _first_wanted(store: MvccStore, search: Search, events: list[_Event]) -> byt
     end = len(events) if search.high is None else bisect_left(events, (search.high,), first)
     if first == end:
         return b""  # Return before compiling the pattern, so that idle subscriptions cost little.
-    found, pattern = b"", pattern_of(search.source)
+    found = b""
+    pattern = pattern_of(search.source)
     begin = store.horizon.highest(search.low, search.high)
     for key, row, kind, reclaimed in events[first:end]:
         if reclaimed and pattern is not None:

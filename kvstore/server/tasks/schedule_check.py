@@ -49,9 +49,11 @@ async def run(replica: Replica) -> None:
 
 async def check_schedules(replica: Replica) -> None:
     """Correct the timer of each schedule whose next run time is wrong. Raises KvError."""
-    after, pause_at = "", replica.now() + CALENDAR_SECONDS
+    after = ""
+    pause_at = replica.now() + CALENDAR_SECONDS
     while replica.leads and (page := list_schedules(replica.store, after, 1)):
-        schedule, after = page[0], page[0].name
+        schedule = page[0]
+        after = page[0].name
         next_ms = _right_time(schedule, replica.log_time() // MILLISECOND, read_offset(replica.store) // MILLISECOND)
         if next_ms != schedule.next_ms:
             moved = ScheduleTime(name=schedule.name, timer=schedule.timer, next_ms=next_ms)

@@ -85,7 +85,9 @@ class TaskClock:
             self._replica.propose([Proposal(Op.TASK, TaskCommand(due=due).SerializeToString(), self._proposed)])
 
     def _due(self, now: int) -> TasksDue:
-        ledger, timers, rows = self._tasks.ledger, self._timers(now), TaskRows(self._replica.store)
+        ledger = self._tasks.ledger
+        timers = self._timers(now)
+        rows = TaskRows(self._replica.store)
         due = TasksDue(tokens=self._timed_out(now), queues=ledger.opened(now))
         deadline = self._replica.now() + CALENDAR_SECONDS
         sizes: list[int] = []
@@ -124,7 +126,8 @@ class TaskClock:
 
         An outage may delay workers' completions, so the list is empty for REPORT_SECONDS after an outage.
         """
-        ledger, moment = self._tasks.ledger, asyncio.get_running_loop().time()
+        ledger = self._tasks.ledger
+        moment = asyncio.get_running_loop().time()
         if moment - self._polled_at > PAUSE_SECONDS and ledger.overdue(now + int(REPORT_SECONDS * 1000) * MILLISECOND):
             self._timeouts_from = moment + REPORT_SECONDS
         self._polled_at = moment
@@ -148,7 +151,8 @@ class TaskClock:
             return 0 if too_long(schedule) else now_ms + POSTPONED_MS
 
     def _timers(self, now: int) -> list[tuple[bytes, bytes]]:
-        tasks, end = self._tasks, timers_until(now)
+        tasks = self._tasks
+        end = timers_until(now)
         if tasks.timers_from >= end:
             return []
         found = self._replica.store.scan(schema.TASK + tasks.timers_from, schema.TASK + end).rows(TIMERS_MAX)
@@ -165,12 +169,14 @@ class TaskClock:
                 asyncio.get_running_loop().call_soon(self._poll)
 
     def _warn_of_skipped_runs(self) -> None:
-        before, self._skipped = self._skipped, {}
+        before = self._skipped
+        self._skipped = {}
         for name, count in before.items():
             if (schedule := read_schedule(TaskRows(self._replica.store), name)) and schedule.skipped > count:
                 self._skipping.add(name)
         if self._skipping and self._replica.now() >= self._warns_of_skips_from:
-            names, self._skipping = sorted(self._skipping), set()
+            names = sorted(self._skipping)
+            self._skipping = set()
             self._warns_of_skips_from = self._replica.now() + WARNING_SECONDS
             text = "schedules have skipped runs, because their last tasks are unfinished or a quota is full"
             log.warning(text, count=len(names), schedules=names[:NAMES_MAX])
