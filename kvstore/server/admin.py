@@ -69,7 +69,7 @@ class AdminSocket:
         _remove_stale(self._path)
         self._listener = await asyncio.start_unix_server(self._serve, self._path, limit=LINE_BYTES_MAX)
         self._path.chmod(0o600)  # until this call, the process's umask keeps other users out
-        log.warning("the admin socket is open", path=str(self._path))
+        log.info("the admin socket is open", path=str(self._path))
 
     async def close(self) -> None:
         if self._listener is None:
@@ -112,14 +112,14 @@ class AdminSocket:
         name = _text(request, "name")
         actions = _text(request, "actions")
         arm(name, actions)
-        log.warning("failpoint armed", name=name, actions=actions)
+        log.info("failpoint armed", name=name, actions=actions)
         return {}
 
     def _clear(self, request: Request) -> dict[str, Any]:
         names = [_text(request, "name")] if "name" in request else [point.name for point in listing() if point.actions]
         for name in names:
             disarm(name)
-            log.warning("failpoint cleared", name=name)
+            log.info("failpoint cleared", name=name)
         return {"cleared": names}
 
     def _status(self, _: Request) -> dict[str, Any]:

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from kvstore.errors import KvError
+from kvstore.errors import LEADER_CHANGED, NO_LEADER, NOT_LEADER, STOPPED, TIMEOUT_LEADER_FAIL, KvError
 from kvstore.mvcc.store import MvccStore
 from kvstore.pb.rpc_pb2 import ResponseHeader
 from kvstore.server.requests.proposal import Proposal
@@ -21,6 +21,8 @@ from kvstore.state.receipts import Receipts
 from raft.node import Node
 
 CONFIRM_SECONDS: Final = 3.0  # how long `try_linearizable` waits for a quorum by default
+# The errors that an election or a shutdown causes. Background work that is interrupted by them logs no warning.
+INTERRUPTIONS: Final = (LEADER_CHANGED, NO_LEADER, NOT_LEADER, STOPPED, TIMEOUT_LEADER_FAIL)
 
 
 class Replica(Protocol):

@@ -416,7 +416,7 @@ class KvServer:
         if self.leads and self.transport.connected():
             log.info("transferring leadership")
             if not await self.node.transfer_leadership(self.autopilot.successor()):
-                log.warning("leadership transfer failed")
+                log.info("leadership transfer failed")
 
     async def stop(self) -> None:
         """Fail waiting callers, stop the node and make the state durable. The caller closes the store."""
@@ -486,7 +486,7 @@ class KvServer:
                 if error == OTHER_INSTANCE:
                     self.fail(PeerRefused(LOST_DATA))
                     return
-                log.warning("could not reach a quorum yet", reason=error.message)
+                log.info("waiting for a quorum, or to catch up with it", reason=error.message)
                 await asyncio.sleep(PUBLISH_RETRY_SECONDS)
         self.clocks.saw_fresh_entry()
         self._batcher.first_request = None
@@ -543,7 +543,7 @@ class KvServer:
             if status.role is Role.LEADER:
                 log.info("became leader", term=status.term)
             elif self._role is Role.LEADER:
-                log.warning("lost leadership", term=status.term)
+                log.info("lost leadership", term=status.term)
             elif status.role is Role.CANDIDATE:
                 log.info("campaigning", term=status.term)
             self._role = status.role
@@ -552,7 +552,7 @@ class KvServer:
             before = self.leader_id
             self.leader_id = status.leader_id
             if status.leader_id == NO_NODE:
-                log.warning("lost leader", leader=self.peers.name_of(before), term=status.term)
+                log.info("lost leader", leader=self.peers.name_of(before), term=status.term)
             else:
                 self.leader_changes += 1
                 self._leader_since = self.now()

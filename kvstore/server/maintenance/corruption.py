@@ -71,7 +71,7 @@ class Corruption:
                 self.damaged.set()
                 await asyncio.get_running_loop().create_future()  # block until this member stops, so it never serves
         if was_repaired:
-            log.warning("this member is repaired: its state matches its peers")
+            log.info("this member is repaired: its state matches its peers")
             repair.settle(config.data_dir)
             spawn(self._disarm())
         if config.corrupt_check_time:
@@ -198,7 +198,7 @@ class Corruption:
         except KvError as error:
             if error != CORRUPT:
                 # The revision was compacted meanwhile.
-                log.warning("could not compare the members", reason=error.message)
+                log.info("could not compare the members", reason=error.message)
                 return
             damaged.add(replica.member_id)
         answers = await self._others(revision, RESPONSE_SECONDS)

@@ -82,7 +82,7 @@ class TaskHashes:
             await self._replica.propose_one(Op.TASK, TaskCommand(mark=TasksMark(id=mark)).SerializeToString())
             own = await self.own(mark)
         except KvError as error:
-            log.warning("could not compare the tasks of the members", reason=error.message)
+            log.info("could not compare the tasks of the members", reason=error.message)
             return {}
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
         hashes = await asyncio.gather(*[self._ask(member, mark) for member in members])

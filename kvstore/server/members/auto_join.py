@@ -134,7 +134,7 @@ async def _ask(urls: list[str], request: bytes, channel_factory: ChannelFactory)
         reason = "; ".join(reasons)
         if not may_pass or loop.time() >= until:
             raise JoinRefused(f"cannot join: {reason}")
-        log.warning("cannot join yet", reason=reason)
+        log.info("cannot join yet", reason=reason)
         await asyncio.sleep(POLL_SECONDS)
 
 

@@ -138,4 +138,4 @@ class AutopilotLoop:
                 else:
                     await self._membership.promote(plan.member)
         except KvError as error:
-            log.warning("could not change the voters yet", peer=self._peers.name_of(plan.member), reason=error.message)
+            log.info("could not change the voters yet", peer=self._peers.name_of(plan.member), reason=error.message)

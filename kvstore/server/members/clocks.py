@@ -275,5 +275,5 @@ class Clocks:
         command = TimeCommand(correct_to=self.agreed_time())
         await self._replica.propose_one(Op.TIME, command.SerializeToString(), user, auth_revision)
         self.refresh()
-        log.warning("set the cluster's time back", seconds=(self._offset - before) // SECOND, user=user)
+        log.info("set the cluster's time back", seconds=(self._offset - before) // SECOND, user=user)
         return self._offset - before

@@ -102,7 +102,7 @@ class FailureDetector:
 
     def _changed(self, member: int, before: State, state: State) -> None:
         if state is State.DEAD:
-            log.warning("peer is unreachable from all members", peer=self._peers.name_of(member))
+            log.info("peer is unreachable from all members", peer=self._peers.name_of(member))
         elif before is State.DEAD:
             log.info("peer is reachable again", peer=self._peers.name_of(member))
 

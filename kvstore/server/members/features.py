@@ -108,7 +108,7 @@ class FeatureGate:
             await self._check_members(feature)
             if not feature.skips_unreachable and not self._is_enabled(feature):
                 self._confirmed.add(feature)
-                log.warning(f"enabled {feature.name}; using that prevents a rollback to a build without it")
+                log.info(f"enabled {feature.name}; using that prevents a rollback to a build without it")
 
     def when_enabled(self, feature: Feature, proceed: Callable[[], None], refuse: Callable[[KvError], None]) -> None:
         """Like `require`, but with callbacks. If the feature is enabled, `proceed` is called before this returns."""
@@ -230,7 +230,7 @@ class FeatureGate:
                 was_below = replica.store.feature_level < level
                 await self.require_level(name, level, waiting[0].user)
                 if was_below:
-                    log.warning("the cluster can no longer be rolled back, because a request has used a new feature")
+                    log.info("the cluster can no longer be rolled back, because a request has used a new feature")
         except KvError as error:
             for one in waiting:
                 one.done(error)
@@ -297,7 +297,7 @@ class FeatureGate:
                 is_restored = replica.store.feature_level > 0
                 level = 0 if is_held and is_restored else level
                 if older:
-                    log.warning("bootstrapping at the level of an older release", feature_level=level, members=older)
+                    log.info("bootstrapping at the level of an older release", feature_level=level, members=older)
                 self._bootstrap_level = FeatureLevel(level=level).SerializeToString()  # empty for level 0
                 replica.node.wake()
                 return

@@ -461,7 +461,7 @@ class Membership:
         return count
 
     def _reject(self, reason: str, error: KvError) -> NoReturn:
-        log.warning("refused a membership change", reason=reason)
+        log.info("refused a membership change", reason=reason)
         raise error.fresh()
 
 

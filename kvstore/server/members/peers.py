@@ -46,6 +46,7 @@ VOTED_FILE: Final = "was-voter"  # marker file: this member was added after the 
 # A removed member waits this long before it exits, so that it can still respond and the others can take over.
 REMOVED_GRACE_SECONDS: Final = 1.0
 LEAVING_ELECTIONS: Final = 2  # election timeouts to wait before closing the streams to a removed member
+UNREACHABLE_SECONDS: Final = 60.0  # a peer that is disconnected for longer than this is not merely restarting
 NEVER: Final = 2**64
 LOOK_UP_SECONDS: Final = 1.0  # the timeout of a Members call, and the pause between two rounds of such calls
 EMPTY_START: Final = "start it with an empty --data-dir and --initial-cluster-state=existing"
@@ -147,6 +148,7 @@ class Peers:
         self.is_stopping = False  # whether this member is shutting down
         self.chosen_term = 0  # the last term whose leader an operator has chosen, as far as this member knows
         self._changed: dict[NodeId, float] = {}  # when each peer last connected or disconnected, or became known
+        self._unreachable: set[NodeId] = set()  # the peers that have been disconnected for UNREACHABLE_SECONDS
         self._table: dict[NodeId, Member] = {}
         self._members: dict[NodeId, Member] = {}
         self._removed: set[NodeId] = set()
@@ -294,6 +296,22 @@ class Peers:
         connected = self._transport.connected()
         if connected != self._connected.keys():
             self._note_connected(connected, now)
+        self._warn_of_unreachable_peers(now)
+
+    def _warn_of_unreachable_peers(self, now: float) -> None:
+        """Warn once for each long outage of a peer."""
+        unreachable = set()
+        for node_id, is_connected, since in self.links():
+            if not is_connected and now - since >= UNREACHABLE_SECONDS:
+                unreachable.add(node_id)
+
+        for node_id in sorted(unreachable - self._unreachable):
+            log.warning(
+                "peer has been unreachable for a minute",
+                peer=self.name_of(node_id),
+                what_to_do=f"start it or repair the network; if it is gone for good: kvctl member remove {node_id:x}",
+            )
+        self._unreachable = unreachable
 
     def on_configuration(self, configurations: list[tuple[Index, Configuration, bytes]]) -> None:
         """Update the pending members after the configurations in the log have changed."""
@@ -316,7 +334,7 @@ class Peers:
             self._refusals.pop(node_id, None)
             self._ask([node_id])
         for node_id in sorted(self._connected.keys() - connected):
-            log.warning("peer disconnected", peer=self.name_of(node_id))
+            log.info("peer disconnected", peer=self.name_of(node_id))
             self.traffic.disconnects[node_id] += 1
             del self._connected[node_id]
             self._changed[node_id] = now
@@ -354,7 +372,7 @@ class Peers:
         if self._is_removed:
             return
         self._is_removed = True
-        log.warning("this member was removed from the cluster")
+        log.info("this member was removed from the cluster")
         asyncio.get_running_loop().call_later(REMOVED_GRACE_SECONDS, self._exit_as_removed)
 
     def _exit_as_removed(self) -> None:

@@ -62,7 +62,7 @@ async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> 
         answers = await _ask(urls, channel_factory)
         if answers:
             return _joining(config, answers)
-        log.warning("no member is reachable yet", urls=urls)
+        log.info("no member is reachable yet", urls=urls)
         if attempt + 1 < ROUNDS:
             await asyncio.sleep(1)
     raise JoinRefused(

@@ -177,7 +177,7 @@ async def _restore(config: ServerConfig, root: Bucket, running: int, channel_fac
         await in_daemon_thread(remove)
         raise BootstrapError(f"cannot restore unattended ({PAGE}): {error}") from error
     unchecked.rename(folder)
-    log.warning("restored the cluster", keys=made.loaded.keys, until=shown_ns(chosen.newest.time))
+    log.info("restored the cluster", keys=made.loaded.keys, until=shown_ns(chosen.newest.time))
 
 
 def _build(config: ServerConfig, root: Bucket, running: int) -> tuple[Restored, Summary, list[Member]]:

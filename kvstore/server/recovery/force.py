@@ -112,7 +112,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
     # Mark the member as `joined`, so that later starts do not check its id against --initial-cluster.
     write_identity(path, replace(identity, joined=True))
     folders.switch_to(index)
-    log.warning(
+    log.info(
         "forced a new cluster of this member alone; remove --force-new-cluster before you add members",
         removed=[member.name or f"{member.id:x}" for member in before if member.id != own.id],
         peer_urls=list(own.peer_urls),

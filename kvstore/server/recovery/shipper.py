@@ -44,7 +44,7 @@ from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.recovery.parts import applied_entries
 from kvstore.server.recovery.replay import entry_time
 from kvstore.server.recovery.writer import Diverged, TimelineWriter
-from kvstore.server.replica import Replica
+from kvstore.server.replica import INTERRUPTIONS, Replica
 from kvstore.state.command import Op
 from raft.storage.base import LogStorage
 
@@ -426,7 +426,7 @@ class LogShipper:
             self.failures += 1
             known = str(error) if isinstance(error, BackupError | OSError) else repr(error)
             self.last_failure = error.message if isinstance(error, KvError) else known
-            if self._replica.now() >= self._warn_at:
+            if self._replica.now() >= self._warn_at and error not in INTERRUPTIONS:
                 self._warn_at = self._replica.now() + WARN_SECONDS
                 if isinstance(error, KvError) and error.code is Code.RESOURCE_EXHAUSTED:
                     self._prune_at = 0.0
@@ -447,8 +447,8 @@ async def _watch(identity: Identity) -> None:
 
 
 async def _if_permitted(deleting: Awaitable[None]) -> None:
-    """Await a deletion, and only warn if it is forbidden, because write-only credentials are supported."""
+    """Await a deletion, which may be forbidden, because write-only credentials are supported."""
     try:
         await deleting
     except Forbidden as error:
-        log.warning("old backups cannot be pruned; a lifecycle rule can do that instead", reason=str(error))
+        log.info("old backups cannot be pruned; a lifecycle rule can do that instead", reason=str(error))

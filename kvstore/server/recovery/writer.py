@@ -89,7 +89,7 @@ class TimelineWriter:
             if is_new_and_plain and await in_daemon_thread(partial(is_encrypted, root, self._timeline.name)):
                 raise missing_key(root.location)
         except Forbidden as error:
-            log.warning("cannot read the shipped log back, so a new base backup is taken", reason=str(error))
+            log.info("cannot read the shipped log back, so a new base backup is taken", reason=str(error))
             if self._keys[0][1] is None:
                 log.warning(UNCHECKED_PLAINTEXT, to=root.location)
             self._wants_base = True
@@ -300,7 +300,7 @@ class TimelineWriter:
             async with self._shipping:
                 index = self._coverage.base.last if self._coverage.base else self.shipped
                 await in_daemon_thread(lambda: pruning.drop_before(self._timeline, index))
-        log.warning("an erasure has replaced the shipped log, so earlier points in time cannot be restored from it")
+        log.info("an erasure has replaced the shipped log, so earlier points in time cannot be restored from it")
 
     async def prune(self) -> None:
         since = self._now() - int(self._replica.config.backup_log_retention * 1e9)

@@ -94,8 +94,6 @@ class HistoryPruner:
             await self._features.require(PREFIX_RETENTION)
         command = HistoryCommand(budget=budget)
         await self._replica.propose_one(Op.HISTORY, command.SerializeToString(), user, auth_revision)
-        if (budget.HasField("age_seconds") or budget.prefixes) and not self._replica.config.auto_compaction_retention:
-            log.warning("the policy's ages prune only compacted revisions, and --auto-compaction-retention is off")
 
     async def follow(self) -> None:
         """Keep the sizes current on a member that is not the leader."""
@@ -130,8 +128,7 @@ class HistoryPruner:
         self._held_bytes = held_bytes(self._replica.store, prefixes.lowered(due, due))
         self._prefix_bytes = prefixes.bytes
         if holder and holder != self._holder:
-            has_age = self.budget.HasField("age_seconds") or self.budget.prefixes  # an age may be a duty to delete
-            (log.warning if has_age else log.info)(
+            log.info(
                 "keeping history beyond the retention policy for a subscription",
                 subscription=holder,
                 bytes=self.held_bytes,

@@ -114,8 +114,6 @@ class SpaceJobs:
     async def drop_messages(self) -> None:
         if self._replica.leads:
             await self._topics.enforce(self._plan().topics)
-        else:
-            self._topics.follow()
 
     async def prune_history(self) -> None:
         self._history.warn_if_filling()

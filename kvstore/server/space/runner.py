@@ -9,7 +9,7 @@ import structlog
 
 from kvstore.errors import KvError
 from kvstore.server.background import is_set_within
-from kvstore.server.replica import Replica
+from kvstore.server.replica import INTERRUPTIONS, Replica
 
 log = structlog.get_logger(__name__)
 
@@ -38,7 +38,7 @@ async def run(replica: Replica, job: Job) -> None:
         try:
             is_busy = await job.step()
         except KvError as error:
-            if error.message != failure:
+            if error.message != failure and error not in INTERRUPTIONS:
                 log.warning(f"could not {job.name}", reason=error.message)
             failure = error.message
             await asyncio.sleep(max(job.pause, RETRY_SECONDS))

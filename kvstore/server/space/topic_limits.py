@@ -9,12 +9,10 @@ messages leave the disk after a compaction, once no wider subscription needs the
 from collections.abc import Sequence
 from typing import final
 
-import structlog
-
 from kvstore.common.topics import topic_key
 from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
-from kvstore.mvcc.history.records import first_known, last_time, newest_at, time_of
+from kvstore.mvcc.history.records import last_time, newest_at, time_of
 from kvstore.mvcc.history.retention import SLACK
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.quota_pb2 import TopicLimits
@@ -25,8 +23,6 @@ from kvstore.server.space.topic_keys import TopicKeys
 from kvstore.state.command import Op
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
-log = structlog.get_logger(__name__)
-
 
 @final
 class TopicLimiter:
@@ -36,11 +32,6 @@ class TopicLimiter:
         self._tally = Tally()
         # Samples of (time, newest revision at that time), by topic.
         self._times: dict[str, list[tuple[int, int]]] = {}
-        self._sampled: set[str] = set()  # the topics that have been sampled since this member became the leader
-
-    def follow(self) -> None:
-        """Note that this member is not the leader, and so takes no samples."""
-        self._sampled.clear()
 
     async def enforce(self, topics: Sequence[TopicLimits]) -> None:
         """Drop the messages that exceed their topic's limits. Raises KvError."""
@@ -76,9 +67,6 @@ class TopicLimiter:
             revision = newest_at(store, oldest)
             if 0 < time_of(store, revision) <= oldest:  # changes restored from a snapshot file have time 0
                 start = max(start, revision + 1)
-            elif limit.topic not in self._sampled and series.has_before(schema.event_from(first_known(store))):
-                log.warning("keys that are older than the history may be deleted late", topic=limit.topic)
-            self._sampled.add(limit.topic)
             start = max(start, self._remembered_start(limit, oldest))
         return start
 

@@ -28,8 +28,7 @@ from kvstore.state.tasks.timer_rows import MILLISECOND, timers_until
 
 POLL_SECONDS: Final = 0.1  # the polling interval, and so the longest delay of a task that is due
 REFUSED_SECONDS: Final = 1.0
-WARNING_SECONDS: Final = 60.0  # the least time between two warnings of one kind
-NAMES_MAX: Final = 20  # in one warning
+LOG_SECONDS: Final = 60.0  # the least time between two log lines about deleted dead letters
 TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 CALENDAR_SECONDS: Final = 0.02  # time budget for schedules in one poll; the rest wait for the next poll
 POSTPONED_MS: Final = 3_600_000
@@ -56,10 +55,7 @@ class TaskClock:
         self._proposing = False
         self._polled_at = -math.inf  # the event loop time of the last poll
         self._timeouts_from = 0.0
-        self._warns_from = -math.inf
-        self._skipped: dict[str, int] = {}  # the counts of the schedules in the last proposal, from before it
-        self._skipping: set[str] = set()  # the schedules that have skipped a run since the last warning
-        self._warns_of_skips_from = -math.inf
+        self._log_at = -math.inf
         self._has_more = False  # whether timers are due that did not fit into the last proposal
 
     async def run(self) -> None:
@@ -73,7 +69,6 @@ class TaskClock:
         if not self._knows_time():
             return
         try:
-            self._warn_of_skipped_runs()
             due = self._due(self._replica.log_time())
         except Exception:  # Only log the error. Every leader would hit it, so exiting would stop the whole cluster.
             log.exception("could not find the timers that are due")
@@ -98,9 +93,9 @@ class TaskClock:
                     break  # a proposal either runs or skips all of its schedules
                 due.is_full = is_full
             due.timers.append(timer)
-            if self._replica.now() >= self._warns_from and deletes_dead_letter(rows, timer, value):
-                self._warns_from = self._replica.now() + WARNING_SECONDS
-                log.warning("deleting dead letters whose time to be kept has ended", first=value[1:].decode())
+            if self._replica.now() >= self._log_at and deletes_dead_letter(rows, timer, value):
+                self._log_at = self._replica.now() + LOG_SECONDS
+                log.info("deleting dead letters whose time to be kept has ended", first=value[1:].decode())
             if value.startswith(schedules.TIMER):
                 name = value[1:].decode()
                 due.next[name] = self._next_time(name, now // MILLISECOND)
@@ -138,11 +133,10 @@ class TaskClock:
         schedule = read_schedule(TaskRows(self._replica.store), name)
         if schedule is None:
             return 0  # the applier will also find that the schedule is gone
-        self._skipped[name] = schedule.skipped
         try:
             offset_ms = read_offset(self._replica.store) // MILLISECOND
             if now_ms - schedule.next_ms >= EVERY_MS_MIN and next_time(schedule, schedule.next_ms, offset_ms) <= now_ms:
-                log.warning("a schedule has missed several runs, and makes up for one", schedule=name)
+                log.info("a schedule has missed several runs, and makes up for one", schedule=name)
             return next_time(schedule, now_ms, offset_ms)
         except KvError as error:
             log.error("could not compute the next run time of a schedule", schedule=name, reason=error.message)
@@ -167,19 +161,6 @@ class TaskClock:
             self._resume()
             if self._has_more:  # poll again at once, so that due timers do not pile up
                 asyncio.get_running_loop().call_soon(self._poll)
-
-    def _warn_of_skipped_runs(self) -> None:
-        before = self._skipped
-        self._skipped = {}
-        for name, count in before.items():
-            if (schedule := read_schedule(TaskRows(self._replica.store), name)) and schedule.skipped > count:
-                self._skipping.add(name)
-        if self._skipping and self._replica.now() >= self._warns_of_skips_from:
-            names = sorted(self._skipping)
-            self._skipping = set()
-            self._warns_of_skips_from = self._replica.now() + WARNING_SECONDS
-            text = "schedules have skipped runs, because their last tasks are unfinished or a quota is full"
-            log.warning(text, count=len(names), schedules=names[:NAMES_MAX])
 
     def _resume(self) -> None:
         self._proposing = False

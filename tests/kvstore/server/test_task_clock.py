@@ -72,15 +72,13 @@ async def test_missed_runs_are_logged(rig: Rig, seconds: int, has_missed: bool) 
     assert any("missed" in line["event"] for line in logged) == has_missed
 
 
-async def test_skipped_runs_are_logged_at_a_limited_rate(rig: Rig) -> None:
+async def test_skipped_runs_are_counted(rig: Rig) -> None:
     await rig.tasks.set_schedule("job", Task(), every=60)
     await rig.tasks.set_schedule("overlapping", Task(), every=60, may_overlap=True)
-    with capture_logs() as logged:
-        for seconds in (60, 60, 59, 1, 0):
-            rig.server.clock += seconds
-            await rig.poll()
-    assert [one.skipped for one in await rig.tasks.schedules()] == [2, 0]
-    assert [line["schedules"] for line in logged if "skipped runs" in line["event"]] == [["job"]]
+    for seconds in (60, 60, 59, 1, 0):
+        rig.server.clock += seconds
+        await rig.poll()
+    assert [schedule.skipped for schedule in await rig.tasks.schedules()] == [2, 0]
 
 
 async def test_deletions_of_dead_letters_are_logged_at_a_limited_rate(rig: Rig) -> None:

@@ -8,7 +8,6 @@ import tracemalloc
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -186,8 +185,6 @@ async def test_ack_fast_path_requires_support_on_all_members(
 
     monkeypatch.setattr(member.server.leader_calls, "ask", ask)
     member.server.peers.table = lambda: [Member(id=7, peer_urls=(), name="m2")]
-    warned: list[str] = []
-    monkeypatch.setattr("kvstore.server.members.features.log", Mock(warning=warned.append))
     async with Client(member.url) as client, client.consume("mail", topic="orders") as messages:
         reader = aiter(messages)
         for _ in range(3):  # the first acknowledgement makes the member query its peers
@@ -196,7 +193,6 @@ async def test_ack_fast_path_requires_support_on_all_members(
             await client.tasks.complete_many([(message.task, message.token)])
         kept, _ = await client.tasks.find(state="done")
         assert len(kept) == (1 if knows else 3)
-    assert sum("acknowledgements; using that prevents a rollback" in line for line in warned) == knows
 
 
 async def test_deleting_a_subscription_leaves_tasks_with_similar_ids_alone(member: RunningMember) -> None:

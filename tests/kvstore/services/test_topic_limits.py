@@ -156,21 +156,6 @@ async def test_max_age_applies_even_if_history_retention_is_shorter(
         member.server.clock += 25
 
 
-@pytest.mark.parametrize("is_pruned", [False, True])
-async def test_a_new_leader_warns_if_it_does_not_know_the_age_of_keys(
-    member: RunningMember, client: Client, limiter: SpaceJobs, is_pruned: bool
-) -> None:
-    await client.set_topic_limits("orders", max_age=60)
-    await publish(client, range(1))
-    if is_pruned:
-        await client.set_history_retention(0)
-        await prune(member, client)
-    with capture_logs() as logs:
-        await limiter.drop_messages()
-        await limiter.drop_messages()
-    assert [one["topic"] for one in logs if "deleted late" in one["event"]] == ["orders"] * is_pruned
-
-
 async def test_enforcing_limits_reads_neither_all_keys_nor_the_whole_history(
     member: RunningMember, client: Client, limiter: SpaceJobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
