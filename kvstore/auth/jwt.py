@@ -79,11 +79,9 @@ class JwtTokens:
                 break
         if not isinstance(claims, dict) or not isinstance(claims.get("username"), str):
             return None
-        revision, begins, ends = (
-            integer_claim(claims.get("revision")),
-            integer_claim(claims.get("nbf", 0)),
-            integer_claim(claims.get("exp")),
-        )
+        revision = integer_claim(claims.get("revision"))
+        begins = integer_claim(claims.get("nbf", 0))
+        ends = integer_claim(claims.get("exp"))
         if not revision or revision < 0 or begins is None or ends is None:
             return None
         return _Known(Identity(claims["username"], revision), begins, ends)

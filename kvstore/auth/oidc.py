@@ -56,7 +56,9 @@ class OidcTokens:
         if not keys:
             raise ValueError(f"the key set has no public signing key: EC, OKP, or RSA of {RSA_BITS_MIN} bits or more")
         if keys.keys() != self._keys.keys():
-            self._keys, self._verified, self._refused = keys, {}, {}
+            self._keys = keys
+            self._verified = {}
+            self._refused = {}
 
     def verdict(self, token: str) -> Verified | KvError | None:
         """Verify all but the token's times. Return None for another kind of token, such as a member's own."""
@@ -90,7 +92,8 @@ class OidcTokens:
             return token_refused("it is not a well-formed JWT")
         if claims.get("iss") != self._options.issuer:
             return None if "revision" in claims else token_refused("its issuer is not that of --oidc-issuer-url")
-        algorithm, key_id = parts["header"].get("alg"), parts["header"].get("kid")
+        algorithm = parts["header"].get("alg")
+        key_id = parts["header"].get("kid")
         if algorithm not in ALGORITHMS:
             return token_refused(f"it is not signed with one of {', '.join(ALGORITHMS)}")
         keys = [key for key in self._keys.values() if key.id == key_id or (key_id is None and len(self._keys) == 1)]
@@ -102,10 +105,12 @@ class OidcTokens:
         return token_refused("its signature is invalid") if keys else UNKNOWN_KEY
 
     def _read_claims(self, claims: dict[str, Any], key: _Key) -> Verified | KvError:
-        options, audience = self._options, claims.get("aud")
+        options = self._options
+        audience = claims.get("aud")
         if not any(one in options.audiences for one in (audience if isinstance(audience, list) else [audience])):
             return token_refused(f"its audience is not {' or '.join(options.audiences)}")
-        begins, ends = integer_claim(claims.get("nbf", 0)), integer_claim(claims.get("exp"))
+        begins = integer_claim(claims.get("nbf", 0))
+        ends = integer_claim(claims.get("exp"))
         if begins is None or ends is None:
             return token_refused("it has no numeric claim exp, or an invalid claim nbf")
         name = claims.get(options.claim)

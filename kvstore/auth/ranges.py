@@ -41,7 +41,8 @@ class Ranges:
         """Return the parts of [low, high) that are in the set, in order."""
         parts: list[Interval] = []
         for at in range(max(bisect_right(self._lows, low) - 1, 0), len(self._lows)):
-            start, top = max(low, self._lows[at]), self._highs[at]
+            start = max(low, self._lows[at])
+            top = self._highs[at]
             if high is not None and start >= high:
                 break
             if top is None or start < top:

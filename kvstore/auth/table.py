@@ -92,7 +92,9 @@ class AuthTable:
     @classmethod
     def from_rows(cls, rows: Iterable[tuple[bytes, bytes]]) -> "AuthTable":
         """Build the table from its stored rows. Raises struct.error or DecodeError if a row is corrupt."""
-        enabled, revision, workers_need_write = False, 1, False
+        enabled = False
+        revision = 1
+        workers_need_write = False
         users: dict[str, User] = {}
         roles: dict[str, Role] = {}
         for row, value in rows:

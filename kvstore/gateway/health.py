@@ -91,7 +91,8 @@ class Health:
         async def handle(request: Request) -> Response:
             excluded = request.query_params.getlist("exclude")
             names = [only] if only else [name for name in self._checks[kind] if name not in excluded]
-            lines, is_healthy = [], True
+            lines = []
+            is_healthy = True
             for name in names:
                 reason = await self._checks[kind][name]()
                 if reason:

@@ -47,7 +47,8 @@ class HttpPorts:
         self.shared = None if config.listen_client_http_urls else Shared(self)
 
     async def start_metrics(self) -> list[str]:
-        urls, tls = list(self._config.listen_metrics_urls), self._tls
+        urls = list(self._config.listen_metrics_urls)
+        tls = self._tls
         if tls is not None and tls.client_auth:
             # As in etcd, the metrics port (unlike the client port) checks the certificate against the caller's IP.
             tls = replace(tls, of_its_address=True)
@@ -115,7 +116,8 @@ class Shared:
             self._handover = (await self._ports.handovers()).clients
         except Exception:  # for example, the installation changed after the start; gRPC still works
             log.exception("could not load the HTTP/1.1 server")
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for transport, received in waiting:
             if transport.is_closing():
                 continue

@@ -166,7 +166,9 @@ class Gossip:
         self._merge(now, Update(sender, State.ALIVE, message.incarnation, sender))
         for update in message.updates:
             self._merge(now, update)
-        kind, number, probe = message.kind, message.number, self._probe
+        kind = message.kind
+        number = message.number
+        probe = self._probe
         if kind is Kind.PING:
             return [self._message(sender, Kind.ACK, number)]
         if kind is Kind.ASK:
@@ -220,8 +222,10 @@ class Gossip:
             if state is State.SUSPECT is record.state:
                 self._confirm(update)
             return
-        before, is_first = record.state, not record.incarnation
-        record.state, record.incarnation = state, incarnation
+        before = record.state
+        is_first = not record.incarnation
+        record.state = state
+        record.incarnation = incarnation
         self._suspicions.pop(member, None)
         if state is State.SUSPECT:
             self._suspicions[member] = _Suspicion(now, now + self._suspicion_seconds(0), {by})

@@ -125,7 +125,8 @@ def make_peer_channel(
 
     `target` is "host:port" or a peer URL. The scheme of a URL decides whether `tls` is used.
     """
-    address, tls = host_port(target), tls_for(target, tls)
+    address = host_port(target)
+    tls = tls_for(target, tls)
     if _is_native(front):
         from kvstore.rpc.client.channel import Channel
 

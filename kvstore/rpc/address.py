@@ -90,7 +90,9 @@ async def _race(found: Sequence[Any]) -> socket.socket:
         return made
 
     sockets: list[socket.socket] = []
-    left, head_start, winner = list(found), min(HEAD_START_SECONDS, RACE_SECONDS / len(found)), None
+    left = list(found)
+    head_start = min(HEAD_START_SECONDS, RACE_SECONDS / len(found))
+    winner = None
     running: set[asyncio.Task[socket.socket]] = set()
     errors: list[BaseException] = []
     try:

@@ -82,7 +82,8 @@ class Admission:
         if not self._trusted <= trusted:
             self._contexts.clear()
         self._contexts.add(context)
-        self._trusted, self._revoked = trusted, revoked
+        self._trusted = trusted
+        self._revoked = revoked
         self.forget_closed()
         for transport in self._watched:
             if self.refusal(transport):

@@ -56,7 +56,8 @@ async def call(channel: Any, path: str, request: bytes, timeout: float, metadata
 
 
 def _translated(error: grpc.aio.AioRpcError) -> KvError:
-    code, text = Code(error.code().value[0]), error.details() or ""
+    code = Code(error.code().value[0])
+    text = error.details() or ""
     metadata: Any = error.trailing_metadata() or ()
     if KV_ERROR in dict(metadata):
         return KvError(code, text)

@@ -249,7 +249,8 @@ class LiveTls:
         trusted = _read_trusted(self._ca_file)
         context = self._make_context()
         revoked = read_revoked(self.tls.crl_file) if self.tls.crl_file is not None else frozenset()
-        self._stamp, self.context.current = stamp, context
+        self._stamp = stamp
+        self.context.current = context
         self.admission.update(context, trusted, revoked)
 
     def load_if_changed(self) -> bool:

@@ -156,7 +156,9 @@ class Gateway:
         except KvError as error:
             last, status, more = stream_error_document(error), HTTP_STATUS[error.code], _retry_headers(error)
         else:
-            last, status, more = b"", 200, []
+            last = b""
+            status = 200
+            more = []
         if not has_begun:
             await send({"type": "http.response.start", "status": status, "headers": [JSON, *more]})
         await send({"type": "http.response.body", "body": last})

@@ -77,7 +77,8 @@ class Metrics(Collector):
 
     async def exposition(self, keys: int, subscriptions: Sequence[Subscription] = ()) -> bytes:
         """Return the body of /metrics. The caller counts the keys and measures the lags, because that is slow."""
-        self._keys, self._subscriptions = keys, subscriptions
+        self._keys = keys
+        self._subscriptions = subscriptions
         return await render(self._registry.collect(), self._server.store.budget())
 
     def describe(self) -> Iterable[Metric]:
@@ -135,7 +136,8 @@ class Metrics(Collector):
 
     def _idempotency(self) -> Iterable[Metric]:
         """Yield the metrics of idempotency keys. Do not sum them over members, since each applies every request."""
-        receipts, stored_bytes = self._server.receipts, self._server.store.receipt_bytes
+        receipts = self._server.receipts
+        stored_bytes = self._server.store.receipt_bytes
         yield gauge("kvstore_idempotency_bytes", "Size of the remembered idempotency keys and responses.", stored_bytes)
         yield counter(
             "kvstore_idempotency_repeats_total",
@@ -218,7 +220,8 @@ class Metrics(Collector):
     # The store and its operations
 
     def _sizes(self) -> Iterable[Metric]:
-        server, store = self._server, self._server.store
+        server = self._server
+        store = self._server.store
         # Freed space is reused immediately, so etcd's two sizes (total and in use) are always equal here.
         for name in ("size", "size_in_use"):
             yield gauge(
@@ -289,7 +292,8 @@ class Metrics(Collector):
         )
 
     def _changes(self) -> Iterable[Metric]:
-        server, totals = self._server, self._server.store.totals
+        server = self._server
+        totals = self._server.store.totals
         yield counter("etcd_mvcc_put_total", "Total number of puts seen by this member.", totals.puts)
         yield counter("etcd_mvcc_delete_total", "Total number of deletes seen by this member.", totals.deletes)
         yield counter("etcd_mvcc_txn_total", "Total number of txns seen by this member.", totals.txns)
@@ -406,7 +410,8 @@ class Metrics(Collector):
         )
 
     def _identity(self) -> Iterable[Metric]:
-        server, config = self._server, self._server.config
+        server = self._server
+        config = self._server.config
         for name, text, key, value in (
             (
                 "etcd_server_id",
@@ -462,8 +467,10 @@ class Metrics(Collector):
         yield gauge("process_virtual_memory_max_bytes", "Maximum amount of virtual memory available in bytes.", space)
 
     def _peers(self) -> Iterable[Metric]:
-        server, own = self._server, f"{self._server.member_id:x}"
-        transport, traffic = server.transport, server.peers.traffic
+        server = self._server
+        own = f"{self._server.member_id:x}"
+        transport = server.transport
+        traffic = server.peers.traffic
         both = ("Local", "Remote")
         yield gauges(
             "etcd_network_active_peers",

@@ -13,7 +13,8 @@ def undelivered_bytes(transport: asyncio.Transport | None) -> int:
     """Return the bytes that the peer's machine has not acknowledged. On Windows, those in the kernel do not count."""
     if transport is None or transport.is_closing():
         return 0
-    found, size = transport.get_extra_info("socket"), transport.get_write_buffer_size()
+    found = transport.get_extra_info("socket")
+    size = transport.get_write_buffer_size()
     with suppress(OSError):
         if sys.platform == "linux":
             import fcntl

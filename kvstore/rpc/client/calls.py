@@ -245,7 +245,8 @@ class _Reading(Call[ResponseStream]):
         if stream.code is None:
             stream.abandon(grpc.StatusCode.INTERNAL, text)
         else:
-            stream.code, stream.details = grpc.StatusCode.INTERNAL, text
+            stream.code = grpc.StatusCode.INTERNAL
+            stream.details = text
         raise stream.error()
 
     def _style(self, is_iterated: bool) -> None:

@@ -225,7 +225,8 @@ class Connector:
         if state is self.state or self.state is State.SHUTDOWN:
             return
         self.state = state
-        watchers, self._watchers = self._watchers, []
+        watchers = self._watchers
+        self._watchers = []
         for watcher in watchers:
             if not watcher.done():
                 watcher.set_result(None)

@@ -31,7 +31,8 @@ class DirectConnection:
     def __init__(self, session: ClientSession, method: Method, options: ChannelOptions) -> None:
         assert session.transport is not None
         info = session.transport.get_extra_info
-        self._family, self._address = info("socket").family, info("peername")
+        self._family = info("socket").family
+        self._address = info("peername")
         secure: ssl.SSLObject | None = info("ssl_object")
         self._tls = None if secure is None else (secure.context, secure.server_hostname, secure.getpeercert(True))
         self._method = method
@@ -71,7 +72,8 @@ class DirectConnection:
         return response
 
     def _exchange(self, sock: socket.socket, stream_id: int, end: float) -> bytes:
-        connection, parts = self._connection, []
+        connection = self._connection
+        parts = []
         while True:
             if data := connection.data_to_send():
                 sock.sendall(data)

@@ -98,7 +98,8 @@ class ClientSession(ClientSending[Stream]):
         """Start a call. Return False if this connection accepts no more calls."""
         head = stream.request_headers()
         if stream.extra and stream.exceeds(self._peer_header_bytes_max):
-            size, most = size_of(head), self._peer_header_bytes_max
+            size = size_of(head)
+            most = self._peer_header_bytes_max
             text = f"to-be-sent initial metadata size exceeds peer limit ({size} vs. {most})"
             stream.end(grpc.StatusCode.RESOURCE_EXHAUSTED, text)
             return True
@@ -165,7 +166,8 @@ class ClientSession(ClientSending[Stream]):
     # For Session
 
     def receive(self, data: bytes) -> None:
-        connection, self._sent_when_heard = self.connection, self.sent_bytes
+        connection = self.connection
+        self._sent_when_heard = self.sent_bytes
         try:
             connection.receive_data(data)
         except nghttp2.NGH2Error as error:
@@ -232,7 +234,8 @@ class ClientSession(ClientSending[Stream]):
             self.ready.exception()  # marks the exception as retrieved, since nobody may be waiting any more
         if self._probe_timer is not None:
             self._probe_timer.cancel()
-        streams, self.streams = self.streams, {}
+        streams = self.streams
+        self.streams = {}
         self.blocked.clear()
         text = f"Socket closed: {self._goaway_text or reason}"
         self._retire()
@@ -303,7 +306,8 @@ class ClientSession(ClientSending[Stream]):
             ending = of_trailers(headers) or NO_TRAILERS
             size = size_of(headers)
             if size > self._options.metadata_bytes_max:
-                ending, headers = self._too_large(size), ()
+                ending = self._too_large(size)
+                headers = ()
             else:
                 self._plain_end = headers
                 self._plain_ending = ending

@@ -393,7 +393,8 @@ class UnaryResponse(Stream):
                     self.response = deserialize(message)
                 except Exception:
                     log.exception("response deserializer failed", method=self.method.path)
-                    code, details = grpc.StatusCode.INTERNAL, "Exception deserializing response!"
+                    code = grpc.StatusCode.INTERNAL
+                    details = "Exception deserializing response!"
         self.end(code, details, headers)
 
 
@@ -466,6 +467,7 @@ class ResponseStream(Stream):
         super().end(code, details, trailers)
 
     def _give_back(self) -> None:
-        taken, self.taken = self.taken, 0
+        taken = self.taken
+        self.taken = 0
         if taken and self.session is not None:
             self.session.give_back(taken, self.stream_id)

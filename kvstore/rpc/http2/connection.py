@@ -131,7 +131,8 @@ class Connection:
         end = len(data)
         while end - at >= HEAD_BYTES:
             first, flags, stream_id = _head_at(data, at)
-            size, kind = first >> 8, first & 0xFF
+            size = first >> 8
+            kind = first & 0xFF
             if size > PAYLOAD_BYTES_MAX:
                 raise Violation(f"a frame of {size} bytes", Reason.FRAME_SIZE_ERROR)
             start = at + HEAD_BYTES
@@ -223,14 +224,17 @@ class Connection:
         self._fragments.append(payload)
         self._expected = CONTINUATION
         if flags & END_HEADERS:
-            block, self._fragments, self._expected = b"".join(self._fragments), [], _ANY
+            block = b"".join(self._fragments)
+            self._fragments = []
+            self._expected = _ANY
             self._block(stream_id, self._begun[1], block, receiver)
 
     def _block(self, stream_id: int, flags: int, block: bytes, receiver: Receiver) -> None:
         if not stream_id & 1:
             raise Violation(f"HEADERS on stream {stream_id}")
         head = self._heads.read(block)  # always decode, since the block may change the HPACK table
-        fields, outbox = head.fields, self.outbox
+        fields = head.fields
+        outbox = self.outbox
         if fields.size > _USUAL_BYTES and fields.size > min(self._header_bytes_max, _USUAL_BYTES + 4 * len(block)):
             # Penalise the client if its headers are too large, or if a small block expands to large headers by
             # repeating an HPACK table entry.
@@ -259,7 +263,8 @@ class Connection:
             self._data(stream_id, END_STREAM, b"", receiver)
 
     def _data(self, stream_id: int, flags: int, payload: bytes, receiver: Receiver) -> None:
-        size, is_last = len(payload), flags & END_STREAM != 0
+        size = len(payload)
+        is_last = flags & END_STREAM != 0
         self._received += size
         if self._received > self._step:
             self.outbox.send(WINDOW_UPDATE, 0, 0, number(self._received))

@@ -111,7 +111,9 @@ class Heads:
             self._by_block[block] = head
             self._bytes += len(block) + ENTRY_BYTES
         if self._bytes > REMEMBERED_BYTES:
-            self._by_block, self._fields, self._bytes = {}, {}, 0
+            self._by_block = {}
+            self._fields = {}
+            self._bytes = 0
         return head
 
     def _remember_without_key(self, block: bytes, head: Head) -> None:
@@ -125,7 +127,8 @@ class Heads:
                 return
 
     def _head_of(self, headers: list[Header]) -> Head:
-        timeout, at = None, self._timeout_at
+        timeout = None
+        at = self._timeout_at
         if at >= len(headers) or headers[at][0] != _TIMEOUT:
             at = self._timeout_at = [*[name for name, _ in headers], _TIMEOUT].index(_TIMEOUT)
         if at < len(headers):

@@ -41,7 +41,8 @@ def encode(headers: Headers) -> bytes:
 def _integer(value: int, mask: int) -> bytes:
     if value < mask:
         return bytes([value])
-    parts, value = [mask], value - mask
+    parts = [mask]
+    value = value - mask
     while value >= 0x80:
         parts.append(value & 0x7F | 0x80)
         value >>= 7
@@ -54,7 +55,9 @@ def _invalid(what: str) -> Violation:
 
 def decode_huffman(coded: bytes) -> bytes:
     """Decode a Huffman-coded string, one byte at a time. Raises Violation."""
-    state, may_end, parts = 0, True, []
+    state = 0
+    may_end = True
+    parts = []
     for byte in coded:
         key = state + byte
         state, part, may_end = _STEPS[key] if key in _STEPS else _step(key)
@@ -66,7 +69,9 @@ def decode_huffman(coded: bytes) -> bytes:
 
 def _step(key: int) -> tuple[int, bytes, bool]:
     """Decode one byte with hpack's state machine, which reads four bits per step. `key` is state * 256 + byte."""
-    state, flags, part = key >> 8, 0, b""
+    state = key >> 8
+    flags = 0
+    part = b""
     for bits in (key >> 4 & 15, key & 15):
         state, flags, symbol = HUFFMAN_TABLE[state * 16 + bits]
         if flags & HUFFMAN_FAIL:
@@ -94,7 +99,9 @@ class Decoder:
     def decode(self, block: bytes) -> list[Header]:
         """Decode a header block. Raises Violation."""
         headers: list[Header] = []
-        table, at, end = self._table, 0, len(block)
+        table = self._table
+        at = 0
+        end = len(block)
         try:
             while at < end:
                 first = block[at]

@@ -137,7 +137,8 @@ class Outbox:
         queue = self._queues.get(stream_id)
         if queue is not None:
             if not queue.is_whole:
-                queue.is_whole, queue.trailers = True, headers
+                queue.is_whole = True
+                queue.trailers = headers
         elif self.drop(stream_id):
             if headers:
                 self._block(stream_id, encode(headers), END_STREAM)
@@ -203,7 +204,8 @@ class Outbox:
         """Return the frames that flow control allows. If there are many, the rest is left for the next call."""
         while self._queues and self._turns and self._window > 0 and self.framed_bytes < FRAMED_BYTES_MAX:
             self._turn(self._turns.popleft())
-        frames, self._frames = self._frames, []
+        frames = self._frames
+        self._frames = []
         self.framed_bytes = 0
         return b"".join(frames)
 
@@ -260,9 +262,12 @@ class Outbox:
 
     def _block(self, stream_id: int, block: bytes, flags: int) -> None:
         if self.owes_table_size:
-            self.owes_table_size, block = False, NO_TABLE + block
+            self.owes_table_size = False
+            block = NO_TABLE + block
         kind = HEADERS
         while len(block) > PAYLOAD_BYTES_MAX:
             self.send(kind, flags, stream_id, block[:PAYLOAD_BYTES_MAX])
-            kind, flags, block = CONTINUATION, 0, block[PAYLOAD_BYTES_MAX:]
+            kind = CONTINUATION
+            flags = 0
+            block = block[PAYLOAD_BYTES_MAX:]
         self.send(kind, flags | END_HEADERS, stream_id, block)

@@ -22,7 +22,8 @@ class Acceptor(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport  # type: ignore[assignment]  # uvloop's transport is not a subclass
-        shared, admission = self._shared, self._admission
+        shared = self._shared
+        admission = self._admission
         if shared.is_stopping or len(shared.sessions) + len(shared.accepted) >= shared.options.connections_max:
             self._transport.abort()
             return

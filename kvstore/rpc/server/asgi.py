@@ -78,7 +78,8 @@ class AsgiStream(ServerStream):
         self._drained.set()
 
     def closed(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is None:
             return
         self._deadlines.remove(self, self._grain)
@@ -150,7 +151,8 @@ class AsgiStream(ServerStream):
             await self._drained.wait()
 
     def _write(self, session: ServerSession, body: bytes, *, is_last: bool) -> None:
-        outbox, stream_id = session.outbox, self._stream_id
+        outbox = session.outbox
+        stream_id = self._stream_id
         if not self._has_begun:
             assert self._start is not None, "a body before its head"
             self._has_begun = True

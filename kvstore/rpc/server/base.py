@@ -132,7 +132,8 @@ class WatchedCall(Call):
         self._call.fail(error)
 
     def _notify(self, error: KvError | None) -> None:
-        answered, self._answered = self._answered, None
+        answered = self._answered
+        self._answered = None
         if answered is not None:
             answered(error)
 

@@ -40,11 +40,13 @@ class MethodCounts:
     def add(self, counts: "MethodCounts") -> None:
         """Add `counts` to this total. If `counts` omits successful calls, derive their number from the other counts."""
         codes = Counter(counts.codes)
-        received, sent = counts.received, counts.sent
+        received = counts.received
+        sent = counts.sent
         if counts.open is not None:
             codes[Code.OK] = max(0, counts.started - codes.total() - counts.open())
         if self.kind == "unary":
-            received, sent = counts.started, codes[Code.OK]
+            received = counts.started
+            sent = codes[Code.OK]
         self.started += counts.started
         self.received += received
         self.sent += sent

@@ -225,7 +225,8 @@ class CallsMethod(Method):
         self._calls.append(call)
 
     def _deliver(self) -> None:
-        calls, self._calls = self._calls, []
+        calls = self._calls
+        self._calls = []
         deliver(calls, self._handler, self._gate, self.counts)
 
     def _under_way(self) -> int:
@@ -306,7 +307,8 @@ class FastPathStream(_FastPathRpc):
             self.close(UNEXPECTED)
 
     def closed(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is None:
             return
         if not self._is_ended:
@@ -339,7 +341,8 @@ class FastPathStream(_FastPathRpc):
         if session is None or self._is_ended or not messages:
             return
         self._counts.sent += len(messages)
-        outbox, stream_id = session.outbox, self._stream_id
+        outbox = session.outbox
+        stream_id = self._stream_id
         if not self._has_head:
             self._has_head = True
             outbox.begin(stream_id, RESPONSE)
@@ -355,7 +358,8 @@ class FastPathStream(_FastPathRpc):
             self._session.hurry()
 
     def _send_many(self, session: ServerSession, messages: list[bytes]) -> None:
-        outbox, stream_id = session.outbox, self._stream_id
+        outbox = session.outbox
+        stream_id = self._stream_id
         parts: list[bytes] = []
         size = 0
         for message in messages:
@@ -363,13 +367,15 @@ class FastPathStream(_FastPathRpc):
             if len(message) >= _JOINED_BYTES:
                 outbox.data(stream_id, b"".join(parts))
                 outbox.data(stream_id, message)
-                parts, size = [], 0
+                parts = []
+                size = 0
                 continue
             parts.append(message)
             size += len(message)
             if size >= _JOINED_BYTES:
                 outbox.data(stream_id, b"".join(parts))
-                parts, size = [], 0
+                parts = []
+                size = 0
         if parts:
             outbox.data(stream_id, b"".join(parts))
         if outbox.queued(stream_id) > session.shared.options.stream_queue_bytes_max:

@@ -177,7 +177,9 @@ class _Counted:
         self._handler = handler
         self._stack = stack
         # Copy the handler's bound methods, so that this wrapper adds no function call per message.
-        self.received, self.drained, self.half_closed = handler.received, handler.drained, handler.half_closed
+        self.received = handler.received
+        self.drained = handler.drained
+        self.half_closed = handler.half_closed
 
     def closed(self) -> None:
         with self._stack:

@@ -91,7 +91,8 @@ class GeneratedMethod:
         """Serve a method that streams its responses. `request` is one message or a stream of messages."""
         self._counts.started += 1
         self._counts.received += isinstance(request, bytes)
-        event, first = None, request if isinstance(request, bytes) else b""
+        event = None
+        first = request if isinstance(request, bytes) else b""
         try:
             if self._gate.audit is not None:
                 event = self._gate.audit.begin(ContextCaller(context), first)

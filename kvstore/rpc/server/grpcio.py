@@ -182,7 +182,8 @@ class CallCollector:
         return answer
 
     def _deliver(self) -> None:
-        calls, self._calls = self._calls, []
+        calls = self._calls
+        self._calls = []
         deliver(calls, self._handler, self._gate, self._counts)
 
 

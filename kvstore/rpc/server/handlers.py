@@ -179,7 +179,8 @@ class HandlerStream(ServerStream):
         self._leave()
         if self.is_gone:
             return
-        session, stream_id = self.session, self._stream_id
+        session = self.session
+        stream_id = self._stream_id
         if self.has_head:
             status = OK if error is None else tuple(metadata.status_headers(error))
         else:
@@ -194,7 +195,8 @@ class HandlerStream(ServerStream):
         shared.deadlines.remove(self, self._grain)
         self._messages.clear()
         self._deframer.discard()
-        callbacks, self.callbacks = self.callbacks, []
+        callbacks = self.callbacks
+        self.callbacks = []
         for callback in callbacks:
             callback()
 

@@ -224,7 +224,8 @@ class Http1Handover:
         self._state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
         self._stalled = []
         for connection in list(self._open):
-            sign, liveness = connection.waits_for(), connection.liveness
+            sign = connection.waits_for()
+            liveness = connection.liveness
             connection.stall.poll(sign, now)
             if connection.stall.seconds >= self.limits.still_seconds:
                 self._stalled.append(connection)
@@ -253,7 +254,8 @@ class _Stall:
     def poll(self, sign: object, now: float) -> None:
         """`sign` is a value that changes when the client makes progress, or None if the server is not waiting."""
         if sign != self._sign:
-            self._sign, self._since = sign, now
+            self._sign = sign
+            self._since = now
         self.seconds = now - self._since if sign is not None else 0.0
 
 
@@ -287,7 +289,8 @@ class _CoalescingTransport:
 
     def _send(self) -> None:
         self.liveness.is_owed = True
-        small, self._small = b"".join(self._small), []
+        small = b"".join(self._small)
+        self._small = []
         if small and not self._transport.is_closing():
             self._transport.write(small)
 

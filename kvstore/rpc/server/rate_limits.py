@@ -131,7 +131,8 @@ class RateLimiter:
             if limit is None:
                 admitted.append(call)
                 continue
-            client, seconds = self._client(limit), call.time_remaining
+            client = self._client(limit)
+            seconds = call.time_remaining
             if not self._admits(client, limit, call, seconds, call.fail):
                 call.request = b""  # frees the request, which may be large
             elif client.is_flooding(limit) and (seconds is None or seconds > 2 * HOLD_SECONDS):

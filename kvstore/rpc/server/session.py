@@ -174,7 +174,8 @@ class ServerSession(Session):
             self.touch()
 
     def send_all(self) -> None:
-        connection, outbox = self.connection, self.outbox
+        connection = self.connection
+        outbox = self.outbox
         if outbox.queued_bytes:
             connection.answer_probe()
         has_room = not self.is_paused
@@ -191,7 +192,8 @@ class ServerSession(Session):
             # were already admitted may exceed it later.
             self._is_unread(self.shared.options.connection_queue_bytes_max)
         if self._waiting:
-            waiting, self._waiting = self._waiting, {}
+            waiting = self._waiting
+            self._waiting = {}
             for stream_id, stream in waiting.items():
                 if outbox.queued(stream_id):
                     self._waiting[stream_id] = stream
@@ -204,7 +206,8 @@ class ServerSession(Session):
         self.connection.ping(opaque)
 
     def _close_streams(self) -> None:
-        closed, self.connection.closed = self.connection.closed, []
+        closed = self.connection.closed
+        self.connection.closed = []
         if self.uploads:
             for stream_id in closed:
                 self.hold(stream_id, 0)
@@ -229,8 +232,10 @@ class ServerSession(Session):
 
     def _read_head(self, head: Head) -> Headers | None:
         """Set `_method` and `_head` from the request headers, or return the response that refuses the request."""
-        fields, asgi = head.fields, self.shared.asgi
-        last, self._last = self._last, None
+        fields = head.fields
+        asgi = self.shared.asgi
+        last = self._last
+        self._last = None
         if last is None or last.fields is not fields:
             if asgi is not None and not is_grpc(fields) and self.is_tls:
                 self._method, self._head = asgi, Request(fields, None, head.key)
@@ -418,7 +423,8 @@ class ServerSession(Session):
 
     def lost(self, reason: str) -> None:
         self.shared.forget(self)
-        streams, self.streams = self.streams, {}
+        streams = self.streams
+        self.streams = {}
         self._waiting.clear()
         for stream_id in list(self.uploads):
             self.hold(stream_id, 0)

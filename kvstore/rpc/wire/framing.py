@@ -12,7 +12,9 @@ from kvstore.errors import Code, KvError
 
 HEAD_BYTES: Final = 5
 PART_BYTES: Final = 64  # Python's memory overhead for each buffered piece of an upload, however short
-IDENTITY, GZIP, DEFLATE = "identity", "gzip", "deflate"
+IDENTITY = "identity"
+GZIP = "gzip"
+DEFLATE = "deflate"
 ENCODINGS: Final = {b"identity": IDENTITY, b"gzip": GZIP, b"deflate": DEFLATE}  # by their names on the wire
 ACCEPTED: Final = b"identity,deflate,gzip"
 
@@ -82,7 +84,8 @@ class Deframer:
 
     def _feed(self, data: bytes) -> list[bytes]:
         messages: list[bytes] = []
-        place, end = 0, len(data)
+        place = 0
+        end = len(data)
         while True:
             if self._missing < 0:
                 wanted = HEAD_BYTES - len(self._head)

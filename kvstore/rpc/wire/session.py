@@ -55,14 +55,16 @@ class Flusher:
     def flush(self) -> None:
         self._is_due = False
         if self._first:
-            first, self._first = self._first, []
+            first = self._first
+            self._first = []
             for function in first:
                 function()
         self.write()
 
     def write(self) -> None:
         """Write the queued data of all sessions that have called `touch`."""
-        touched, self._touched = self._touched, []
+        touched = self._touched
+        self._touched = []
         for session in touched:
             if not session.is_touched:
                 continue  # the session has already been flushed since its `touch`
@@ -184,7 +186,8 @@ class Session(asyncio.Protocol):
         name = self._transport.get_extra_info("peername") if self._transport is not None else None
         if not isinstance(name, tuple):
             return "unknown"
-        host, port = name[0], name[1]
+        host = name[0]
+        port = name[1]
         self._peer = f"ipv6:%5B{host}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
         return self._peer
 

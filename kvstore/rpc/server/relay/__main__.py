@@ -130,7 +130,8 @@ class Member(Link):
         """Disconnect clients whose machines are unreachable."""
         self.loop.call_later(POLL_SECONDS, self.poll)
         for client in list(self.clients.values()):
-            liveness, transport = client.liveness, client.transport
+            liveness = client.liveness
+            transport = client.transport
             if liveness.is_owed and not transport.is_closing() and liveness.is_unreachable(transport, self.loop.time()):
                 transport.abort()
 

@@ -72,7 +72,8 @@ class Link(asyncio.Protocol):
         self._transport.close()
 
     def _flush(self) -> None:
-        notes, self._notes = self._notes, []
+        notes = self._notes
+        self._notes = []
         if notes and not self._transport.is_closing():
             message = marshal.dumps(notes)
             self._transport.write(len(message).to_bytes(_SIZE_BYTES, "big") + message)

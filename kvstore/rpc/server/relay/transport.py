@@ -12,7 +12,8 @@ from kvstore.rpc.server.relay.link import ABORT, CLOSE, DATA, READING, UNWRITTEN
 class RelayedTransport(asyncio.Transport):
     def __init__(self, link: Link, number: int, known: dict[str, Any], protocol: asyncio.Protocol) -> None:
         if "alpn" in known:
-            certificate, alpn = known["peercert"], known["alpn"]
+            certificate = known["peercert"]
+            alpn = known["alpn"]
             tls = SimpleNamespace(getpeercert=lambda: certificate, selected_alpn_protocol=lambda: alpn)
             known |= {"ssl_object": tls, "sslcontext": tls}
         super().__init__(known)
@@ -43,7 +44,8 @@ class RelayedTransport(asyncio.Transport):
 
     def lost(self) -> None:
         self._is_closing = True
-        protocol, self._protocol = self._protocol, asyncio.Protocol()
+        protocol = self._protocol
+        self._protocol = asyncio.Protocol()
         protocol.connection_lost(None)
 
     # asyncio.Transport
