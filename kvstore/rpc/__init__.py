@@ -9,9 +9,8 @@ import logging
 import os
 from typing import TYPE_CHECKING, Any, Final
 
-import structlog
-
 from kvstore.rpc.address import host_port
+from kvstore.rpc.lazy_log import LazyLogger
 from kvstore.rpc.options import ChannelOptions, ServerOptions
 from kvstore.rpc.tls import ChannelTls, ServerTls, tls_for
 
@@ -31,6 +30,8 @@ __all__ = [
     "make_peer_server",
     "make_server",
 ]
+
+log = LazyLogger(__name__)
 
 FRONTS: Final = ("native", "grpcio")
 DEFAULT_FRONT: Final = "native"
@@ -66,7 +67,7 @@ def _native_or_fallback() -> str:
     try:
         import kvstore.rpc.client.nghttp2  # noqa: F401
     except ImportError as error:
-        structlog.get_logger(__name__).warning(
+        log.warning(
             "cannot load the native RPC implementation; falling back to grpcio, which is slower", reason=str(error)
         )
         return "grpcio"
@@ -83,6 +84,7 @@ def make_server(options: ServerOptions | None = None, front: str | None = None) 
         from kvstore.rpc.server.native import NativeServer
 
         return NativeServer(options or ServerOptions())
+
     from kvstore.rpc.server import grpcio
 
     return grpcio.GrpcioServer(options or ServerOptions())
@@ -98,6 +100,7 @@ def make_channel(target: str, options: ChannelOptions | None = None, front: str 
         from kvstore.rpc.client.channel import Channel
 
         return Channel(target, options or ChannelOptions())
+
     from kvstore.rpc.client import grpcio
 
     if _grpcio_pids and os.getpid() not in _grpcio_pids:
@@ -113,6 +116,7 @@ def make_peer_server(arguments: list[tuple[str, Any]], front: str | None = None,
         from kvstore.rpc.server.listener import Server
 
         return Server(ServerOptions.of_grpc(arguments, tls), Callers.PEERS)
+
     from kvstore.rpc.server import grpcio
 
     return grpcio.peer_server(arguments, tls)
@@ -131,6 +135,7 @@ def make_peer_channel(
         from kvstore.rpc.client.channel import Channel
 
         return Channel(address, ChannelOptions.of_grpc(arguments, tls))
+
     from kvstore.rpc.client import grpcio
 
     return grpcio.peer_channel(address, arguments, tls)

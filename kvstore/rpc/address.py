@@ -28,6 +28,7 @@ def host_port(target: str) -> str:
         return UNIX + path
     if is_unix(target) and "//" not in target and target != UNIX:
         return target
+
     if "://" not in target:
         target = "http://" + target
     parts = urlsplit(target)
@@ -41,6 +42,7 @@ def host_port(target: str) -> str:
         ) from None
     if parts.hostname is None or port is None or parts.path not in ("", "/"):
         raise ValueError(f"{target}: expected {parts.scheme}://host:port")
+
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
     return f"{host}:{port}"
 
@@ -57,7 +59,11 @@ def split(address: str) -> tuple[str, int]:
 
 def host_of(address: str) -> str:
     """Return the name that the server's certificate must have. For a Unix socket it is the file name, as in etcd."""
-    return Path(address.removeprefix(UNIX)).name.partition(":")[0] if is_unix(address) else split(address)[0]
+    if is_unix(address):
+        file_name = Path(address.removeprefix(UNIX)).name
+        return file_name.partition(":")[0]
+    host, _ = split(address)
+    return host
 
 
 async def connect(address: str, protocol: Callable[[], asyncio.BaseProtocol], skipped: int = 0, **options: Any) -> None:
@@ -69,40 +75,53 @@ async def connect(address: str, protocol: Callable[[], asyncio.BaseProtocol], sk
     if is_unix(address):
         await loop.create_unix_connection(protocol, address.removeprefix(UNIX), **options)
         return
+
     host, port = split(address)
-    if options.get("ssl"):
-        options["server_hostname"] = options.get("server_hostname") or host
-    if not is_address(host):
-        found = await look_up(host, port)
-        first = skipped % len(found)
-        await loop.create_connection(protocol, sock=await _race([*found[first:], *found[:first]]), **options)
-    else:
+    if options.get("ssl") and not options.get("server_hostname"):
+        options["server_hostname"] = host
+    if is_address(host):
         await loop.create_connection(protocol, host, port, **options)
+        return
+
+    candidates = await look_up(host, port)
+    first = skipped % len(candidates)
+    sock = await _race([*candidates[first:], *candidates[:first]])
+    await loop.create_connection(protocol, sock=sock, **options)
 
 
-async def _race(found: Sequence[Any]) -> socket.socket:
-    """Return the first socket to connect. An address gets a head start, unless it fails earlier (RFC 8305)."""
+async def _race(candidates: Sequence[Any]) -> socket.socket:
+    """Connect to the results of `getaddrinfo`, and return the first socket that succeeds.
+
+    Each address gets a head start over the next, unless it fails earlier (RFC 8305).
+    """
+    sockets: list[socket.socket] = []
 
     async def attempt(family: int, kind: int, protocol: int, _name: str, address: Any) -> socket.socket:
-        sockets.append(made := socket.socket(family, kind, protocol))
-        made.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(made, address)
-        return made
+        sock = socket.socket(family, kind, protocol)
+        sockets.append(sock)
+        sock.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(sock, address)
+        return sock
 
-    sockets: list[socket.socket] = []
-    left = list(found)
-    head_start = min(HEAD_START_SECONDS, RACE_SECONDS / len(found))
-    winner = None
+    untried = list(candidates)
+    head_start = min(HEAD_START_SECONDS, RACE_SECONDS / len(candidates))
+    winner: socket.socket | None = None
     running: set[asyncio.Task[socket.socket]] = set()
     errors: list[BaseException] = []
+
     try:
-        while winner is None and (left or running):
-            running |= {asyncio.create_task(attempt(*left.pop(0)))} if left else set()
-            done, running = await asyncio.wait(
-                running, timeout=head_start if left else None, return_when=asyncio.FIRST_COMPLETED
-            )
-            errors += filter(None, [task.exception() for task in done])
-            winner = next((task.result() for task in done if task.exception() is None), None)
+        while winner is None and (untried or running):
+            if untried:
+                candidate = untried.pop(0)
+                running.add(asyncio.create_task(attempt(*candidate)))
+            timeout = head_start if untried else None
+            done, running = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                if error := task.exception():
+                    errors.append(error)
+                elif winner is None:
+                    winner = task.result()
+
     finally:
         for task in running:
             task.cancel()
@@ -112,9 +131,10 @@ async def _race(found: Sequence[Any]) -> socket.socket:
             winner = None
             raise
         finally:
-            for one in sockets:
-                if one is not winner:
-                    one.close()
+            for sock in sockets:
+                if sock is not winner:
+                    sock.close()
+
     if winner is None:
         raise errors[-1]
     return winner

@@ -23,14 +23,24 @@ _THREADS: Final = ThreadPoolExecutor(4, thread_name_prefix="lookup")
 
 async def refusal(certificate: Any, host: str) -> str:
     """Return why `certificate` (from SSLSocket.getpeercert) does not match the address `host`, or "" if it does."""
-    alternatives = (certificate or {}).get("subjectAltName", ())
-    addresses = [text for kind, text in alternatives if kind == "IP Address"]
-    names = [text for kind, text in alternatives if kind == "DNS"]
-    if not (addresses or names) or is_among(host, addresses):
+    addresses = alternative_names(certificate, "IP Address")
+    names = alternative_names(certificate, "DNS")
+    if not addresses and not names:
+        return ""
+    if is_among(host, addresses):
         return ""
     if names and await _is_named(host, names):
         return ""
-    return f"its certificate is for {', '.join([*map(str.strip, addresses), *names])}, not for {host}"
+
+    subjects = [address.strip() for address in addresses] + names
+    return f"its certificate is for {', '.join(subjects)}, not for {host}"
+
+
+def alternative_names(certificate: Any, kind: str) -> list[str]:
+    """Return the certificate's subject alternative names of one kind: "DNS" or "IP Address"."""
+    if not certificate:
+        return []
+    return [name for name_kind, name in certificate.get("subjectAltName", ()) if name_kind == kind]
 
 
 def is_address(host: str) -> bool:
@@ -39,8 +49,10 @@ def is_address(host: str) -> bool:
 
 def is_among(host: str, addresses: list[str]) -> bool:
     """Return whether `host` is one of the addresses, regardless of notation."""
-    wanted = _address(host)
-    return wanted is not None and any(_address(text.strip()) == wanted for text in addresses)
+    address = _address(host)
+    if address is None:
+        return False
+    return any(_address(text.strip()) == address for text in addresses)
 
 
 def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
@@ -51,18 +63,20 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 
 async def _is_named(host: str, names: list[str]) -> bool:
-    known = await _looked_up(names_of, host)
-    endings = tuple(name[1:] for name in names if name.startswith("*."))
-    plain = [name for name in names if not name.startswith("*.")]
-    if any(name in plain or name.endswith(endings) for name in known):
-        return True
-    for name in plain:
-        if host in await _looked_up(addresses_of, name):
+    """Return whether DNS ties the address `host` to any of the names, in either direction."""
+    wildcard_suffixes = tuple(name.removeprefix("*") for name in names if name.startswith("*."))
+    exact_names = [name for name in names if not name.startswith("*.")]
+
+    for reverse_name in await _look_up(names_of, host):
+        if reverse_name in exact_names or reverse_name.endswith(wildcard_suffixes):
+            return True
+    for name in exact_names:
+        if host in await _look_up(addresses_of, name):
             return True
     return False
 
 
-async def _looked_up(function: Callable[[str], list[str]], text: str) -> list[str]:
+async def _look_up(function: Callable[[str], list[str]], text: str) -> list[str]:
     try:
         return await asyncio.get_running_loop().run_in_executor(_THREADS, function, text)
     except (OSError, ValueError):  # ValueError means that the name is malformed
@@ -70,10 +84,11 @@ async def _looked_up(function: Callable[[str], list[str]], text: str) -> list[st
 
 
 def names_of(host: str) -> list[str]:
-    name, aliases, _ = socket.gethostbyaddr(host)
-    return [found.removesuffix(".") for found in (name, *aliases)]
+    primary_name, aliases, _ = socket.gethostbyaddr(host)
+    return [name.removesuffix(".") for name in (primary_name, *aliases)]
 
 
 def addresses_of(name: str) -> list[str]:
     # Pass bytes, because Python would IDNA-encode a str and the name in a certificate is already encoded.
-    return [str(found[4][0]) for found in socket.getaddrinfo(name.encode(), None, type=socket.SOCK_STREAM)]
+    results = socket.getaddrinfo(name.encode(), None, type=socket.SOCK_STREAM)
+    return [str(socket_address[0]) for *_, socket_address in results]

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any, Final, final
 from weakref import WeakSet
 
-import structlog
-
 from kvstore.rpc import certificate_address
+from kvstore.rpc.certificate_address import alternative_names
+from kvstore.rpc.lazy_log import LazyLogger
 
-log = structlog.get_logger(__name__)
+log = LazyLogger(__name__)
 
 PEM_BEGIN: Final = b"-----BEGIN"
 
@@ -36,23 +36,31 @@ class Allowed:
             return ""
         if not certificate:
             return "no certificate was presented"
-        found = [value for entry in certificate.get("subject", ()) for name, value in entry if name == "commonName"]
-        if any(name in self.names for name in found):
+
+        common_names = _common_names(certificate)
+        if any(name in self.names for name in common_names):
             return ""
         if any(_is_named(certificate, host) for host in self.hosts):
             return ""
-        shown = ", ".join(found) or "none"
+        shown = ", ".join(common_names) or "none"
         return f"its certificate (common name: {shown}) has none of the allowed names"
+
+
+def _common_names(certificate: Any) -> list[str]:
+    names = []
+    for attributes in certificate.get("subject", ()):
+        names += [value for attribute, value in attributes if attribute == "commonName"]
+    return names
 
 
 def _is_named(certificate: Any, host: str) -> bool:
     """Return whether the certificate is valid for `host`. Only subject alternative names count (RFC 6125)."""
-    alternatives = certificate.get("subjectAltName", ())
     if certificate_address.is_address(host):
-        return certificate_address.is_among(host, [name for kind, name in alternatives if kind == "IP Address"])
-    label, _, rest = host.lower().partition(".")
-    wanted = {f"{label}.{rest}", f"*.{rest}"} if rest else {label}
-    return any(kind == "DNS" and name.lower() in wanted for kind, name in alternatives)
+        return certificate_address.is_among(host, alternative_names(certificate, "IP Address"))
+
+    label, _, domain = host.lower().partition(".")
+    matching_names = {f"{label}.{domain}", f"*.{domain}"} if domain else {label}
+    return any(name.lower() in matching_names for name in alternative_names(certificate, "DNS"))
 
 
 def read_revoked(file: Path) -> frozenset[int]:
@@ -105,16 +113,23 @@ class Admission:
     async def admits_address(self, transport: Any) -> bool:
         """Return whether the certificate matches the client's address. This can take seconds."""
         host = transport.get_extra_info("peername")[0]
-        return _is_admitted(transport, await certificate_address.refusal(transport.get_extra_info("peercert"), host))
+        reason = await certificate_address.refusal(transport.get_extra_info("peercert"), host)
+        return _is_admitted(transport, reason)
 
     def refusal(self, transport: Any) -> str:
         """Return why a connection is refused after its handshake, or "" if it is admitted."""
         certificate = transport.get_extra_info("peercert")
-        if certificate and self._revoked and int(str(certificate["serialNumber"]), 16) in self._revoked:
-            return f"its certificate {certificate['serialNumber']} is revoked"
+        if not certificate:
+            return self._allowed.refusal(certificate)
+
+        if self._revoked:
+            serial_number = str(certificate["serialNumber"])
+            if int(serial_number, 16) in self._revoked:
+                return f"its certificate {serial_number} is revoked"
+
         # Connections through a relay process skip the next check, because the relay checks the CA itself.
-        secure = transport.get_extra_info("ssl_object")
-        if certificate and isinstance(secure, ssl.SSLObject) and secure.context not in self._contexts:
+        ssl_object = transport.get_extra_info("ssl_object")
+        if isinstance(ssl_object, ssl.SSLObject) and ssl_object.context not in self._contexts:
             return "a CA has been removed since its certificate was verified"
         return self._allowed.refusal(certificate)
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 SLOW_SECONDS: Final = 0.5  # the result of a faster lookup is not kept
-KEPT_FACTOR: Final = 2
+KEPT_FACTOR: Final = 2  # a result is kept for this multiple of the time that its lookup took
 
 _Lookup = asyncio.Task[Sequence[Any]]
 
@@ -31,7 +31,8 @@ async def look_up(host: str, port: int) -> Sequence[Any]:
 
     def finished(lookup: _Lookup) -> None:
         seconds = loop.time() - began
-        if lookup.cancelled() or lookup.exception() is not None or seconds < SLOW_SECONDS:
+        has_failed = lookup.cancelled() or lookup.exception() is not None
+        if has_failed or seconds < SLOW_SECONDS:
             forget(lookup)
         else:
             loop.call_later(KEPT_FACTOR * seconds, forget, lookup)  # the timer keeps the lookup alive

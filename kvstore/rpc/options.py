@@ -75,15 +75,15 @@ class ServerOptions:
     @classmethod
     def of_grpc(cls, arguments: list[tuple[str, Any]], tls: ServerTls | None = None) -> "ServerOptions":
         """Create options from gRPC channel arguments. Unknown arguments are ignored."""
-        message = dict(arguments).get(_GRPC_NAMES["receive_bytes_max"], _GRPC_RECEIVE_BYTES_MAX)
-        found = {
-            "max_request_bytes": message - REQUEST_OVERHEAD_BYTES,
+        message_bytes = dict(arguments).get(_GRPC_NAMES["receive_bytes_max"], _GRPC_RECEIVE_BYTES_MAX)
+        defaults = {
+            "max_request_bytes": message_bytes - REQUEST_OVERHEAD_BYTES,
             # One stream carries all Raft entries, so a smaller window would limit throughput when latency is high.
             "stream_window_bytes": cls().connection_window_bytes,
-            "stream_unread_bytes_max": max(cls().stream_unread_bytes_max, 2 * message),
+            "stream_unread_bytes_max": max(cls().stream_unread_bytes_max, 2 * message_bytes),
             "ping_interval_min_ms": _GRPC_PING_INTERVAL_MS,
         }
-        return cls(**found | _fields(cls, arguments), tls=tls)
+        return cls(**defaults | _fields(cls, arguments), tls=tls)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,15 +109,18 @@ class ChannelOptions:
     @classmethod
     def of_grpc(cls, arguments: list[tuple[str, Any]], tls: ChannelTls | None = None) -> "ChannelOptions":
         """Create options from gRPC channel arguments. Unknown arguments are ignored."""
-        found = {"receive_bytes_max": _GRPC_RECEIVE_BYTES_MAX}
-        return cls(**found | _fields(cls, arguments), tls=tls)
+        defaults = {"receive_bytes_max": _GRPC_RECEIVE_BYTES_MAX}
+        return cls(**defaults | _fields(cls, arguments), tls=tls)
 
 
 def _fields(options: type[ServerOptions | ChannelOptions], arguments: list[tuple[str, Any]]) -> dict[str, Any]:
     """Return the option fields that the gRPC arguments set."""
-    known = {_GRPC_NAMES[one.name]: one for one in fields(options) if one.name in _GRPC_NAMES}
-    given = [(known[name], value) for name, value in arguments if name in known]
-    return {one.name: bool(value) if one.type is bool else value for one, value in given}
+    fields_by_argument = {_GRPC_NAMES[option.name]: option for option in fields(options) if option.name in _GRPC_NAMES}
+    values = {}
+    for name, value in arguments:
+        if option := fields_by_argument.get(name):
+            values[option.name] = bool(value) if option.type is bool else value
+    return values
 
 
 def grpc_arguments(options: ServerOptions | ChannelOptions) -> list[tuple[str, int]]:

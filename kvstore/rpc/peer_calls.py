@@ -49,10 +49,10 @@ async def _handle(name: str, answer: Answer, request: bytes, context: Any) -> by
 async def call(channel: Any, path: str, request: bytes, timeout: float, metadata: list[tuple[str, str]]) -> bytes:
     """Call a peer. Raises KvError; after TIMEOUT or TIMEOUT_CONNECTION_LOST the outcome of the request is unknown."""
     try:
-        answer: bytes = await channel.unary_unary(path, None, None)(request, timeout=timeout, metadata=metadata)
+        response: bytes = await channel.unary_unary(path, None, None)(request, timeout=timeout, metadata=metadata)
     except grpc.aio.AioRpcError as error:
         raise _translated(error) from None
-    return answer
+    return response
 
 
 def _translated(error: grpc.aio.AioRpcError) -> KvError:

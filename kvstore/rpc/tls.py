@@ -7,19 +7,18 @@ import asyncio
 import os
 import re
 import ssl
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn, Protocol, final
 from weakref import WeakSet
 
-import structlog
-
 from kvstore.common.urls import is_secure
 from kvstore.rpc.certificate_policy import Admission, Allowed, read_revoked
+from kvstore.rpc.lazy_log import LazyLogger
 
-log = structlog.get_logger(__name__)
+log = LazyLogger(__name__)
 
 ALPN: Final = ("h2", "http/1.1")
 GRPCIO_KEEPS_FILES: Final = "with --rpc=grpcio, some connections keep the old certificates until this member restarts"
@@ -37,13 +36,13 @@ RELOADABLE: Final[WeakSet[Reloadable]] = WeakSet()  # everything in this process
 
 def reload_all() -> str:
     """Read all certificate files again, even those that look unchanged. Returns the first error, or ""."""
-    problem = ""
-    for one in list(RELOADABLE):
+    first_error = ""
+    for reloadable in list(RELOADABLE):
         try:
-            one.load()
+            reloadable.load()
         except (OSError, ValueError) as error:
-            problem = problem or str(error)
-    return problem
+            first_error = first_error or str(error)
+    return first_error
 
 
 def client_context(cafile: Path | None = None) -> ssl.SSLContext:
@@ -63,8 +62,14 @@ def _stamp(paths: Iterable[Path | None]) -> tuple[tuple[int, ...], ...]:
 
 def _read_trusted(ca_file: Path | None) -> frozenset[bytes]:
     """Return the certificates in the file. SSLContext.get_ca_certs would omit self-signed ones that are not CAs."""
-    bodies = _PEM_BODY.findall(ca_file.read_bytes()) if ca_file is not None else []
+    if ca_file is None:
+        return frozenset()
+    bodies = _PEM_BODY.findall(ca_file.read_bytes())
     return frozenset(b"".join(body.split()) for body in bodies)
+
+
+def _read_optional(file: Path | None) -> bytes | None:
+    return None if file is None else file.read_bytes()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,8 +105,8 @@ class ServerTls:
     versions: TlsVersions = field(default_factory=TlsVersions)
 
     def files(self) -> list[Path]:
-        found = (self.cert_file, self.key_file, self.client_ca_file, self.crl_file)
-        return [path for path in found if path is not None]
+        paths = (self.cert_file, self.key_file, self.client_ca_file, self.crl_file)
+        return [path for path in paths if path is not None]
 
     def stamp(self) -> tuple[tuple[int, ...], ...]:
         """Return a value that changes when any of the files does."""
@@ -134,7 +139,9 @@ class ServerTls:
             return "allowed certificate names"
         if self.of_its_address:
             return "peer address verification (--peer-skip-client-san-verification turns it off)"
-        return "" if self.versions.is_default else "custom TLS versions or cipher suites"
+        if not self.versions.is_default:
+            return "custom TLS versions or cipher suites"
+        return ""
 
     def grpc_credentials(self) -> Any:
         """Return grpcio credentials that check the files at each handshake and switch to a new, valid key pair."""
@@ -145,15 +152,15 @@ class ServerTls:
         def renewed() -> Any:
             nonlocal stamp
             try:
-                found = self.stamp()
-                if found == stamp:
+                new_stamp = self.stamp()
+                if new_stamp == stamp:
                     return None
                 self.context()  # raises if the key does not match the certificate
                 configuration = self._grpc_configuration()
             except (OSError, ssl.SSLError) as error:
                 log.warning("new certificates cannot be read; keeping the previous ones", reason=str(error))
                 return None
-            stamp = found
+            stamp = new_stamp
             log.warning(GRPCIO_KEEPS_FILES)
             return configuration
 
@@ -163,8 +170,7 @@ class ServerTls:
         import grpc
 
         pair = (self.key_file.read_bytes(), self.cert_file.read_bytes())
-        ca = self.client_ca_file.read_bytes() if self.client_ca_file is not None else None
-        return grpc.ssl_server_certificate_configuration([pair], ca)
+        return grpc.ssl_server_certificate_configuration([pair], _read_optional(self.client_ca_file))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -182,7 +188,8 @@ class ChannelTls:
 
     def __post_init__(self) -> None:
         for name in ("ca_file", "cert_file", "key_file", "crl_file"):
-            if isinstance(path := getattr(self, name), str):  # a program's settings may give paths as strings
+            path = getattr(self, name)
+            if isinstance(path, str):  # a program's settings may give paths as strings
                 object.__setattr__(self, name, Path(path))
 
     def context(self) -> ssl.SSLContext:
@@ -207,10 +214,11 @@ class ChannelTls:
             raise ValueError(
                 "grpcio always verifies the server certificate; use the native RPC implementation to skip that"
             )
-        read = [
-            path.read_bytes() if path is not None else None for path in (self.ca_file, self.key_file, self.cert_file)
-        ]
-        return grpc.ssl_channel_credentials(*read)
+        return grpc.ssl_channel_credentials(
+            root_certificates=_read_optional(self.ca_file),
+            private_key=_read_optional(self.key_file),
+            certificate_chain=_read_optional(self.cert_file),
+        )
 
 
 @final
@@ -234,12 +242,18 @@ class LiveTls:
     def __init__(self, tls: ServerTls | ChannelTls, protocols: tuple[str, ...] = ALPN) -> None:
         """`protocols` are the ALPN protocols that a server offers. Raises OSError, ssl.SSLError or ValueError."""
         self.tls = tls
-        self._ca_file = tls.client_ca_file if isinstance(tls, ServerTls) else tls.ca_file
+        if isinstance(tls, ServerTls):
+            self._ca_file = tls.client_ca_file
+            self._make_context: Callable[[], ssl.SSLContext] = partial(tls.context, protocols)
+            self.admission = Admission(tls.allowed, of_its_address=tls.of_its_address)
+        else:
+            self._ca_file = tls.ca_file
+            self._make_context = tls.context
+            self.admission = Admission(tls.allowed)
         self._files = (tls.cert_file, tls.key_file, self._ca_file, tls.crl_file)
-        self._make_context = partial(tls.context, protocols) if isinstance(tls, ServerTls) else tls.context
         self._logged_error = ""  # the last error that was logged
         self.context = _ReplaceableContext(ssl.PROTOCOL_TLS_SERVER)
-        self.admission = Admission(tls.allowed, of_its_address=isinstance(tls, ServerTls) and tls.of_its_address)
+
         self.load()
         RELOADABLE.add(self)
 
@@ -249,6 +263,7 @@ class LiveTls:
         trusted = _read_trusted(self._ca_file)
         context = self._make_context()
         revoked = read_revoked(self.tls.crl_file) if self.tls.crl_file is not None else frozenset()
+
         self._stamp = stamp
         self.context.current = context
         self.admission.update(context, trusted, revoked)

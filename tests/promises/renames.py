@@ -3,6 +3,7 @@
 # The replacements under a path apply if the package under test has that file and the release does not.
 RENAMES = {
     "kvstore/mvcc/reads/search.py": {'setattr(log, "_CHUNK",': 'setattr("kvstore.mvcc.reads.search.ROWS_MAX",'},
+    "kvstore/rpc/client/grpc_types.py": {"rpc.client.status import STATUS": "rpc.client.grpc_types import STATUS"},
     "kvstore/server/space/jobs.py": {
         "server.topics import retention": "server.space import subscription_holds as retention",
         "server.topics import message_keys as": "server.space import topic_keys as",

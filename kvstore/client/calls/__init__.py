@@ -35,12 +35,13 @@ from kvstore.client.errors import (
     Unimplemented,
     UpgradeRequired,
 )
+from kvstore.errors import Code
 from kvstore.pb.peer_pb2 import FeaturesRequest
 from kvstore.pb.rpc_pb2 import PutRequest
 
 # A streamed read resumes after each break. If this many in a row come before a new item, it raises instead.
 BREAKS_MAX: Final = 3
-_OK: Final = grpc.StatusCode.OK
+_OK: Final = Code.OK
 
 
 def with_header(method: Method[Q, R], header: tuple[str, str]) -> Method[Q, R]:

@@ -15,6 +15,7 @@ from kvstore.client.calls.idempotency import REFRESH_SECONDS
 from kvstore.client.errors import NotConnected
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.common.transactions import PUTS_MAX
+from kvstore.errors import Code
 from kvstore.pb.keys_pb2 import PutManyRequest
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse, ResponseHeader
 
@@ -74,7 +75,7 @@ class PutBatch:
         stream = self._stream
         while stream.code is None:
             await stream.waiter()  # a cancellation leaves the stream open, because the other puts need it
-        is_refused = stream.code is grpc.StatusCode.UNIMPLEMENTED
+        is_refused = stream.code is Code.UNIMPLEMENTED
         if (is_refused or stream.session is None) and not self.endpoint.is_connected:
             raise NotConnected(f"no connection to {self.endpoint.url}")
         if is_refused:
@@ -82,7 +83,7 @@ class PutBatch:
             self.endpoint.batches_from = now + REFRESH_SECONDS
             metadata = [(IDEMPOTENCY_KEY, self._idempotency_keys[at])]
             return await self.endpoint.kv.Put(request, timeout=stream.deadline - now, metadata=metadata)
-        if stream.code is not grpc.StatusCode.OK:
+        if stream.code is not Code.OK:
             raise stream.error()
         for failure in stream.response.failures:
             if failure.position == at:

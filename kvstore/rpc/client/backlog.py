@@ -13,14 +13,15 @@ def undelivered_bytes(transport: asyncio.Transport | None) -> int:
     """Return the bytes that the peer's machine has not acknowledged. On Windows, those in the kernel do not count."""
     if transport is None or transport.is_closing():
         return 0
-    found = transport.get_extra_info("socket")
+    sock = transport.get_extra_info("socket")
     size = transport.get_write_buffer_size()
     with suppress(OSError):
         if sys.platform == "linux":
             import fcntl
             import termios
 
-            size += int.from_bytes(fcntl.ioctl(found.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+            queued = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
+            size += int.from_bytes(queued, sys.byteorder)
         elif sys.platform == "darwin":
-            size += found.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
+            size += sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
     return size

@@ -7,23 +7,29 @@ it.
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Generator, Iterable
-from typing import Any, Final, Generic, NoReturn, TypeAlias, TypeVar, final
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeAlias, TypeVar, final
 
-import grpc
-import grpc.aio
-import structlog
-
+from kvstore.errors import Code
 from kvstore.rpc.client.stream import FINISHED, OK, ResponseStream, Stream, UnaryResponse
+from kvstore.rpc.lazy_log import LazyLogger
 
-log = structlog.get_logger(__name__)
+if TYPE_CHECKING:
+    import grpc.aio
+
+log = LazyLogger(__name__)
 
 Requests: TypeAlias = AsyncIterable[Any] | Iterable[Any]
 S = TypeVar("S", bound=Stream)
 
-EOF: Final[Any] = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
 MIXED: Final = "The iterator and read/write APIs may not be mixed on a single RPC."
 HALF_CLOSED: Final = 'RPC is half closed after calling "done_writing".'
 DROPPED: Final = "Cancelled upon garbage collection!"
+
+
+def usage_error(text: str) -> Exception:
+    from kvstore.rpc.client.grpc_types import UsageError
+
+    return UsageError(text)
 
 
 class Call(Generic[S]):
@@ -43,7 +49,7 @@ class Call(Generic[S]):
         return self._stream.cancel()
 
     def cancelled(self) -> bool:
-        return self._stream.code is grpc.StatusCode.CANCELLED
+        return self._stream.code is Code.CANCELLED
 
     def done(self) -> bool:
         return self._stream.code is not None
@@ -58,22 +64,31 @@ class Call(Generic[S]):
         stream = self._stream
         if stream.code is not None:
             callback(self)
-        else:
-            stream.callbacks = [*(stream.callbacks or ()), lambda: callback(self)]
+            return
+        if stream.callbacks is None:
+            stream.callbacks = []
+        stream.callbacks.append(lambda: callback(self))
 
-    async def initial_metadata(self) -> grpc.aio.Metadata:
+    async def initial_metadata(self) -> "grpc.aio.Metadata":
+        from kvstore.rpc.client.grpc_types import metadata_of
+
         stream = self._stream
         while stream.head is None and stream.code is None:
             await stream.head_waiter()
-        return stream.initial_metadata()
+        return metadata_of(stream.head)
 
-    async def trailing_metadata(self) -> grpc.aio.Metadata:
-        return (await self._ended()).trailing_metadata()
+    async def trailing_metadata(self) -> "grpc.aio.Metadata":
+        from kvstore.rpc.client.grpc_types import metadata_of
 
-    async def code(self) -> grpc.StatusCode:
-        code = (await self._ended()).code
-        assert code is not None
-        return code
+        stream = await self._ended()
+        return metadata_of(stream.trailers)
+
+    async def code(self) -> "grpc.StatusCode":
+        from kvstore.rpc.client.grpc_types import STATUS
+
+        stream = await self._ended()
+        assert stream.code is not None
+        return STATUS[stream.code]
 
     async def details(self) -> str:
         return (await self._ended()).details
@@ -99,7 +114,7 @@ class Call(Generic[S]):
         stream = self._stream
         if stream.code is None:
             return f"<{type(self).__name__} of {stream.method.path}, in progress>"
-        return f"<{type(self).__name__} of {stream.method.path}: {stream.code}, {stream.details!r}>"
+        return f"<{type(self).__name__} of {stream.method.path}: StatusCode.{stream.code.name}, {stream.details!r}>"
 
 
 class _Writing(Call[S]):
@@ -140,7 +155,9 @@ class _Writing(Call[S]):
         stream = self._stream
         session = stream.session
         body = stream.framed(request)
-        if session is not None and body is not None and session.send(stream.stream_id, body):
+        if session is None or body is None:
+            return
+        if session.send(stream.stream_id, body):
             session.flush()
 
     async def done_writing(self) -> None:
@@ -149,7 +166,7 @@ class _Writing(Call[S]):
 
     def _refuse_mixed(self) -> None:
         if self._is_fed:
-            raise grpc.aio.UsageError(MIXED)
+            raise usage_error(MIXED)
 
 
 async def _send_all(stream: Stream, requests: Requests) -> None:
@@ -201,35 +218,46 @@ class _Reading(Call[ResponseStream]):
 
     def __del__(self) -> None:
         stream = getattr(self, "_stream", None)
-        if stream is None or stream.code is not None or (loop := stream.method.loop).is_closed():
+        if stream is None or stream.code is not None:
             return
+        loop = stream.method.loop
+        if loop.is_closed():
+            return
+
         if asyncio._get_running_loop() is loop:
             stream.cancel(DROPPED)
         else:  # the garbage collector can run this in any thread
             loop.call_soon_threadsafe(stream.cancel, DROPPED)
 
     def __aiter__(self) -> AsyncIterator[Any]:
-        self._style(True)
+        self._keep_to_one_style(is_iterated=True)
         return _Responses(self)
 
     async def read(self) -> Any:
+        """Return the next response, or `grpc.aio.EOF` if the call has finished successfully."""
         if self._stream.code is None:
-            self._style(False)
-        return await self.next()
+            self._keep_to_one_style(is_iterated=False)
+        try:
+            return await self.next()
+        except StopAsyncIteration:
+            from kvstore.rpc.client.grpc_types import EOF
+
+            return EOF
 
     async def next(self) -> Any:
-        """Return the next response, or EOF if the call has finished successfully."""
+        """Return the next response. Raises StopAsyncIteration if the call has finished successfully."""
         stream = self._stream
         while not stream.inbox:
+            if stream.code is OK:
+                raise StopAsyncIteration
             if stream.code is not None:
-                if stream.code is OK:
-                    return EOF
                 raise stream.error()
             try:
                 await stream.waiter()
             except asyncio.CancelledError:
                 stream.cancel()
                 raise
+
         message = stream.take()
         deserialize = stream.method.deserialize
         if deserialize is None:
@@ -243,17 +271,17 @@ class _Reading(Call[ResponseStream]):
         log.exception("response deserializer failed", method=stream.method.path)
         text = "Exception deserializing response!"
         if stream.code is None:
-            stream.abandon(grpc.StatusCode.INTERNAL, text)
+            stream.abandon(Code.INTERNAL, text)
         else:
-            stream.code = grpc.StatusCode.INTERNAL
+            stream.code = Code.INTERNAL
             stream.details = text
         raise stream.error()
 
-    def _style(self, is_iterated: bool) -> None:
+    def _keep_to_one_style(self, is_iterated: bool) -> None:
         if self._is_iterated is None:
             self._is_iterated = is_iterated
         elif self._is_iterated is not is_iterated:
-            raise grpc.aio.UsageError(MIXED)
+            raise usage_error(MIXED)
 
 
 @final
@@ -264,10 +292,7 @@ class _Responses(AsyncIterator[Any]):
         self._call = call
 
     async def __anext__(self) -> Any:
-        message = await self._call.next()
-        if message is EOF:
-            raise StopAsyncIteration
-        return message
+        return await self._call.next()
 
 
 @final

@@ -9,10 +9,7 @@ A call needs no task and no timer: it is a stream of the session, plus a future 
 
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
-from typing import Any, Final, Self, TypeAlias, final
-
-import grpc
-import grpc.aio
+from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias, final
 
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
 from kvstore.rpc.client.calls import (
@@ -21,13 +18,17 @@ from kvstore.rpc.client.calls import (
     StreamUnaryCall,
     UnaryStreamCall,
     UnaryUnaryCall,
+    usage_error,
 )
-from kvstore.rpc.client.connector import Connector
+from kvstore.rpc.client.connector import Connector, State
 from kvstore.rpc.client.direct import DirectConnection
 from kvstore.rpc.client.stream import Method, ResponseStream, Stream, UnaryResponse
 from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.wire import metadata as headers
 from kvstore.rpc.wire.framing import DEFLATE, GZIP, IDENTITY
+
+if TYPE_CHECKING:
+    import grpc
 
 Metadata: TypeAlias = Iterable[tuple[str, str | bytes]] | Mapping[str, str | bytes] | None
 Serializer: TypeAlias = Callable[[Any], bytes] | None
@@ -35,7 +36,7 @@ Deserializer: TypeAlias = Callable[[bytes], Any] | None
 
 CLOSED: Final = "Channel is closed."
 _KEY: Final = IDEMPOTENCY_KEY.encode()
-_SHUTDOWN: Final = grpc.ChannelConnectivity.SHUTDOWN
+_SHUTDOWN: Final = State.SHUTDOWN
 _COMPRESSION: Final = {None: IDENTITY, 0: IDENTITY, 1: DEFLATE, 2: GZIP}  # by grpc.Compression's numbers
 
 
@@ -62,16 +63,18 @@ class _MultiCallable:
     ) -> Stream:
         """Create a stream without starting it."""
         if self._connector.state is _SHUTDOWN:
-            raise grpc.aio.UsageError(CLOSED)
+            raise usage_error(CLOSED)
         if credentials is not None:
             raise ValueError("per-call credentials are not supported; send them as metadata")
+
         extra: list[tuple[bytes, bytes]] = headers.encode(metadata) if metadata else []
         encoding = IDENTITY
         if compression is not None:
             encoding = _COMPRESSION[int(compression)]
             if encoding != IDENTITY:
                 extra.insert(0, (b"grpc-encoding", encoding.encode()))
-        # Convert to float, because the compiled Stream class refuses other number types, such as NumPy's.
+
+        # The compiled Stream class refuses other number types, such as NumPy's. Adding 0 raises TypeError for a string.
         seconds = None if timeout is None else float(timeout + 0)
         return self._stream_type(self._method, seconds, extra, bool(wait_for_ready), encoding)
 
@@ -206,22 +209,38 @@ class Channel:
 
     # Connectivity
 
-    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
+    @property
+    def state(self) -> State:
+        """The state of `get_state`, without importing grpc. Not in grpc.aio."""
+        return self._connector.state
+
+    async def try_to_connect(self) -> State:
+        """Connect if necessary, and return READY, TRANSIENT_FAILURE or SHUTDOWN. Not in grpc.aio."""
+        while self.state in (State.IDLE, State.CONNECTING):
+            self._connector.connect()
+            await self._connector.changed()
+        return self.state
+
+    def get_state(self, try_to_connect: bool = False) -> "grpc.ChannelConnectivity":
         state = self._connector.state
         if try_to_connect:
             self._connector.connect()
-        return state
+        return state.as_grpc
 
-    async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
+    async def wait_for_state_change(self, last_observed_state: "grpc.ChannelConnectivity") -> None:
         """Wait until the state differs from `last_observed_state`."""
-        while self._connector.state is last_observed_state:
-            if last_observed_state is grpc.ChannelConnectivity.SHUTDOWN:
-                raise grpc.aio.UsageError(CLOSED)
-            await self._connector.changed()
+        while self.state.as_grpc is last_observed_state:
+            await self._wait_for_change()
 
     async def channel_ready(self) -> None:
-        while (state := self.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
-            await self.wait_for_state_change(state)
+        while self.state is not State.READY:
+            self._connector.connect()
+            await self._wait_for_change()
+
+    async def _wait_for_change(self) -> None:
+        if self.state is State.SHUTDOWN:
+            raise usage_error(CLOSED)
+        await self._connector.changed()
 
     async def close(self, grace: float | None = None) -> None:
         """Close the channel. Calls in progress get `grace` seconds and are then cancelled."""

@@ -21,10 +21,11 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, cast, final
+from enum import Enum, auto
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, cast, final
 
-import grpc
-
+from kvstore.errors import Code
 from kvstore.rpc.address import connect, host_of, host_port, is_unix
 from kvstore.rpc.client.direct import DirectConnection
 from kvstore.rpc.client.nghttp2 import Headers
@@ -37,6 +38,9 @@ from kvstore.rpc.wire.framing import ACCEPTED
 from kvstore.rpc.wire.metadata import CONTENT_TYPE, size_of
 from kvstore.rpc.wire.session import Flusher
 
+if TYPE_CHECKING:
+    import grpc
+
 BACKOFF_FACTOR: Final = 1.6  # gRPC's connection back-off
 BACKOFF_JITTER: Final = 0.2
 # Later attempts get more time, or a slow link or a busy host could never connect. A larger factor would delay the
@@ -48,8 +52,24 @@ TLS_END_SECONDS: Final = 1.0
 GRACE_SECONDS: Final = 0.1  # a server that was paused responds on both connections at about the same time
 GROW_RETRY_SECONDS: Final = 1.0  # the pause after an extra connection has failed
 USER_AGENT: Final = b"grpc-python-kvstore/1"
+_USE_TLS_HINT: Final = "; if the port serves TLS, use https:// or kvstores://"
+_USE_PLAIN_HINT: Final = "; if the port serves no TLS, use http:// or kvstore://"
 
-State = grpc.ChannelConnectivity
+
+class State(Enum):
+    """A copy of `grpc.ChannelConnectivity`, so that connecting does not import grpc."""
+
+    IDLE = auto()
+    CONNECTING = auto()
+    READY = auto()
+    TRANSIENT_FAILURE = auto()
+    SHUTDOWN = auto()
+
+    @cached_property
+    def as_grpc(self) -> "grpc.ChannelConnectivity":
+        import grpc
+
+        return grpc.ChannelConnectivity[self.name]
 
 
 @final
@@ -100,7 +120,9 @@ class Connector:
 
     def _request_head(self, path: str) -> Headers:
         tls = self._tls
-        authority = tls.server_name if tls is not None and tls.server_name is not None else self._authority
+        authority = self._authority
+        if tls is not None and tls.server_name is not None:
+            authority = tls.server_name
         return [
             (b":method", b"POST"),
             (b":scheme", b"http" if tls is None else b"https"),
@@ -120,11 +142,12 @@ class Connector:
             if session.open(stream):
                 return
             session.drain()
+
         if self.state is State.TRANSIENT_FAILURE and stream.is_refused_while_failing:
-            stream.end(grpc.StatusCode.UNAVAILABLE, self._reason)
+            stream.end(Code.UNAVAILABLE, self._reason)
             return
         if self.state is State.SHUTDOWN:
-            stream.end(grpc.StatusCode.CANCELLED, "Channel closed!")
+            stream.end(Code.CANCELLED, "Channel closed!")
             return
         stream.has_waited = True
         self._waiting[stream] = None
@@ -136,6 +159,7 @@ class Connector:
             has_room = not session.is_draining and len(session.streams) < session.streams_max
             if has_room and session.open(stream):
                 return True
+
         may_grow = len(self._sessions) < self._options.connections_max and self._loop.time() >= self._grow_at
         if not may_grow or self.state is State.SHUTDOWN:
             return False
@@ -146,6 +170,7 @@ class Connector:
         return True
 
     async def _grow(self) -> None:
+        """Open an extra connection for the calls that have overflowed."""
         session: ClientSession | None = None
         try:
             with suppress(OSError, ValueError):
@@ -158,13 +183,17 @@ class Connector:
             self._growing = None
             if session is not None and session not in self._sessions:
                 session.abort("the connection is not needed")
+
         if session not in self._sessions:
             self._grow_at = self._loop.time() + GROW_RETRY_SECONDS
         self._start_waiting()
 
     def _streams(self) -> list[Stream]:
         """Return all unfinished streams."""
-        return [*self._waiting, *[stream for session in self._sessions for stream in session.streams.values()]]
+        streams = list(self._waiting)
+        for session in self._sessions:
+            streams.extend(session.streams.values())
+        return streams
 
     # For the channel
 
@@ -194,8 +223,10 @@ class Connector:
                     for stream in self._streams():
                         while stream.code is None:
                             await stream.waiter()
+
         for stream in self._streams():
             stream.cancel()
+
         self._session = None
         for timer in (self._retry, self._reload_timer):
             if timer is not None:
@@ -221,7 +252,7 @@ class Connector:
             if self._waiting or session.is_worn_out:  # reconnect now, so that the next call need not wait
                 self.connect()
 
-    def _set(self, state: grpc.ChannelConnectivity) -> None:
+    def _set(self, state: State) -> None:
         if state is self.state or self.state is State.SHUTDOWN:
             return
         self.state = state
@@ -261,6 +292,7 @@ class Connector:
             self._replacing = self._loop.create_task(self._replace(old))
 
     async def _replace(self, old: ClientSession) -> None:
+        """Open a second connection, and switch to it if it responds while `old` still does not."""
         new: ClientSession | None = None
         self._skipped += 1
         try:
@@ -278,45 +310,54 @@ class Connector:
                 new.abort("the connection is not needed")
 
     async def _connected(self) -> ClientSession:
-        tls = self._tls
-        live = None if tls is None else self._load(tls)
-        name = None if tls is None else tls.server_name or host_of(self._address)
-        made: list[ClientSession] = []
+        """Open a connection, and return its session without waiting for the server's settings."""
+        live = None
+        tls_options: dict[str, Any] = {}
+        if self._tls is not None:
+            live = self._load(self._tls)
+            tls_options = {
+                "ssl": live.context.current,
+                "server_hostname": self._tls.server_name or host_of(self._address),
+                "ssl_shutdown_timeout": TLS_END_SECONDS,
+            }
 
-        def make() -> ClientSession:
-            made.append(ClientSession(self._flusher, self._options, self._keepalive_seconds, self._retired))
-            made[-1].on_unresponsive = self._on_unresponsive
-            return made[-1]
+        sessions: list[ClientSession] = []
+
+        def make_session() -> ClientSession:
+            session = ClientSession(self._flusher, self._options, self._keepalive_seconds, self._retired)
+            session.on_unresponsive = self._on_unresponsive
+            sessions.append(session)
+            return session
 
         try:
-            await connect(
-                self._address,
-                make,
-                skipped=self._skipped,
-                ssl=None if live is None else live.context.current,
-                server_hostname=name,
-                ssl_shutdown_timeout=None if tls is None else TLS_END_SECONDS,
-            )
+            await connect(self._address, make_session, skipped=self._skipped, **tls_options)
         except BaseException:
             # uvloop closes the transport of a cancelled attempt without notifying the protocol.
-            for session in made:
+            for session in sessions:
                 session.abort("the connection attempt was abandoned")
             raise
-        session = made[-1]
+
+        session = sessions[-1]
         if live is not None:
-            assert session.transport is not None
-            secure = cast(ssl.SSLObject, session.transport.get_extra_info("ssl_object"))
-            if secure.selected_alpn_protocol() != "h2":
-                session.abort("no HTTP/2")
-                raise ConnectionError("the server did not negotiate HTTP/2 (ALPN h2)")
-            refusal = live.admission.refusal(session.transport)
-            if refusal:
-                session.abort(refusal)
-                raise ConnectionError(f"refused the server: {refusal}")
-            live.admission.watch(session.transport)
-            if self._reload_timer is None:
-                self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live)
+            self._admit_server(session, live)
         return session
+
+    def _admit_server(self, session: ClientSession, live: LiveTls) -> None:
+        """Check the result of the TLS handshake, and watch the server's certificate. Raises ConnectionError."""
+        assert session.transport is not None
+        ssl_object = cast(ssl.SSLObject, session.transport.get_extra_info("ssl_object"))
+        if ssl_object.selected_alpn_protocol() != "h2":
+            session.abort("no HTTP/2")
+            raise ConnectionError("the server did not negotiate HTTP/2 (ALPN h2)")
+
+        refusal = live.admission.refusal(session.transport)
+        if refusal:
+            session.abort(refusal)
+            raise ConnectionError(f"refused the server: {refusal}")
+
+        live.admission.watch(session.transport)
+        if self._reload_timer is None:
+            self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live)
 
     def _load(self, tls: ChannelTls) -> LiveTls:
         """Read the TLS files for a connection attempt. If they have become unusable, keep the last good ones."""
@@ -324,7 +365,8 @@ class Connector:
             try:
                 self._live = LiveTls(tls)
             except (OSError, ValueError) as error:
-                files = ", ".join([str(one) for one in (tls.ca_file, tls.cert_file, tls.key_file, tls.crl_file) if one])
+                paths = (tls.ca_file, tls.cert_file, tls.key_file, tls.crl_file)
+                files = ", ".join(str(path) for path in paths if path)
                 raise ConnectionError(f"cannot load the TLS files {files}: {error}") from None
         else:
             with suppress(OSError, ValueError):
@@ -333,8 +375,9 @@ class Connector:
 
     def _reload(self, live: LiveTls) -> None:
         """Periodically reload changed TLS files, and close the connections if the server is no longer trusted."""
-        is_in_use = self._sessions or self._dialing is not None
-        self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live) if is_in_use else None
+        self._reload_timer = None
+        if self._sessions or self._dialing is not None:
+            self._reload_timer = self._loop.call_later(RELOAD_SECONDS, self._reload, live)
         with suppress(OSError, ValueError):
             live.load_if_changed()
 
@@ -359,10 +402,12 @@ class Connector:
         if session is not None:
             session.abort(str(error))
         self._reason = f"failed to connect to all addresses; last error: UNKNOWN: {self._address}: {_text(error)}"
-        if self._tls is None and session is not None and not isinstance(error, TimeoutError):
-            self._reason += "; if the port serves TLS, use https:// or kvstores://"
+        was_disconnected = session is not None and not isinstance(error, TimeoutError)
+        if self._tls is None and was_disconnected:
+            self._reason += _USE_TLS_HINT
         elif self._tls is not None and isinstance(error, ConnectionResetError):
-            self._reason += "; if the port serves no TLS, use http:// or kvstore://"
+            self._reason += _USE_PLAIN_HINT
+
         self._skipped += 1
         options = self._options
         backoff = min(
@@ -372,10 +417,12 @@ class Connector:
         self._failures = min(self._failures + 1, 100)
         backoff *= random.uniform(1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER)
         self._retry = self._loop.call_at(began + backoff, self._dial)
+
         self._set(State.TRANSIENT_FAILURE)
-        for stream in [stream for stream in self._waiting if stream.is_refused_while_failing]:
+        refused = [stream for stream in self._waiting if stream.is_refused_while_failing]
+        for stream in refused:
             self._waiting.pop(stream, None)
-            stream.end(grpc.StatusCode.UNAVAILABLE, self._reason)
+            stream.end(Code.UNAVAILABLE, self._reason)
 
 
 def _text(error: Exception) -> str:
@@ -384,8 +431,10 @@ def _text(error: Exception) -> str:
     if isinstance(error, socket.gaierror):
         return f"DNS resolution failed: {error.strerror}"
     if isinstance(error, ssl.SSLError):
-        is_plain = "WRONG_VERSION_NUMBER" in str(error) or "RECORD_LAYER_FAILURE" in str(error)
-        return f"Ssl handshake failed: {error}" + "; if the port serves no TLS, use http:// or kvstore://" * is_plain
+        text = f"Ssl handshake failed: {error}"
+        if "WRONG_VERSION_NUMBER" in text or "RECORD_LAYER_FAILURE" in text:
+            text += _USE_PLAIN_HINT
+        return text
     if isinstance(error, OSError) and error.errno:
         return f"Failed to connect to remote host: {os.strerror(error.errno)} ({error.errno})"
     return f"Failed to connect to remote host: {str(error) or 'the connection was closed'}"

@@ -10,7 +10,7 @@ import ssl
 import time
 import weakref
 from contextlib import suppress
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from kvstore.rpc.client import nghttp2
 from kvstore.rpc.client.nghttp2 import DataReceived, Headers, StreamClosed, TrailersReceived
@@ -24,6 +24,14 @@ READ_BYTES: Final = 64 * 1024
 _OK: Final = (b"grpc-status", b"0")
 
 
+class _Handshake(NamedTuple):
+    """The TLS handshake of the channel's session, which the direct connection must repeat."""
+
+    context: ssl.SSLContext
+    server_name: str | None
+    certificate: bytes | None
+
+
 @final
 class DirectConnection:
     """A blocking connection. Create it on the event loop; afterwards any thread may use it, but only one at a time."""
@@ -33,8 +41,12 @@ class DirectConnection:
         info = session.transport.get_extra_info
         self._family = info("socket").family
         self._address = info("peername")
-        secure: ssl.SSLObject | None = info("ssl_object")
-        self._tls = None if secure is None else (secure.context, secure.server_hostname, secure.getpeercert(True))
+        self._tls: _Handshake | None = None
+        ssl_object: ssl.SSLObject | None = info("ssl_object")
+        if ssl_object is not None:
+            certificate = ssl_object.getpeercert(binary_form=True)
+            self._tls = _Handshake(ssl_object.context, ssl_object.server_hostname, certificate)
+
         self._method = method
         self._connection = nghttp2.client_connection(
             header_bytes_max=options.metadata_bytes_max,
@@ -54,31 +66,37 @@ class DirectConnection:
 
     def call(self, request: bytes, extra: list[tuple[str, str]] | None, timeout: float, wait_seconds: float) -> bytes:
         """Return the response if it comes within `wait_seconds`. After any exception, the connection is unusable."""
-        end = time.monotonic() + wait_seconds
+        deadline = time.monotonic() + wait_seconds
         sock = self._socket or self._connect(wait_seconds)
         if sock.gettimeout() != wait_seconds:
             sock.settimeout(wait_seconds)
+
         head: Headers = [*self._method.head, (b"grpc-timeout", encode_timeout(timeout)), *metadata.encode(extra)]
         stream_id = 0 if self._is_shut_down else nghttp2.open_stream(self._connection, head)
         if not stream_id or not nghttp2.message(self._connection, stream_id, frame(request)):
             raise ConnectionError("the connection takes no more calls")
+
         try:
-            body = self._exchange(sock, stream_id, end)
+            body = self._exchange(sock, stream_id, deadline)
         except nghttp2.NGH2Error as error:
             raise ConnectionError(str(error)) from error
+
         response = body[HEAD_BYTES:]
         if body[:HEAD_BYTES] != head_of(response) or len(response) > self._method.receive_bytes_max:
             raise ConnectionError("the response is not one plain message")
         return response
 
-    def _exchange(self, sock: socket.socket, stream_id: int, end: float) -> bytes:
+    def _exchange(self, sock: socket.socket, stream_id: int, deadline: float) -> bytes:
+        """Send and receive until the stream's trailers arrive, and return the body of the response."""
         connection = self._connection
         parts = []
         while True:
             if data := connection.data_to_send():
                 sock.sendall(data)
-            if not (data := sock.recv(READ_BYTES)):
+            data = sock.recv(READ_BYTES)
+            if not data:
                 raise ConnectionError("the server closed the connection")
+
             connection.receive_data(data)
             for event in connection.events():
                 if isinstance(event, DataReceived):
@@ -88,7 +106,7 @@ class DirectConnection:
                     return b"".join(parts)
                 elif isinstance(event, StreamClosed) and event.stream_id == stream_id:
                     raise ConnectionError("the call failed")
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise TimeoutError
 
     def _connect(self, seconds: float) -> socket.socket:
@@ -98,11 +116,11 @@ class DirectConnection:
         sock.connect(self._address)
         if self._family in (socket.AF_INET, socket.AF_INET6):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
         if self._tls is None:
             return sock
-        context, name, certificate = self._tls
-        secure = self._socket = context.wrap_socket(sock, server_hostname=name)
+        secure = self._socket = self._tls.context.wrap_socket(sock, server_hostname=self._tls.server_name)
         weakref.finalize(self, secure.close)
-        if secure.getpeercert(True) != certificate:
+        if secure.getpeercert(binary_form=True) != self._tls.certificate:
             raise ConnectionError("the server has another certificate than the one that the channel has checked")
         return secure

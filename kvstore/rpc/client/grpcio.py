@@ -27,8 +27,10 @@ def channel(target: str, options: ChannelOptions) -> grpc.aio.Channel:
 def peer_channel(target: str, arguments: list[tuple[str, Any]], tls: ChannelTls | None = None) -> grpc.aio.Channel:
     if tls is None:
         return grpc.aio.insecure_channel(target, options=arguments)
-    # For a Unix socket, grpcio would by default expect the socket's whole path as the name in the certificate.
-    name = tls.server_name or (host_of(target) if is_unix(target) else None)
-    if name is not None:
+
+    name = tls.server_name
+    if not name and is_unix(target):
+        name = host_of(target)  # grpcio would expect the socket's whole path as the name in the certificate
+    if name:
         arguments = [*arguments, ("grpc.ssl_target_name_override", name)]
     return grpc.aio.secure_channel(target, tls.grpc_credentials(), options=arguments)

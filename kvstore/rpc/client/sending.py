@@ -66,6 +66,7 @@ class ClientSending(Session, Generic[S]):
         self._started.discard(stream_id)
 
     def give_back(self, size: int, stream_id: int) -> None:
+        """Acknowledge received bytes, so that the server may send more."""
         self.outstanding -= size
         if not self.is_closed:
             nghttp2.acknowledge(self.connection, stream_id, size)

@@ -7,11 +7,9 @@ resets (see sending.py). The connection is then drained and replaced.
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, final
+from typing import Any, Final, final
 
-import grpc
-
-from kvstore.errors import KvError
+from kvstore.errors import Code, KvError
 from kvstore.rpc.client import nghttp2
 from kvstore.rpc.client.backlog import undelivered_bytes
 from kvstore.rpc.client.nghttp2 import (
@@ -28,7 +26,7 @@ from kvstore.rpc.client.nghttp2 import (
 )
 from kvstore.rpc.client.sending import ClientSending
 from kvstore.rpc.client.status import DEADLINE, NO_TRAILERS, Ending, of_head, of_reset, of_trailers
-from kvstore.rpc.client.stream import Stream
+from kvstore.rpc.client.stream import OK, Stream
 from kvstore.rpc.options import ChannelOptions
 from kvstore.rpc.wire.framing import ENCODINGS, IDENTITY
 from kvstore.rpc.wire.metadata import size_of
@@ -70,7 +68,7 @@ class ClientSession(ClientSending[Stream]):
         self._has_new_call = False  # a call has begun since the probe's timer was set
         self._probed_at = 0.0  # when the ping was sent to which the server has not responded yet, or 0
         self._pinged_at = 0.0
-        self._sent_when_heard = 0
+        self._sent_when_heard = 0  # the value of `sent_bytes` when data last arrived
         self._pings = 0  # since the server has last sent data
         self._retired = retired
         self._options = options
@@ -81,15 +79,15 @@ class ClientSession(ClientSending[Stream]):
         self._plain_head: Headers = ()
         self._plain_end: Headers = ()
         self._plain_ending: Ending = NO_TRAILERS
-        self._handlers: dict[type[nghttp2.Event], Callable[[nghttp2.Event], None]] = {
-            ResponseReceived: self._on_response,  # type: ignore[dict-item]
-            DataReceived: self._on_data,  # type: ignore[dict-item]
-            TrailersReceived: self._on_trailers,  # type: ignore[dict-item]
-            StreamClosed: self._on_closed,  # type: ignore[dict-item]
-            SettingsReceived: self._on_settings,  # type: ignore[dict-item]
-            GoAwayReceived: self._on_goaway,  # type: ignore[dict-item]
-            PingAcknowledged: self._on_pong,  # type: ignore[dict-item]
-            ConnectionClosed: self._on_connection_closed,  # type: ignore[dict-item]
+        self._handlers: dict[type[nghttp2.Event], Callable[[Any], None]] = {
+            ResponseReceived: self._on_response,
+            DataReceived: self._on_data,
+            TrailersReceived: self._on_trailers,
+            StreamClosed: self._on_closed,
+            SettingsReceived: self._on_settings,
+            GoAwayReceived: self._on_goaway,
+            PingAcknowledged: self._on_pong,
+            ConnectionClosed: self._on_connection_closed,
         }
 
     # For the connector
@@ -99,16 +97,18 @@ class ClientSession(ClientSending[Stream]):
         head = stream.request_headers()
         if stream.extra and stream.exceeds(self._peer_header_bytes_max):
             size = size_of(head)
-            most = self._peer_header_bytes_max
-            text = f"to-be-sent initial metadata size exceeds peer limit ({size} vs. {most})"
-            stream.end(grpc.StatusCode.RESOURCE_EXHAUSTED, text)
+            limit = self._peer_header_bytes_max
+            text = f"to-be-sent initial metadata size exceeds peer limit ({size} vs. {limit})"
+            stream.end(Code.RESOURCE_EXHAUSTED, text)
             return True
+
         stream_id = nghttp2.open_stream(self.connection, head)
         if not stream_id:
             return False
         self.streams[stream_id] = stream
         stream.session = self
         stream.stream_id = stream_id
+
         body = stream.body
         if body is not None:
             stream.is_half_closed = True
@@ -117,6 +117,7 @@ class ClientSession(ClientSending[Stream]):
             nghttp2.end(self.connection, stream_id)
         if not self.is_touched:
             self.flusher.touch(self)
+
         self._has_new_call = True
         if self._probe_timer is None and self._options.probe_ms:
             self._set_probe()
@@ -132,17 +133,26 @@ class ClientSession(ClientSending[Stream]):
         self._probe_timer = self._loop.call_later(self._options.probe_ms / 1000, self._probe, self._heard, delivered)
 
     def _probe(self, heard: float, delivered: int) -> None:
-        """`heard` and `delivered` are from the time at which the timer was set."""
-        self._probe_timer, now = None, self._loop.time()
-        if self.is_closed or (self._heard != heard and not self._has_new_call):
+        """Ping a server that has sent nothing since a call began, and report it if it ignores the ping too.
+
+        `heard` and `delivered` are from the time at which the timer was set.
+        """
+        self._probe_timer = None
+        if self.is_closed:
             return
+        has_responded = self._heard != heard
+        if has_responded and not self._has_new_call:
+            return
+
+        now = self._loop.time()
         backlog = undelivered_bytes(self._transport)
-        # On a slow link, a ping waits behind an upload.
-        if self._heard != heard or (backlog and self.sent_bytes - backlog > delivered):
+        is_uploading = backlog > 0 and self.sent_bytes - backlog > delivered
+        if has_responded or is_uploading:  # on a slow link, a ping waits behind an upload
             self._probed_at = 0.0
         elif self.is_unresponsive and self.on_unresponsive is not None:
             # A nearby TCP proxy acknowledges an upload at once, and may still be passing it on.
-            if backlog or self.sent_bytes - self._sent_when_heard <= PROBE_BYTES_MAX:
+            may_be_in_proxy = backlog == 0 and self.sent_bytes - self._sent_when_heard > PROBE_BYTES_MAX
+            if not may_be_in_proxy:
                 self.on_unresponsive(self)
         elif self._pings < 2 or now >= self._pinged_at + PING_SECONDS_MIN:
             self._probed_at = now
@@ -181,13 +191,18 @@ class ClientSession(ClientSending[Stream]):
         connection = self.connection
         try:
             has_room = not self.is_paused
-            while has_room and (data := connection.data_to_send(WRITE_BYTES)):
+            while has_room:
+                data = connection.data_to_send(WRITE_BYTES)
+                if not data:
+                    break
                 has_room = self.write(data) and len(data) == WRITE_BYTES
         except nghttp2.NGH2Error as error:
             self.fail(str(error))
             return
-        if not connection.want_read and not connection.want_write and self._transport is not None:
-            self._transport.close()  # the library has nothing left to send or to receive
+
+        is_finished = not connection.want_read and not connection.want_write
+        if is_finished and self._transport is not None:
+            self._transport.close()
         # Sending can produce events, for example when the last frame closes a stream. Handle them here, because there
         # may never be another read.
         self._dispatch()
@@ -196,7 +211,8 @@ class ClientSession(ClientSending[Stream]):
     def ping(self, opaque: bytes) -> None:
         with suppress(nghttp2.NGH2Error):  # the connection is closing
             self.connection.ping(opaque)
-        self._pings, self._pinged_at = self._pings + 1, self._loop.time()
+        self._pings += 1
+        self._pinged_at = self._loop.time()
 
     def fail(self, reason: str) -> None:
         """Handle a protocol error of the peer: try to send what is queued, which may include a GOAWAY, and close."""
@@ -215,13 +231,18 @@ class ClientSession(ClientSending[Stream]):
                 handler(event)
 
     def _flushed(self) -> None:
+        """Wake the writers that have room again, and drain the connection if resets have shrunk its window."""
         if self.is_closed:
             return
         if self.blocked:
-            for stream_id in [stream_id for stream_id in self.blocked if not self.is_full(stream_id)]:
-                self.blocked.pop(stream_id)()
-        may_have_shrunk = self._has_reset and not (self.outstanding or self.is_draining or self.is_closed)
-        if may_have_shrunk and self.connection.local_window_size < self._window_min:
+            writable = [stream_id for stream_id in self.blocked if not self.is_full(stream_id)]
+            for stream_id in writable:
+                wake_writers = self.blocked.pop(stream_id)
+                wake_writers()
+
+        if not self._has_reset or self.is_draining:
+            return
+        if not self.outstanding and self.connection.local_window_size < self._window_min:
             self.is_worn_out = True
             self.drain()
 
@@ -234,13 +255,14 @@ class ClientSession(ClientSending[Stream]):
             self.ready.exception()  # marks the exception as retrieved, since nobody may be waiting any more
         if self._probe_timer is not None:
             self._probe_timer.cancel()
+
         streams = self.streams
         self.streams = {}
         self.blocked.clear()
         text = f"Socket closed: {self._goaway_text or reason}"
         self._retire()
         for stream in streams.values():
-            stream.end(grpc.StatusCode.UNAVAILABLE, text)
+            stream.end(Code.UNAVAILABLE, text)
 
     # Events
 
@@ -258,15 +280,15 @@ class ClientSession(ClientSending[Stream]):
             self._check_head(stream, headers)
 
     def _check_head(self, stream: Stream, headers: Headers) -> None:
-        bad = of_head(headers)
+        failure = of_head(headers)
         size = size_of(headers)
         encoding = ENCODINGS.get(dict(headers).get(b"grpc-encoding", b"identity"))
-        if bad is not None:
-            stream.abandon(*bad)
+        if failure is not None:
+            stream.abandon(*failure)
         elif size > self._options.metadata_bytes_max:
             stream.abandon(*self._too_large(size))
         elif encoding is None:
-            stream.abandon(grpc.StatusCode.INTERNAL, "the server used an unsupported compression")
+            stream.abandon(Code.INTERNAL, "the server used an unsupported compression")
         else:
             if encoding == IDENTITY:
                 self._plain_head = headers
@@ -274,7 +296,7 @@ class ClientSession(ClientSending[Stream]):
 
     def _too_large(self, size: int) -> Ending:
         text = f"received metadata size exceeds limit ({size} vs. {self._options.metadata_bytes_max})"
-        return grpc.StatusCode.RESOURCE_EXHAUSTED, text
+        return Code.RESOURCE_EXHAUSTED, text
 
     def _on_data(self, event: DataReceived) -> None:
         data = event.data
@@ -285,15 +307,16 @@ class ClientSession(ClientSending[Stream]):
         if stream is None:
             self.give_back(size, event.stream_id)
             return
+
         try:
-            free = stream.on_data(data)
+            consumed = stream.on_data(data)
         except KvError as error:
             self.give_back(size, event.stream_id)
             stream.fail(error)
             return
-        if free:
-            self.outstanding -= free
-            nghttp2.acknowledge(self.connection, event.stream_id, free)
+        if consumed:
+            self.outstanding -= consumed
+            nghttp2.acknowledge(self.connection, event.stream_id, consumed)
         if event.end_stream and event.stream_id in self.streams:
             self._finish(stream, NO_TRAILERS, ())
 
@@ -302,17 +325,17 @@ class ClientSession(ClientSending[Stream]):
         if stream is None:
             return
         headers = event.headers
-        if headers != self._plain_end:
-            ending = of_trailers(headers) or NO_TRAILERS
-            size = size_of(headers)
-            if size > self._options.metadata_bytes_max:
-                ending = self._too_large(size)
-                headers = ()
-            else:
-                self._plain_end = headers
-                self._plain_ending = ending
-        else:
-            ending = self._plain_ending
+        if headers == self._plain_end:
+            self._finish(stream, self._plain_ending, headers)
+            return
+
+        ending = of_trailers(headers) or NO_TRAILERS
+        size = size_of(headers)
+        if size > self._options.metadata_bytes_max:
+            self._finish(stream, self._too_large(size), ())
+            return
+        self._plain_end = headers
+        self._plain_ending = ending
         self._finish(stream, ending, headers)
 
     def _finish(self, stream: Stream, ending: Ending, headers: Headers) -> None:
@@ -321,9 +344,12 @@ class ClientSession(ClientSending[Stream]):
             self.reset(stream.stream_id, ErrorCode.NO_ERROR)
         else:
             del self.streams[stream.stream_id]
+
         deframer = stream.deframer
-        if deframer is not None and ending[0] is grpc.StatusCode.OK and not deframer.is_between_messages:
-            ending = (grpc.StatusCode.INTERNAL, "the server ended the call within a message")
+        if deframer is not None and not deframer.is_between_messages:
+            code, _ = ending
+            if code is OK:
+                ending = (Code.INTERNAL, "the server ended the call within a message")
         stream.on_trailers(ending, headers)
 
     def _on_closed(self, event: StreamClosed) -> None:
@@ -341,12 +367,14 @@ class ClientSession(ClientSending[Stream]):
         if is_retried:
             stream.retry()
             return
+
         code, details = of_reset(event.error_code) if event.error_code else NO_TRAILERS
         if event.local_error is not None:
             details = str(event.local_error)
             if "header" in details and "exceeds" in details:
-                code = grpc.StatusCode.RESOURCE_EXHAUSTED
-        if code is grpc.StatusCode.CANCELLED and stream.grain and stream.deadline <= self._loop.time():
+                code = Code.RESOURCE_EXHAUSTED
+        is_overdue = stream.grain != 0 and stream.deadline <= self._loop.time()
+        if code is Code.CANCELLED and is_overdue:
             code, details = DEADLINE
         stream.end(code, details)
 
@@ -363,8 +391,10 @@ class ClientSession(ClientSending[Stream]):
             self._goaway_text = f"GOAWAY received; Error code: {event.error_code}; Debug Text: {text}"
         if event.error_code == ErrorCode.ENHANCE_YOUR_CALM and event.debug_data == b"too_many_pings":
             self.next_keepalive_seconds *= 2  # gRPC requires this of its clients
+
         self._retire()
-        for stream_id in [stream_id for stream_id in self.streams if stream_id > event.last_stream_id]:
+        unprocessed = [stream_id for stream_id in self.streams if stream_id > event.last_stream_id]
+        for stream_id in unprocessed:
             stream = self.streams.pop(stream_id, None)
             if stream is None:
                 continue  # another stream's callback has cancelled this stream in the meantime
@@ -375,7 +405,7 @@ class ClientSession(ClientSending[Stream]):
                 stream.retry()
             else:
                 stream.end(
-                    grpc.StatusCode.UNAVAILABLE,
+                    Code.UNAVAILABLE,
                     self._goaway_text or "the server is closing the connection and did not process the call",
                 )
         self.drain()

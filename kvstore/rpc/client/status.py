@@ -2,54 +2,56 @@
 
 from typing import Final, TypeAlias
 
-import grpc
-
+from kvstore.errors import Code
 from kvstore.rpc.client.nghttp2 import ErrorCode, Headers
 from kvstore.rpc.wire.metadata import CONTENT_TYPE, decode_message
 
-Ending: TypeAlias = tuple[grpc.StatusCode, str]
+Ending: TypeAlias = tuple[Code, str]  # the status code of a call, and its details
 
-STATUS: Final[dict[int, grpc.StatusCode]] = {status.value[0]: status for status in grpc.StatusCode}
+_CODES: Final[dict[int, Code]] = {code.value: code for code in Code}
 
-DEADLINE: Final[Ending] = (grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
-NO_TRAILERS: Final[Ending] = (grpc.StatusCode.INTERNAL, "server closed the stream without sending trailers")
-NO_MESSAGE: Final[Ending] = (grpc.StatusCode.INTERNAL, "the server ended the call with OK and without a message")
-TWO_MESSAGES: Final[Ending] = (grpc.StatusCode.INTERNAL, "the server sent more than one message to a unary call")
+DEADLINE: Final[Ending] = (Code.DEADLINE_EXCEEDED, "Deadline Exceeded")
+NO_TRAILERS: Final[Ending] = (Code.INTERNAL, "server closed the stream without sending trailers")
+NO_MESSAGE: Final[Ending] = (Code.INTERNAL, "the server ended the call with OK and without a message")
+TWO_MESSAGES: Final[Ending] = (Code.INTERNAL, "the server sent more than one message to a unary call")
 
 # gRPC's "HTTP to gRPC status code mapping", for servers that do not speak gRPC; UNKNOWN for the rest.
 _OF_HTTP: Final = {
-    400: grpc.StatusCode.INTERNAL,
-    401: grpc.StatusCode.UNAUTHENTICATED,
-    403: grpc.StatusCode.PERMISSION_DENIED,
-    404: grpc.StatusCode.UNIMPLEMENTED,
-    429: grpc.StatusCode.UNAVAILABLE,
-    502: grpc.StatusCode.UNAVAILABLE,
-    503: grpc.StatusCode.UNAVAILABLE,
-    504: grpc.StatusCode.UNAVAILABLE,
+    400: Code.INTERNAL,
+    401: Code.UNAUTHENTICATED,
+    403: Code.PERMISSION_DENIED,
+    404: Code.UNIMPLEMENTED,
+    429: Code.UNAVAILABLE,
+    502: Code.UNAVAILABLE,
+    503: Code.UNAVAILABLE,
+    504: Code.UNAVAILABLE,
 }
 
 # Maps reset codes as in "gRPC over HTTP/2", section Errors. All other codes mean INTERNAL.
-_OF_RESET: Final[dict[int, grpc.StatusCode]] = {
-    ErrorCode.REFUSED_STREAM: grpc.StatusCode.UNAVAILABLE,
-    ErrorCode.CANCEL: grpc.StatusCode.CANCELLED,
-    ErrorCode.ENHANCE_YOUR_CALM: grpc.StatusCode.RESOURCE_EXHAUSTED,
-    ErrorCode.INADEQUATE_SECURITY: grpc.StatusCode.PERMISSION_DENIED,
-    ErrorCode.STREAM_CLOSED: grpc.StatusCode.UNKNOWN,
+_OF_RESET: Final[dict[int, Code]] = {
+    ErrorCode.REFUSED_STREAM: Code.UNAVAILABLE,
+    ErrorCode.CANCEL: Code.CANCELLED,
+    ErrorCode.ENHANCE_YOUR_CALM: Code.RESOURCE_EXHAUSTED,
+    ErrorCode.INADEQUATE_SECURITY: Code.PERMISSION_DENIED,
+    ErrorCode.STREAM_CLOSED: Code.UNKNOWN,
 }
 
 
 def of_trailers(headers: Headers) -> Ending | None:
     """Return the status in the trailers, or None if they have no grpc-status."""
-    code: grpc.StatusCode | None = None
+    code: Code | None = None
     text = ""
     for name, value in headers:
         if name == b"grpc-status":
-            code = STATUS.get(int(value), grpc.StatusCode.UNKNOWN) if value.isdigit() else grpc.StatusCode.UNKNOWN
+            code = _CODES.get(int(value), Code.UNKNOWN) if value.isdigit() else Code.UNKNOWN
         elif name == b"grpc-message":
             text = decode_message(value)
-    if code is grpc.StatusCode.OK:
+
+    if code is None:
+        return None
+    if code is Code.OK:
         return code, ""  # like grpc.aio, drop the text of a successful status
-    return None if code is None else (code, text)
+    return code, text
 
 
 def of_reset(code: int) -> Ending:
@@ -57,18 +59,18 @@ def of_reset(code: int) -> Ending:
         name = ErrorCode(code).name
     except ValueError:
         name = "unknown"
-    status = _OF_RESET.get(code, grpc.StatusCode.INTERNAL)
+    status = _OF_RESET.get(code, Code.INTERNAL)
     return status, f"Received RST_STREAM with error code {code} ({name})"
 
 
 def of_head(headers: Headers) -> Ending | None:
     """Return the status for invalid response headers, or None if they are those of a gRPC response."""
-    found = dict(headers)
-    status = found.get(b":status", b"")
+    fields = dict(headers)
+    status = fields.get(b":status", b"")
     if status != b"200":
-        http = int(status) if status.isdigit() else 0
-        return _OF_HTTP.get(http, grpc.StatusCode.UNKNOWN), f"Received http2 header with status: {http}"
-    kind = found.get(b"content-type", b"")
-    if not kind.startswith(CONTENT_TYPE):
-        return grpc.StatusCode.UNKNOWN, f"received unexpected content-type {kind.decode('latin-1')!r}"
+        http_status = int(status) if status.isdigit() else 0
+        return _OF_HTTP.get(http_status, Code.UNKNOWN), f"Received http2 header with status: {http_status}"
+    content_type = fields.get(b"content-type", b"")
+    if not content_type.startswith(CONTENT_TYPE):
+        return Code.UNKNOWN, f"received unexpected content-type {content_type.decode('latin-1')!r}"
     return None

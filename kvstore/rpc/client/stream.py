@@ -15,26 +15,23 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, final
 
-import grpc
-import grpc.aio
-import structlog
-
 from kvstore.errors import Code, KvError
 from kvstore.rpc.client.nghttp2 import ErrorCode, Headers
 from kvstore.rpc.client.sending import ClientSending
-from kvstore.rpc.client.status import DEADLINE, NO_MESSAGE, STATUS, TWO_MESSAGES, Ending
+from kvstore.rpc.client.status import DEADLINE, NO_MESSAGE, TWO_MESSAGES, Ending
+from kvstore.rpc.lazy_log import LazyLogger
 from kvstore.rpc.wire import framing, metadata
 from kvstore.rpc.wire.deadlines import Deadlines
 from kvstore.rpc.wire.framing import HEAD_BYTES, IDENTITY, Deframer
 from kvstore.rpc.wire.metadata import ENTRY_BYTES, size_of
 
-log = structlog.get_logger(__name__)
+log = LazyLogger(__name__)
 
 FINISHED: Final = "RPC already finished."
 LOCALLY_CANCELLED: Final = "Locally cancelled by application!"
 TAKEN_BYTES_MAX: Final = 64 * 1024  # bytes that the caller may read before they are acknowledged to the peer
 TIMEOUT_BYTES_MAX: Final = 64  # an upper bound on the size of the grpc-timeout header
-OK: Final = grpc.StatusCode.OK  # a constant, because looking up a member of an enum is slow
+OK: Final = Code.OK  # a constant, because looking up a member of an enum is slow
 
 # Cached, because callers nearly always use the same few timeouts.
 encode_timeout: Final = functools.lru_cache(maxsize=256)(metadata.encode_timeout)
@@ -102,7 +99,7 @@ class Stream(ABC):
         self.deadline = 0.0
         self.head: Headers | None = None  # the response headers
         self.trailers: Headers = ()
-        self.code: grpc.StatusCode | None = None  # the final status code; None until the caller can see it
+        self.code: Code | None = None  # the final status code; None until the caller can see it
         self.details = ""
         self.is_over = False  # nothing more is sent or received
         self.is_half_closed = False
@@ -140,35 +137,34 @@ class Stream(ABC):
 
     def head_waiter(self) -> "asyncio.Future[None]":
         future = self.method.loop.create_future()
-        self.head_waiters = [*(self.head_waiters or ()), future]
+        if self.head_waiters is None:
+            self.head_waiters = []
+        self.head_waiters.append(future)
         return future
 
     def cancel(self, details: str = LOCALLY_CANCELLED) -> bool:
         if self.code is not None:
             return False
         self.is_locally_cancelled = True
-        self.abandon(grpc.StatusCode.CANCELLED, details)
+        self.abandon(Code.CANCELLED, details)
         return True
 
     def error(self) -> BaseException:
         """Return the exception for callers that wait for this failed call."""
         if self.is_locally_cancelled:
             return asyncio.CancelledError()
+
+        from kvstore.rpc.client.grpc_types import STATUS, AioRpcError, metadata_of
+
         assert self.code is not None
-        return grpc.aio.AioRpcError(
-            self.code, self.initial_metadata(), self.trailing_metadata(), self.details, self.debug_string()
+        return AioRpcError(
+            STATUS[self.code], metadata_of(self.head), metadata_of(self.trailers), self.details, self.debug_string()
         )
-
-    def initial_metadata(self) -> grpc.aio.Metadata:
-        return grpc.aio.Metadata(*metadata.decode(self.head or ()))
-
-    def trailing_metadata(self) -> grpc.aio.Metadata:
-        return grpc.aio.Metadata(*metadata.decode(self.trailers))
 
     def debug_string(self) -> str:
         assert self.code is not None
-        whose = "received from peer" if self.trailers else "of the channel"
-        return f'UNKNOWN:Error {whose} {{grpc_status:{self.code.value[0]}, grpc_message:"{self.details}"}}'
+        origin = "received from peer" if self.trailers else "of the channel"
+        return f'UNKNOWN:Error {origin} {{grpc_status:{self.code.value}, grpc_message:"{self.details}"}}'
 
     def framed(self, request: Any) -> bytes | None:
         """Serialize and frame a request. If the serializer raises, fail the call and return None."""
@@ -178,7 +174,7 @@ class Stream(ABC):
                 request = serialize(request)
             except Exception:
                 log.exception("request serializer failed", method=self.method.path)
-                self.abandon(grpc.StatusCode.INTERNAL, "Exception serializing request!")
+                self.abandon(Code.INTERNAL, "Exception serializing request!")
                 return None
         if self.compression == IDENTITY:
             return framing.frame(request)
@@ -190,16 +186,18 @@ class Stream(ABC):
             await self.waiter()
         if self.is_over:
             raise self._write_error()
+
         body = self.framed(request)
         session = self.session
         if body is None or session is None:
             raise self._write_error()
         if not session.send(self.stream_id, body):
             return  # the peer has closed the stream; reading reports the status
+
         while not self.is_over and session.is_full(self.stream_id):
             session.blocked[self.stream_id] = self.wake
             await self.waiter()
-        if self.is_over and self.code is not OK and self.code is not None:
+        if self.code is not None and self.code is not OK:
             raise self.error()
 
     def _write_error(self) -> BaseException:
@@ -220,8 +218,8 @@ class Stream(ABC):
         if timeout is None:
             return [*self.method.head, *self.extra] if self.extra else self.method.head
         if self.has_waited:
-            left = max(self.deadline - self.method.loop.time(), 0.001)
-            encoded = metadata.encode_timeout(left)
+            seconds_left = max(self.deadline - self.method.loop.time(), 0.001)
+            encoded = metadata.encode_timeout(seconds_left)
         else:
             encoded = encode_timeout(timeout)
         return [*self.method.head, (b"grpc-timeout", encoded), *self.extra]
@@ -244,8 +242,11 @@ class Stream(ABC):
     @property
     def may_retry(self) -> bool:
         """Whether the call may be restarted: it has no response yet, and the whole request can be replayed."""
-        has_sent_stream = self.body is None and self.session is not None and self.session.has_sent(self.stream_id)
-        return not self.has_retried and self.head is None and not has_sent_stream
+        if self.has_retried or self.head is not None:
+            return False
+        if self.body is not None or self.session is None:
+            return True
+        return not self.session.has_sent(self.stream_id)
 
     def on_head(self, headers: Headers, encoding: str) -> None:
         self.head = headers
@@ -281,9 +282,9 @@ class Stream(ABC):
         self.abandon(*DEADLINE)
 
     def fail(self, error: KvError) -> None:
-        self.abandon(STATUS[error.code], error.message)
+        self.abandon(error.code, error.message)
 
-    def abandon(self, code: grpc.StatusCode, details: str) -> None:
+    def abandon(self, code: Code, details: str) -> None:
         """Fail the call locally and reset its stream."""
         if self.code is not None:
             return
@@ -293,7 +294,7 @@ class Stream(ABC):
             self.method.waiting.pop(self, None)
         self.end(code, details)
 
-    def end(self, code: grpc.StatusCode, details: str, trailers: Headers = ()) -> None:
+    def end(self, code: Code, details: str, trailers: Headers = ()) -> None:
         """Report the status to the caller. Only the first status counts."""
         if self.code is not None:
             return
@@ -301,6 +302,7 @@ class Stream(ABC):
         self.details = details
         self.trailers = trailers
         self.over()
+
         if self.head_waiters is not None:
             _wake(self.head_waiters)
         self.wake()
@@ -311,6 +313,7 @@ class Stream(ABC):
                 callback()
 
     def over(self) -> None:
+        """Stop the deadline and the request iterator, since nothing more is sent or received."""
         self.is_over = True
         if self.grain:
             self.method.deadlines.remove(self, self.grain)
@@ -366,15 +369,17 @@ class UnaryResponse(Stream):
 
     def on_data(self, data: bytes) -> int:
         size = len(data)
-        if self.message is None and self.deframer is None and size >= HEAD_BYTES and not data[0]:
-            # Nearly all responses are one message in one frame.
+        # Nearly all responses are one uncompressed message in one frame.
+        is_first_frame = self.message is None and self.deframer is None
+        if is_first_frame and size >= HEAD_BYTES and data[0] == 0:
             announced = data[1] << 24 | data[2] << 16 | data[3] << 8 | data[4]
             if announced == size - HEAD_BYTES and announced <= self.method.receive_bytes_max:
                 self.message = data[HEAD_BYTES:]
                 return size
+
         for message in self.messages(data):
             if self.message is not None:
-                raise KvError(Code(TWO_MESSAGES[0].value[0]), TWO_MESSAGES[1])
+                raise KvError(*TWO_MESSAGES)
             self.message = message
         return size
 
@@ -393,7 +398,7 @@ class UnaryResponse(Stream):
                     self.response = deserialize(message)
                 except Exception:
                     log.exception("response deserializer failed", method=self.method.path)
-                    code = grpc.StatusCode.INTERNAL
+                    code = Code.INTERNAL
                     details = "Exception deserializing response!"
         self.end(code, details, headers)
 
@@ -406,16 +411,16 @@ class ResponseStream(Stream):
     message larger than the window could never arrive.
     """
 
-    __slots__ = ("held", "inbox", "last", "taken")
+    __slots__ = ("inbox", "partial_bytes", "pending_status", "taken_bytes")
 
     def __init__(
         self, method: Method, timeout: float | None, extra: Headers, wait_for_ready: bool, compression: str
     ) -> None:
         super().__init__(method, timeout, extra, wait_for_ready, compression)
         self.inbox: deque[tuple[bytes, int]] = deque()  # messages, with the bytes to acknowledge for each
-        self.held = 0  # unacknowledged bytes of the incomplete message
-        self.taken = 0  # unacknowledged bytes of messages that have been read
-        self.last: tuple[Ending, Headers] | None = None  # the server's status, held back until all messages are read
+        self.partial_bytes = 0  # unacknowledged bytes of the incomplete message
+        self.taken_bytes = 0  # unacknowledged bytes of messages that have been read
+        self.pending_status: tuple[Ending, Headers] | None = None  # held back until all messages are read
 
     def on_data(self, data: bytes) -> int:
         size = len(data)
@@ -423,10 +428,11 @@ class ResponseStream(Stream):
         if not messages:
             if not self.inbox:
                 return size
-            self.held += size
+            self.partial_bytes += size
             return 0
-        owed = self.held + size
-        self.held = 0
+
+        owed = self.partial_bytes + size
+        self.partial_bytes = 0
         inbox = self.inbox
         for message in messages[:-1]:
             inbox.append((message, 0))
@@ -436,38 +442,40 @@ class ResponseStream(Stream):
 
     def on_trailers(self, ending: Ending, headers: Headers) -> None:
         # The deadline ends a call with unread messages, also if the server notices it first.
-        if not self.inbox or (self.grain and ending[0] is grpc.StatusCode.DEADLINE_EXCEEDED):
+        code, _ = ending
+        has_expired = self.grain != 0 and code is Code.DEADLINE_EXCEEDED
+        if has_expired or not self.inbox:
             self.end(*ending, headers)
             return
-        self.last = (ending, headers)
+        self.pending_status = (ending, headers)
         self.over()
         self.wake()  # wakes the waiting writers
 
     def take(self) -> bytes:
         """Remove and return the oldest message. The inbox must not be empty."""
         message, size = self.inbox.popleft()
-        self.taken += size
+        self.taken_bytes += size
         if not self.inbox:
-            self.taken += self.held
-            self.held = 0
+            self.taken_bytes += self.partial_bytes
+            self.partial_bytes = 0
             self._give_back()
-            if self.last is not None:
-                ending, headers = self.last
+            if self.pending_status is not None:
+                ending, headers = self.pending_status
                 self.end(*ending, headers)
-        elif self.taken >= TAKEN_BYTES_MAX:
+        elif self.taken_bytes >= TAKEN_BYTES_MAX:
             self._give_back()
         return message
 
-    def end(self, code: grpc.StatusCode, details: str, trailers: Headers = ()) -> None:
-        if self.code is None and (self.inbox or self.held or self.taken):
-            self.taken += self.held + sum([size for _, size in self.inbox])
-            self.held = 0
+    def end(self, code: Code, details: str, trailers: Headers = ()) -> None:
+        if self.code is None and (self.inbox or self.partial_bytes or self.taken_bytes):
+            self.taken_bytes += self.partial_bytes + sum([size for _, size in self.inbox])
+            self.partial_bytes = 0
             self.inbox.clear()
             self._give_back()
         super().end(code, details, trailers)
 
     def _give_back(self) -> None:
-        taken = self.taken
-        self.taken = 0
+        taken = self.taken_bytes
+        self.taken_bytes = 0
         if taken and self.session is not None:
             self.session.give_back(taken, self.stream_id)

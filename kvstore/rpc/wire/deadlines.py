@@ -60,6 +60,7 @@ class Deadlines:
         for grain in due:
             for call in list(self._buckets.pop(grain)):
                 call.expire()
+
         # Most buckets are empty by now. Drop them, since waking the loop for one costs as much as serving a call.
         self._buckets = {grain: bucket for grain, bucket in self._buckets.items() if bucket}
         if self._buckets:

@@ -33,7 +33,10 @@ def frame(message: bytes) -> bytes:
 def is_one_message(data: bytes, bytes_max: int) -> bool:
     """Return whether `data` is exactly one small, uncompressed message, which is by far the most common case."""
     size = len(data) - HEAD_BYTES
-    return 0 <= size <= bytes_max and data.startswith(b"\0\0\0") and data[3] * 256 + data[4] == size
+    if not 0 <= size <= bytes_max:
+        return False
+    # The flag and the upper half of the length must be zero.
+    return data.startswith(b"\0\0\0") and data[3] * 256 + data[4] == size
 
 
 def compressed_frame(message: bytes, encoding: str) -> bytes:
@@ -84,26 +87,29 @@ class Deframer:
 
     def _feed(self, data: bytes) -> list[bytes]:
         messages: list[bytes] = []
-        place = 0
+        offset = 0
         end = len(data)
         while True:
             if self._missing < 0:
-                wanted = HEAD_BYTES - len(self._head)
-                self._head += data[place : place + wanted]
-                place = min(place + wanted, end)
+                head_missing = HEAD_BYTES - len(self._head)
+                self._head += data[offset : offset + head_missing]
+                offset = min(offset + head_missing, end)
                 if len(self._head) < HEAD_BYTES:
                     break
                 flag, size = _HEAD.unpack(self._head)
                 self._head = b""
                 self._begin(flag, size)
-            part = data[place : place + self._missing] if place or self._missing < end else data
+
+            is_whole = offset == 0 and self._missing >= end  # then the data need not be copied
+            part = data if is_whole else data[offset : offset + self._missing]
             if part:
                 self._parts.append(part)
                 self._missing -= len(part)
-                place += len(part)
+                offset += len(part)
             if self._missing:
                 break
             messages.append(self._complete())
+
         self.buffered_bytes = len(self._head) if self._missing < 0 else self._size - self._missing
         return messages
 
@@ -118,15 +124,15 @@ class Deframer:
         self._size = self._missing = size
 
     def _complete(self) -> bytes:
-        whole = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)
+        payload = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)
         self._parts = []
         self._missing = -1
-        return self._inflated(whole) if self._is_compressed else whole
+        return self._inflated(payload) if self._is_compressed else payload
 
-    def _inflated(self, whole: bytes) -> bytes:
+    def _inflated(self, payload: bytes) -> bytes:
         inflater = zlib.decompressobj(_WBITS[self._encoding])
         try:
-            message = inflater.decompress(whole, self._bytes_max + 1)
+            message = inflater.decompress(payload, self._bytes_max + 1)
         except zlib.error as error:
             raise KvError(Code.INTERNAL, f"grpc: failed to decompress the received message: {error}") from None
         if len(message) > self._bytes_max:

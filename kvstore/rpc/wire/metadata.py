@@ -38,6 +38,7 @@ _UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e
 _UNIT_BYTES: Final = {ord(unit): seconds for unit, seconds in _UNITS.items()}
 _PLAIN: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _TIMEOUT_DIGITS: Final = 8
+_TIMEOUT_AMOUNT_MAX: Final = 99_999_999
 
 
 def size_of(headers: Headers) -> int:
@@ -57,8 +58,12 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
     """Encode metadata as headers. Raises ValueError for an invalid name or value."""
     if not metadata:
         return []
+
     # Typed as Any because some callers pass each pair as a list, which mypyc would refuse for a tuple type.
-    pairs: Any = metadata.items() if not isinstance(metadata, list) and isinstance(metadata, Mapping) else metadata
+    pairs: Any = metadata
+    if not isinstance(metadata, list) and isinstance(metadata, Mapping):  # the first check is much faster
+        pairs = metadata.items()
+
     headers = []
     for name, value in pairs:
         encoded, is_binary = _encode_name(name)
@@ -66,6 +71,7 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
             raw = value.encode() if isinstance(value, str) else value
             headers.append((encoded, binascii.b2a_base64(raw, newline=False).rstrip(b"=")))
             continue
+
         text = value if isinstance(value, str) else value.decode("latin-1")
         if not (text.isascii() and text.isprintable()):
             raise ValueError(f"metadata was invalid: the value of {name!r} is not printable ASCII")
@@ -76,26 +82,29 @@ def encode(metadata: "Iterable[tuple[str, Value]] | Mapping[str, Value] | None")
 
 def decode(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
     """Return the metadata among the headers. Invalid values are skipped."""
-    found: list[tuple[str, Value]] = []
+    pairs: list[tuple[str, Value]] = []
     for name, value in headers:
         if name[:1] == b":" or name in _RESERVED:
             continue
+
         key = name.decode("latin-1")
         if not key.endswith("-bin"):
-            found.append((key, value.decode("latin-1")))
+            pairs.append((key, value.decode("latin-1")))
             continue
         for part in value.split(b","):  # a proxy may have joined repeated headers with commas
             try:
-                found.append((key, binascii.a2b_base64(part.strip() + b"==")))
+                pairs.append((key, binascii.a2b_base64(part.strip() + b"==")))
             except binascii.Error:
                 continue
-    return tuple(found)
+    return tuple(pairs)
 
 
 def encode_message(text: str) -> bytes:
     quoted = quote_from_bytes(text.encode("utf-8", "replace"), _PLAIN)
     # HTTP/2 allows no spaces around a value, and libnghttp2 insists on that.
-    return (quoted if quoted == quoted.strip(" ") else re.sub("^ | $", "%20", quoted)).encode()
+    if quoted != quoted.strip(" "):
+        quoted = re.sub("^ | $", "%20", quoted)
+    return quoted.encode()
 
 
 def decode_message(raw: bytes) -> str:
@@ -105,17 +114,18 @@ def decode_message(raw: bytes) -> str:
 def encode_timeout(seconds: float) -> bytes:
     """Encode a grpc-timeout value. It is rounded up, so that the server does not give up before the client."""
     seconds = min(seconds, 1e12)  # make an infinite timeout finite; 1e12 still exceeds the header's maximum
-    for unit in ("n", "u", "m", "S", "M"):
-        amount = max(1, -int(-seconds // _UNITS[unit]))
-        if amount < 10**_TIMEOUT_DIGITS:
-            return f"{amount}{unit}".encode()
-    return f"{min(-int(-seconds // 3600), 10**_TIMEOUT_DIGITS - 1)}H".encode()
+    for unit in ("n", "u", "m", "S", "M", "H"):
+        amount = -int(-seconds // _UNITS[unit])  # division that rounds up
+        if amount <= _TIMEOUT_AMOUNT_MAX:
+            return f"{max(1, amount)}{unit}".encode()
+    return f"{_TIMEOUT_AMOUNT_MAX}H".encode()
 
 
 def decode_timeout(raw: bytes) -> float:
     """Decode a grpc-timeout value into seconds. Raises KvError."""
     digits = raw[:-1]
-    if not (digits.isdigit() and len(digits) <= _TIMEOUT_DIGITS and raw[-1] in _UNIT_BYTES):
+    has_amount = digits.isdigit() and len(digits) <= _TIMEOUT_DIGITS
+    if not has_amount or raw[-1] not in _UNIT_BYTES:
         raise KvError(Code.INTERNAL, f"malformed grpc-timeout: {raw[:40].decode('latin-1')!r}")
     return int(digits) * _UNIT_BYTES[raw[-1]]
 

@@ -15,9 +15,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
-import structlog
+from kvstore.rpc.lazy_log import LazyLogger
 
-log = structlog.get_logger(__name__)
+log = LazyLogger(__name__)
 
 WRITE_BUFFER_BYTES: Final = 256 * 1024  # maximum size of the transport's buffer; further data stays unframed
 KEEPALIVE: Final = b"kvstore\0"  # the payload of our keepalive pings
@@ -207,6 +207,7 @@ class Session(asyncio.Protocol):
         if self._waits_for_pong and idle >= self._timeout_seconds - TIMER_SECONDS:
             self.abort("keepalive ping failed to receive an answer in time")
             return
+
         if idle < self._keepalive_seconds - TIMER_SECONDS:
             self._waits_for_pong = False
             delay = self._keepalive_seconds - idle

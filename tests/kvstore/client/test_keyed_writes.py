@@ -20,7 +20,7 @@ from kvstore.pb.rpc_pb2_grpc import (
     add_AuthServicer_to_server,
     add_ClusterServicer_to_server,
 )
-from kvstore.rpc.client.status import STATUS
+from kvstore.rpc.client.grpc_types import STATUS
 from tests.kvstore.client.fake import FakeMember, Script, answer, die, hang, refuse
 from tests.support.clock import skip_ahead
 from tests.support.waiting import until

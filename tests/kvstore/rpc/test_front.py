@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import sys
 
 import pytest
 
@@ -78,3 +79,33 @@ async def test_nghttp2_is_an_alias_of_the_native_implementation(name: str, monke
 def test_an_unknown_implementation_is_refused() -> None:
     with pytest.raises(ValueError, match="must be one of native, grpcio"):
         rpc.choose_front("grpc")
+
+
+UNARY_CALL = """
+import asyncio, sys
+from kvstore.rpc import make_channel
+
+async def main():
+    async with make_channel(sys.argv[1], front="native") as channel:
+        assert (await channel.try_to_connect()).name == "READY"
+        assert await channel.unary_unary("/t.T/M")(b"hello", timeout=60) == b"hello"
+
+asyncio.run(main())
+loaded = {"grpc", "structlog", "kvstore.rpc.server"} & set(sys.modules)
+assert not loaded, loaded
+"""
+
+
+async def test_successful_unary_call_imports_neither_grpc_nor_structlog() -> None:
+    def echo(calls: list[Call]) -> None:
+        for call in calls:
+            call.reply(call.request)
+
+    server = make_server()
+    server.add_calls("/t.T/M", echo)
+    [url] = await server.start(["http://127.0.0.1:0"])
+    try:
+        process = await asyncio.create_subprocess_exec(sys.executable, "-c", UNARY_CALL, url)
+        assert await process.wait() == 0
+    finally:
+        await server.stop(0)
