@@ -59,13 +59,15 @@ def _resolver(dns: str) -> "Resolver":
             raise DiscoveryError(f"no name server is configured: {error}") from None
     try:
         parts = urlsplit(f"//{dns}")
-        address, port = str(ip_address(parts.hostname or "")), parts.port or DNS_PORT
+        address = str(ip_address(parts.hostname or ""))
+        port = parts.port or DNS_PORT
     except ValueError:
         raise DiscoveryError(
             f"{dns!r} is not a valid name server address; expected an address such as 127.0.0.1:53"
         ) from None
     resolver = Resolver(configure=False)
-    resolver.nameservers, resolver.port = [address], port
+    resolver.nameservers = [address]
+    resolver.port = port
     return resolver
 
 

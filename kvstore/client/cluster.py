@@ -228,7 +228,8 @@ class ClusterCalls:
 
         alarm: an alarm returned by `alarms`.
         """
-        off, kind = rpc_pb2.AlarmRequest.DEACTIVATE, rpc_pb2.AlarmType.Value(alarm.type)
+        off = rpc_pb2.AlarmRequest.DEACTIVATE
+        kind = rpc_pb2.AlarmType.Value(alarm.type)
         request = rpc_pb2.AlarmRequest(action=off, memberID=alarm.member_id, alarm=kind)
         return AlarmList.of(await self._calls.mutate(lambda e: e.maintenance.Alarm, request, timeout))
 

@@ -110,7 +110,8 @@ async def require_features(calls: Calls, tasks: Iterable[Task], request: AnyTxn 
     """Raise `UpgradeRequired` if older members would ignore an option of the tasks, or would not know a signal."""
     level, feature = newest_option(tasks)
     if level < levels.WORKFLOWS and has_signals(request):
-        level, feature = levels.WORKFLOWS, "signals"
+        level = levels.WORKFLOWS
+        feature = "signals"
     if level:
         await calls.require_level(level, feature, timeout)
 
@@ -127,7 +128,8 @@ def _with_tasks(then: Sequence[txn.Operation], response: TaskSubmitResponse, res
     assert result is not None
     if not result.succeeded:
         return result
-    others, duplicates = iter(result.responses), set(response.duplicates)
+    others = iter(result.responses)
+    duplicates = set(response.duplicates)
     tasks = (SubmitResult(result.header, id_, at in duplicates) for at, id_ in enumerate(response.ids))
     return replace(result, responses=tuple(next(tasks) if isinstance(one, Task) else next(others) for one in then))
 

@@ -76,13 +76,16 @@ class DeadLetter:
 async def dead_letters(
     client: HistoryCalls, tasks: TaskCalls, name: str, *ids: str
 ) -> AsyncGenerator[DeadLetter, None]:
-    is_empty, queue, missing = True, QUEUE + name, set(ids)
+    is_empty = True
+    queue = QUEUE + name
+    missing = set(ids)
     async for one in _get_each(tasks, ids) if ids else tasks.find_all(queue=queue, state="failed"):
         if (one.queue, one.state) != (queue, "failed"):
             continue
         missing.discard(one.id)
         revision, _, sub = one.id.rpartition("/")[2].partition(".")
-        is_empty, found = False, None
+        is_empty = False
+        found = None
         with suppress(RevisionError):
             async for change in client.history(one.payload, from_revision=int(revision), to_revision=int(revision)):
                 if change.sub == int(sub) and not (kv := change.event.kv).erased:
@@ -195,7 +198,9 @@ class Consumer:
         writes, tasks = split_tasks(operations, tasks)
         request = txn.txn(compares, writes) if writes or compares else None
         work = [one.SerializeToString() for one in (*writes, *tasks)]
-        digest, is_held, failures = hash((message.token, *work)), self.has(message), 0
+        digest = hash((message.token, *work))
+        is_held = self.has(message)
+        failures = 0
         complete = partial(self._tasks.complete, message.task, message.token, txn=request, tasks=tasks)
         doubt_since = inf  # when a try that may have committed began
         while True:

@@ -282,8 +282,10 @@ class KeyCalls:
         if not revision and (range_end or prefix or from_key):  # a range must resume at the same revision
             revision = (await self.get(key or b"\0", keys_only=True, serializable=serializable)).header.revision
         request = ops.get(key, range_end, prefix=prefix, from_key=from_key, revision=revision, limit=limit)
-        request.keys_only, request.serializable = keys_only, serializable
-        is_resumed, breaks = False, 0
+        request.keys_only = keys_only
+        request.serializable = serializable
+        is_resumed = False
+        breaks = 0
         while True:
             last = b""
             stream, kvs_of = await self._open_range(request, header, timeout, is_resumed=is_resumed)
@@ -305,7 +307,8 @@ class KeyCalls:
                     continue
                 if not request.range_end:
                     return
-                request.key, is_resumed = last + b"\0", True
+                request.key = last + b"\0"
+                is_resumed = True
 
     async def _open_range(
         self, request: rpc_pb2.RangeRequest, header: tuple[str, str], timeout: float, *, is_resumed: bool

@@ -125,7 +125,8 @@ class KeepAlive:
         self._expiry: asyncio.TimerHandle | None = None
 
     async def __aenter__(self) -> Self:
-        self._is_entered, self._is_closed = True, False
+        self._is_entered = True
+        self._is_closed = False
         self._renewed.clear()
         self._hub.add(self)
         try:
@@ -192,7 +193,8 @@ class KeepAlive:
         if not ttl:
             self.lose(NotFound(LEASE_NOT_FOUND.message))
             return
-        sent_at, self._sent_at = self._sent_at or _now(), None
+        sent_at = self._sent_at or _now()
+        self._sent_at = None
         loop = asyncio.get_running_loop()
         for timer in (self._next, self._expiry):
             if timer is not None:

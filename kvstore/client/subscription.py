@@ -207,7 +207,8 @@ class Subscription:
 
     async def _take_turn(self) -> None:
         """Wait for the lock, and then read the subscription, which may have changed meanwhile."""
-        request, is_first = self._request, self._active is None
+        request = self._request
+        is_first = self._active is None
         turn = await self._wait_for_turn()
         if (source := await self._session.retry(self._stored)) is not None:
             request = pb.TaskSetSubscriptionRequest()

@@ -166,7 +166,8 @@ def _fitting(headers: dict[str, str], room: int) -> dict[str, str]:
     fitting: dict[str, str] = {}
     for name, value in sorted(headers.items(), key=lambda header: header[0] != "traceparent")[:HEADERS_MAX]:
         if (size := len(name) + len(value) + FRAMING_BYTES) <= room and (name + value).isascii():
-            fitting[name], room = value, room - size
+            fitting[name] = value
+            room = room - size
     if left_out := sorted(headers.keys() - fitting.keys()):
         log_once(log, "left out trace headers that exceed a limit or are not ASCII", headers=tuple(left_out))
     return fitting
@@ -206,7 +207,8 @@ def start_processing(name: str, destination: str, headers: Mapping[str, str], at
 
     parent = propagate.extract(headers, context.Context())
     sent = trace.get_current_span(parent).get_span_context()
-    attributes, links = _attributes("process", destination) | attributes, [trace.Link(sent)] if sent.is_valid else []
+    attributes = _attributes("process", destination) | attributes
+    links = [trace.Link(sent)] if sent.is_valid else []
     span = tracer().start_span(f"process {name}", parent, trace.SpanKind.CONSUMER, attributes, links)
     context.attach(trace.set_span_in_context(span, parent))
     return span
@@ -253,7 +255,8 @@ class ConsumerSpans:
             return
         message = item if isinstance(item, Message) else Message.of(item)
         if not message.headers.keys().isdisjoint(propagate.get_global_textmap().fields):
-            outer, change = context.get_current(), message.change
+            outer = context.get_current()
+            change = message.change
             attributes = {**self._attributes, "messaging.message.id": f"{change.revision}.{change.sub}"}
             self._end(id(item))
             span = self._open[id(item)] = start_processing(message.topic, message.topic, message.headers, attributes)

@@ -144,7 +144,8 @@ def put(
         ignore_lease=ignore_lease,
     )
     if isinstance(request, keys_pb2.KeysPutRequest):
-        request.ttl_ms, request.keep_ttl = _ttl_ms(ttl), keep_ttl
+        request.ttl_ms = _ttl_ms(ttl)
+        request.keep_ttl = keep_ttl
     return request
 
 
@@ -260,7 +261,8 @@ def txn(
     when: Sequence[rpc_pb2.Compare] = (), then: Sequence[AnyRequest] = (), otherwise: Sequence[AnyRequest] = ()
 ) -> rpc_pb2.TxnRequest | keys_pb2.KeysTxnRequest:
     """Build a nested transaction. The arguments are those of `Client.txn`."""
-    then, otherwise = list(then), list(otherwise)
+    then = list(then)
+    otherwise = list(otherwise)
     is_etcd_compatible = all(isinstance(op, Request) for op in (*then, *otherwise))
     request = (rpc_pb2.TxnRequest if is_etcd_compatible else keys_pb2.KeysTxnRequest)(compare=when)
     for branch, operations in ((request.success, then), (request.failure, otherwise)):

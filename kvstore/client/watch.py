@@ -288,7 +288,8 @@ class WatchHub:
             error = _refusal(message.cancel_reason)
             # etcd 3.5.1 reports an expired token as a missing permission.
             if error.code is Code.PERMISSION_DENIED and watch.was_permitted and self._pool.credentials is not None:
-                error, watch.was_permitted = INVALID_AUTH_TOKEN, False
+                error = INVALID_AUTH_TOKEN
+                watch.was_permitted = False
             if self._pool.credentials is not None and self._pool.credentials.refused(error):
                 # Raising closes the stream. The hub then logs in again, and resumes all watches on a new stream.
                 raise from_status(error.code, error.message, mutation=False)

@@ -71,7 +71,8 @@ def _add_url(found: ClientUrl, text: str) -> None:
         user, _, password = map(unquote, parts["login"].partition(":"))
         if not user or (found.user and (found.user, found.password) != (user, password)):
             raise ValueError(f"the endpoints must name one user, as in {_FORM}")
-        found.user, found.password = user, password
+        found.user = user
+        found.password = password
     for name, _, path in [one.partition("=") for one in "".join(query).split("&") if one]:
         if name == "token-file" and path:
             found.token_file = Path(unquote(path))

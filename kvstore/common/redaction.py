@@ -23,7 +23,8 @@ def redact_urls(text: str) -> str:
 
 def redact_arguments(arguments: Iterable[str]) -> list[str]:
     """Hide the values of secret flags, in the forms `--flag=value` and `--flag value`, and the secrets in URLs."""
-    shown, is_secret_value = [], False
+    shown = []
+    is_secret_value = False
     for argument in arguments:
         flag, equals, _ = argument.partition("=")
         if is_secret_value:

@@ -18,7 +18,8 @@ def shown_bytes(count: int) -> str:
     """Format a byte count: 999 B, 20 kB, 1.2 MB."""
     if count < 10:
         return f"{count} B"
-    value, units = float(count), ["B", "kB", "MB", "GB", "TB", "PB"]
+    value = float(count)
+    units = ["B", "kB", "MB", "GB", "TB", "PB"]
     while value >= 1000 and len(units) > 1:
         value /= 1000
         units.pop(0)

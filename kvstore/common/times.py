@@ -93,7 +93,8 @@ def _number(number: int, now: datetime) -> int | datetime:
 
 
 def _time(parts: re.Match[str], now: datetime) -> datetime:
-    day, name = parts["day"] or "today", parts["zone"] or ""
+    day = parts["day"] or "today"
+    name = parts["zone"] or ""
     zone = _zone(name)
     here = now.astimezone(zone).replace(tzinfo=None)
     wall = datetime.combine(_date(day, here.date()), _clock(parts))
@@ -109,7 +110,8 @@ def _time(parts: re.Match[str], now: datetime) -> datetime:
     if not found:
         raise _Ambiguous("does not exist, because the clocks were set forward then; give the time in UTC")
     if name and zone is None:
-        local, found = found[0], [moment for moment in found if _abbreviation(moment) == name]
+        local = found[0]
+        found = [moment for moment in found if _abbreviation(moment) == name]
         if not found:
             raise _Ambiguous(f"is ambiguous, because local time was {local:%Z} then; write {local:%Z} or an offset")
     if len(found) > 1:

@@ -66,7 +66,8 @@ class _Handover(Generic[R]):
             self.error = concurrent.futures.CancelledError()
         except BaseException as error:  # the waiting thread raises this error
             self.error = error
-        self._task, self.has_ended = None, True
+        self._task = None
+        self.has_ended = True
         self.ended.release()
 
     def cancel(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -100,7 +101,8 @@ class LoopThread:
         if self._parking.parked_by == threading.get_ident():
             with self._parking.lifted():
                 return self.run(call)
-        loop, handover = self.loop, _Handover(call)
+        loop = self.loop
+        handover = _Handover(call)
         try:
             loop.call_soon_threadsafe(handover.start, loop, context=caller_context())
             handover.ended.acquire()
@@ -157,7 +159,8 @@ class _Process:
     def forked(cls) -> None:
         cls.forks += 1
         cls.inherited.append(cls.thread)
-        cls.lock, cls.thread = threading.RLock(), None
+        cls.lock = threading.RLock()
+        cls.thread = None
 
 
 if sys.platform != "win32":

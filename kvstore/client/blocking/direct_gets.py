@@ -43,7 +43,8 @@ class DirectGets:
     def get(self, thread: LoopThread, key: Bytes, timeout: float) -> GetResult | None:
         """Return the result, or None if the get must go through the background loop."""
         request = RangeRequest(key=to_bytes(key)).SerializeToString()
-        began, wait_seconds = time.perf_counter(), WAIT_SHARE * slow_seconds(timeout)
+        began = time.perf_counter()
+        wait_seconds = WAIT_SHARE * slow_seconds(timeout)
         if not self._lock.acquire(blocking=False):
             return None
         try:
@@ -62,10 +63,12 @@ class DirectGets:
         return None if response is None else GetResult.of(RangeResponse.FromString(response))
 
     def _call(self, thread: LoopThread, request: bytes, timeout: float, wait_seconds: float) -> bytes | None:
-        now, endpoint = time.monotonic(), self._pool.preferred
+        now = time.monotonic()
+        endpoint = self._pool.preferred
         if now > self._last + IDLE_SECONDS or endpoint is not self._endpoint:
             self._drop()
-        self._last, self._endpoint = now, endpoint
+        self._last = now
+        self._endpoint = endpoint
         if self._connection is None:
             self._gets += 1
             if self._gets < GETS_MIN or now < self._paused_until:
@@ -73,7 +76,8 @@ class DirectGets:
             self._gets, self._connection = 0, thread.call(lambda: _open(endpoint))
             if self._connection is None:
                 return None
-        headers, credentials = trace_headers(), self._pool.credentials
+        headers = trace_headers()
+        credentials = self._pool.credentials
         if credentials is not None and credentials.token:
             headers = [("token", credentials.token), *(headers or ())]
         headers = [*(headers or ()), MAY_FAIL_OVER]  # a refusal makes the gets go through the loop for a while
@@ -83,7 +87,8 @@ class DirectGets:
     def _drop(self) -> None:
         if self._connection is not None:
             self._connection.shut_down()
-        self._gets, self._connection = 0, None
+        self._gets = 0
+        self._connection = None
 
 
 def _open(endpoint: Endpoint) -> Any:

@@ -32,13 +32,15 @@ class Parking:
             atexit.register(id, _Trigger(self))
 
     def park(self) -> None:
-        parked, resumed = threading.Event(), threading.Event()
+        parked = threading.Event()
+        resumed = threading.Event()
 
         def wait() -> None:
             parked.set()
             resumed.wait()
 
-        self.parked_by, self._resumed = threading.get_ident(), resumed
+        self.parked_by = threading.get_ident()
+        self._resumed = resumed
         self._loop.call_soon_threadsafe(wait)
         parked.wait(PARK_SECONDS_MAX)
 

@@ -95,7 +95,8 @@ class Calls:
         """
         if self._keys.level >= level:
             return
-        reason, usable = "see `kvctl feature-level`", 0
+        reason = "see `kvctl feature-level`"
+        usable = 0
         try:
             request = FeaturesRequest(needed_level=level, only_check=True)
             response = await self.read_small(lambda e: e.peers.Features, request, timeout)
@@ -162,14 +163,17 @@ class Calls:
         """Write a key as `mutate` does, and return the revision. While other such puts are in progress, the put joins a
         batch (put_batches.py). So it may be overtaken by a call that begins a little later.
         """
-        pool, keys, size = self._pool, self._keys, len(key) + len(value) + PUT_OVERHEAD_BYTES
+        pool = self._pool
+        keys = self._keys
+        size = len(key) + len(value) + PUT_OVERHEAD_BYTES
         batch = self._batch_for(size, timeout or self.timeout) if self._puts else None
         self._puts += 1
         try:
             if batch is None:
                 response = await self.mutate(lambda e: e.kv.Put, PutRequest(key=key, value=value), timeout)
                 return response.header.revision
-            idempotency_key, cluster_id = keys.new_key(), keys.cluster_id
+            idempotency_key = keys.new_key()
+            cluster_id = keys.cluster_id
             has_user = pool.credentials is not None and pool.credentials.token != ""
             at, waiter = batch.add(key, value, idempotency_key, size)
             await waiter
@@ -190,10 +194,12 @@ class Calls:
         """Return a batch with room for a put of this size, or None if the put must be sent alone."""
         if size > PUT_BYTES_MAX or trace_headers():
             return None
-        batch, keys = self._batch, self._keys
+        batch = self._batch
+        keys = self._keys
         if batch is not None and size <= batch.room_bytes and timeout == batch.timeout:
             return batch
-        endpoint, room_bytes = self._pool.pick(), keys.limits.request_bytes
+        endpoint = self._pool.pick()
+        room_bytes = keys.limits.request_bytes
         has_keys = self._retry_writes and keys.is_supported and keys.is_fresh()
         if not (has_keys and size <= room_bytes and _takes_fast_path(endpoint, timeout)):
             return None
@@ -219,12 +225,16 @@ class Calls:
         is_idempotent: bool,
     ) -> R:
         """Make a call. If the first attempt fails or is slow, create an instance of `kind` to handle the retries."""
-        pool, keys, timeout = self._pool, self._keys, timeout or self.timeout
-        endpoint, begun = pool.pick(), None
+        pool = self._pool
+        keys = self._keys
+        timeout = timeout or self.timeout
+        endpoint = pool.pick()
+        begun = None
         rpc: Any = method(endpoint) if _takes_fast_path(endpoint, timeout) else None
         if hasattr(rpc, "begin") and (kind is not KeyedWrite or keys.is_fresh()):  # grpcio has no `begin`
             key = keys.new_key() if kind is KeyedWrite and keys.is_supported else ""
-            cluster_id, has_user = keys.cluster_id, pool.credentials is not None and pool.credentials.token != ""
+            cluster_id = keys.cluster_id
+            has_user = pool.credentials is not None and pool.credentials.token != ""
             hedge_seconds = kind.hedge_after(pool, timeout) if key or is_idempotent else None
             is_hedged = hedge_seconds is not None
             seconds = timeout

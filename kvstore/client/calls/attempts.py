@@ -138,7 +138,8 @@ class Call(Generic[Q, R]):
             endpoint = self._pool.pick(self._busy) if begun is None else begun.endpoint
             try:
                 if begun is not None:
-                    first, begun = begun, None
+                    first = begun
+                    begun = None
                     return await self._resume(first)
                 if not endpoint.is_ready:
                     await self._connect(endpoint)

@@ -46,7 +46,8 @@ class Credentials:
 
     def password_changed(self, user: str, password: str) -> None:
         if user == self._user:
-            self._password, self.is_done = password, False
+            self._password = password
+            self.is_done = False
 
     async def log_in(self, channel: Any, timeout: float, hedged: Hedged = operator.call) -> None:
         """Log in if needed. Raises TimeoutError, or an AioRpcError that does not contain the password."""

@@ -169,7 +169,8 @@ class Endpoint:
         retrying until the timeout.
         """
         loop = asyncio.get_running_loop()
-        end, is_repeated = loop.time() + timeout, False
+        end = loop.time() + timeout
+        is_repeated = False
         while True:
             try:
                 return await (call() if begun is None or is_repeated else begun)
@@ -320,7 +321,8 @@ class EndpointPool:
         preferred = self.endpoints[self._preferred]
         if not (preferred.retry_at or avoid):
             return preferred
-        now, turn = _now(), self.in_turn(avoid)
+        now = _now()
+        turn = self.in_turn(avoid)
         return next((e for e in turn if e.retry_at <= now), min(turn, key=lambda e: e.retry_at))
 
     def in_turn(self, avoid: Collection[Endpoint]) -> list[Endpoint]:
@@ -353,7 +355,8 @@ class EndpointPool:
 
     def close_when_dropped(self, loop: asyncio.AbstractEventLoop) -> None:
         """Close the connections on their loop when this pool is garbage-collected, but not in a forked child."""
-        endpoints, pid = self._by_url, os.getpid()
+        endpoints = self._by_url
+        pid = os.getpid()
 
         def close() -> None:
             if pid == os.getpid():

@@ -73,7 +73,8 @@ class KeySource:
         return time.monotonic() < self._fresh_until
 
     def forget(self) -> None:
-        self._fresh_until, self.level = float("-inf"), 0
+        self._fresh_until = float("-inf")
+        self.level = 0
 
     async def refresh(self, endpoint: Endpoint, timeout: float) -> None:
         """Query a connected member for its features. Raises Unavailable or Overloaded if it cannot respond now."""

@@ -111,9 +111,11 @@ class KeyedWrite(Write[Q, R]):
         if self._key is None:
             return super()._send_once(endpoint, seconds)
         credentials = self._pool.credentials
-        cluster_id, has_user = self._keys.cluster_id, credentials is not None and credentials.token != ""
+        cluster_id = self._keys.cluster_id
+        has_user = credentials is not None and credentials.token != ""
         if self._doubt is None:
-            self._cluster_id, self._has_user = cluster_id, has_user
+            self._cluster_id = cluster_id
+            self._has_user = has_user
         elif (cluster_id, has_user) != (self._cluster_id, self._has_user) and not self.is_idempotent:
             reason = "authentication was switched" if cluster_id == self._cluster_id else "the cluster was replaced"
             raise PreconditionFailed(f"cannot repeat the write safely, because {reason}", outcome_unknown=True)

@@ -47,7 +47,8 @@ class Membership:
         """Poll soon. The pool calls this whenever the client connects, or tries to."""
         if self._is_stopped or (pool := self._pool()) is None:
             return
-        loop, pending = asyncio.get_running_loop(), self._pending
+        loop = asyncio.get_running_loop()
+        pending = self._pending
         is_urgent = self._voters and all(endpoint.failures and not endpoint.is_open for endpoint in pool.endpoints)
         seconds = URGENT_SECONDS if is_urgent else POLL_SECONDS
         if pending is None or (not isinstance(pending, asyncio.Task) and pending.when() > loop.time() + 2 * seconds):

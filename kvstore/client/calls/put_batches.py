@@ -48,7 +48,8 @@ class PutBatch:
 
     def add(self, key: bytes, value: bytes, idempotency_key: str, size: int) -> "tuple[int, asyncio.Future[None]]":
         """Return the put's position, and a future that is resolved when the batch has ended or is slow."""
-        at, waiter = len(self._keys), self._loop.create_future()
+        at = len(self._keys)
+        waiter = self._loop.create_future()
         self._keys.append(key)
         self._values.append(value)
         self._idempotency_keys.append(idempotency_key)

@@ -135,7 +135,8 @@ class Resumption:
         self._pool.succeeded(self._endpoint)
         self._refused_at = None
         if self._failed_at is not None or not self._has_responded:
-            self._failed_at, self._has_responded = None, True
+            self._failed_at = None
+            self._has_responded = True
             self._diversions = Diversions(self._pool)
             self.on_outage(None)
 

@@ -121,7 +121,8 @@ class Past(Generic[T]):
         breaks = 0
         while True:
             assert self._stream is not None, "iterated over twice"
-            stream, self._stream = self._stream, None
+            stream = self._stream
+            self._stream = None
             last = b""
             try:
                 async with aclosing(stream.messages(self._timeout)) as messages:
@@ -247,7 +248,8 @@ class HistoryCalls:
             # A resumed stream restarts at the beginning of a revision. Raise the limit to allow for the repeated
             # changes, which are skipped.
             request.limit = limit - yielded + at_revision if limit else 0
-            skip, before = at_revision, yielded
+            skip = at_revision
+            before = yielded
             stream = await self._calls.open(lambda e: e.history.Read, request, timeout)
             try:
                 async with aclosing(stream.messages(timeout)) as messages:
@@ -317,7 +319,8 @@ class HistoryCalls:
         timeout = timeout or self._calls.timeout
         kvs = Past(self._calls, lambda e: e.history.StateAt, request, timeout, lambda m: map(KeyValue.of, m.kvs))
         head = await kvs.open()
-        request.revision, request.time = head.revision, 0
+        request.revision = head.revision
+        request.time = 0
         return PastKeys(head.revision, head.time, kvs)
 
     async def diff(
@@ -495,7 +498,8 @@ async def follow_lists(
     calls: Calls, request: pb.FollowRequest, timeout: float, seen: int = 0, report: Callable[[str], object] = warn
 ) -> AsyncGenerator[list[Change | CaughtUp], None]:
     """Yield the items of `Client.follow`, in one list per response message. The cluster has reached revision `seen`."""
-    last, caught_up = (0, 0), False
+    last = (0, 0)
+    caught_up = False
     now = asyncio.get_running_loop().time
     responded_at = -math.inf  # the time of the last response
     stretch = 1  # doubles with each timeout, since a large message may need longer on a slow link
@@ -518,7 +522,8 @@ async def follow_lists(
                         last = new[-1].revision, new[-1].sub
                         yield [*new]
                     if message.revision:
-                        request.from_revision, request.from_time = message.revision + 1, 0
+                        request.from_revision = message.revision + 1
+                        request.from_time = 0
                     if message.caught_up and not caught_up:
                         caught_up = True
                         yield [CaughtUp(message.revision)]

@@ -72,7 +72,8 @@ class Election(LockBase):
     async def resign(self) -> None:
         """Give up leadership to the next candidate. Does nothing if this candidate is not the leader."""
         if self._contender is not None:
-            contender, self._contender = self._contender, None
+            contender = self._contender
+            self._contender = None
             self._session._locks.remove(to_bytes(self._name))
             if contender.header is not None and self._session.is_lost and not self._has_told_loss:
                 log.warning("the leadership was lost before resigning; another client may lead", election=self._name)

@@ -47,7 +47,8 @@ class Lock(LockBase):
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        name, locks = to_bytes(self._name), self._session._locks
+        name = to_bytes(self._name)
+        locks = self._session._locks
         if name in locks:
             warn(f"this session already uses the lock {name!r}, so both enter it; call `lock` with a new session")
         self._has_told_loss = False

@@ -63,7 +63,8 @@ class Contender:
 
     async def _join(self, value: bytes) -> tuple[Header, KeyValue]:
         """Create the key unless the session already has it. Returns the response header and the queue's first key."""
-        own, first = txn.get(self.key), txn.get(self._prefix, **_FIRST)
+        own = txn.get(self.key)
+        first = txn.get(self._prefix, **_FIRST)
         absent = [txn.create_revision(self.key).equals(0)]
         put = txn.put(self.key, value, lease=self._session.lease)
         joined = await self._session.retry(partial(self._client.txn, absent, [put, own, first], [own, first]))
@@ -167,7 +168,8 @@ async def observe(client: KeysAndLeases, name: Bytes) -> AsyncIterator[GetResult
                 last = found.kvs[0]
                 yield found
         else:
-            key, options = _prefix_of(name), options | {"prefix": True, "only": "PUT"}
+            key = _prefix_of(name)
+            options = options | {"prefix": True, "only": "PUT"}
         async with client.watch(key, **options) as watch:
             try:
                 async for response in watch:

@@ -64,7 +64,8 @@ class Session:
         if not self._outlasts_outages:
             return (await self.client.lease_grant(self._ttl)).id
         # A worker must be able to start during a NOSPACE alarm, so mark this lease request as a worker's.
-        header, request = ("request-id", WORKER_LEASE), LeaseGrantRequest(TTL=self._ttl)
+        header = ("request-id", WORKER_LEASE)
+        request = LeaseGrantRequest(TTL=self._ttl)
         return (await self.client._calls.mutate(lambda e: with_header(e.lease.LeaseGrant, header), request, None)).ID
 
     async def _revoke(self) -> None:

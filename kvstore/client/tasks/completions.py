@@ -35,7 +35,8 @@ class CompletionBatcher:
         return one.future
 
     def _flush(self) -> None:
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for at in range(0, len(waiting), COMPLETIONS_MAX):
             task = asyncio.create_task(self._send_batch(waiting[at : at + COMPLETIONS_MAX]))
             self._sending.add(task)

@@ -138,8 +138,10 @@ class DeletingCalls(FindingCalls):
         state = wire_state("state", filters.get("state", ""))
         if not (everything or state) and not any(value for name, value in filters.items() if name != "state"):
             raise InvalidOption("give a filter, or everything=True to delete all finished tasks")
-        bound, selection = filters.pop("finished_before", None), cast(TaskFilters, filters)
-        bound_ms, queue = math.inf, selection.get("queue", "")
+        bound = filters.pop("finished_before", None)
+        selection = cast(TaskFilters, filters)
+        bound_ms = math.inf
+        queue = selection.get("queue", "")
         if bound is not None:
             bound_ms = time_ms("finished_before", bound)
             selection.setdefault("until", bound)  # a task is submitted before it finishes, and the index has that time
@@ -147,7 +149,8 @@ class DeletingCalls(FindingCalls):
             bound_ms = time_ms("until", until)
         if queue.startswith(SUBSCRIPTION_QUEUE):
             selection.setdefault("state", "failed")
-        tasks, spared = self.find_all(newest_first=True, timeout=timeout, **selection), set[str]()
+        tasks = self.find_all(newest_first=True, timeout=timeout, **selection)
+        spared = set[str]()
         if bound is not None:
             tasks = (task async for task in tasks if task.state in FINISHED and task.time_ms < bound_ms)
         deletion = await self._begin(dry_run, among, timeout)
@@ -162,7 +165,8 @@ class DeletingCalls(FindingCalls):
         """Delete the keys in which the Django backend keeps the attempts of a task that has not succeeded."""
         if task.state == "done" or not task.attempt or task.is_workflow or "." not in task.name:
             return
-        prefix, deleted = django_prefix(task.id), False
+        prefix = django_prefix(task.id)
+        deleted = False
         with suppress(PermissionDenied):  # a task that a schedule has submitted cannot be told from other programs'
             found = await self._calls.read(lambda e: e.kv.Range, ops.get(prefix, prefix=True, keys_only=True), timeout)
             for key in [kv.key for kv in found.kvs if is_django_attempt(kv.key, prefix)]:
@@ -190,7 +194,8 @@ class _GroupScan:
         self._lock = asyncio.Lock()
 
     async def members(self, last: TaskInfo) -> list[str]:
-        since, until = last.submitted_ms, last.time_ms + 1
+        since = last.submitted_ms
+        until = last.time_ms + 1
         async with self._lock:
             low, high = self._listed or (since, since)
             await self._list(since, low)
@@ -235,7 +240,8 @@ class _Deletion:
 
     async def delete_id(self, id_: str, exact: bool) -> None:
         try:
-            task, exact = await self._calls.get(id_, exact=exact, timeout=self._timeout), True
+            task = await self._calls.get(id_, exact=exact, timeout=self._timeout)
+            exact = True
         except NotFound as error:
             if error.reason_code != Reason.RESULT_PRUNED:
                 raise

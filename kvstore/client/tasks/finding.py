@@ -127,7 +127,8 @@ class FindingCalls(TaskCallsBase):
         limit: stop after this many tasks. 0 means no limit.
         timeout: applies to each request.
         """
-        after, count = "", 0
+        after = ""
+        count = 0
         while True:
             size = min(limit - count, PAGE_TASKS) if limit else PAGE_TASKS
             page, after = await self.find(

@@ -24,7 +24,8 @@ def enroll(tasks: Iterable[Task], last: Task) -> list[Task]:
     """Return copies of the tasks, with their ids in the group of `last`. Copies let the same task be listed twice."""
     if isinstance(tasks, Task | None):
         raise InvalidOption(f"a group needs a list of tasks, not {type(tasks).__name__}")
-    members, chosen = [], {}
+    members = []
+    chosen = {}
     for number, task in enumerate(tasks):
         if not isinstance(task, Task):
             raise InvalidOption(f"a group consists of tasks, such as thumbnail.task(name), not {task!r:.200}")

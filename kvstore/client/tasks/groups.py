@@ -32,7 +32,8 @@ async def submit_in_parts(
             task.then = final_id
         response = await send(request)
         position.offset += len(part)
-    final_id, duplicate = final_id or response.group, bool(response.duplicates)
+    final_id = final_id or response.group
+    duplicate = bool(response.duplicates)
     # The group is committed. These requests only speed up moving its remaining tasks into their queues.
     with suppress(ClientError):
         while response.pending:

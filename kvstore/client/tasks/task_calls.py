@@ -105,7 +105,8 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
     ) -> tuple[str, bool]:
         if any(task.unique_key for task in (last, *tasks)):
             raise InvalidOption("a task of a group cannot have a unique key: if it were skipped, the group would hang")
-        last.id, last.waits_for = last.id or new_id(), len(tasks)
+        last.id = last.id or new_id()
+        last.waits_for = len(tasks)
         last.allow_failures &= bool(tasks)  # the final task of an empty group is an ordinary task
         for task in tasks:
             task.id, task.then = task.id or new_id(), last.id
@@ -210,7 +211,9 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         took_ms: as in `complete`.
         """
         request = pb.TaskFailRequest(id=id_, token=token, error=error, suspension=suspension, is_cancelled=is_cancelled)
-        request.is_final, request.is_released, request.is_leaving = is_final, is_released, is_leaving
+        request.is_final = is_final
+        request.is_released = is_released
+        request.is_leaving = is_leaving
         if took_ms is not None:
             request.took_ms = took_ms
         if delay is not None:

@@ -160,7 +160,8 @@ class TopicCalls:
 
     async def _topics_by_ranges(self, timeout: float | None) -> list[str]:
         found: list[str] = []
-        first, end = TOPIC_KEYS, TOPIC_KEYS[:-1] + b"0"
+        first = TOPIC_KEYS
+        end = TOPIC_KEYS[:-1] + b"0"
         while kvs := (await self._kv.get(first, end, limit=1, keys_only=True, timeout=timeout)).kvs:
             name = kvs[0].key[len(TOPIC_KEYS) :].partition(b"/")[0]
             if topics.split_key(kvs[0].key) is not None:
@@ -189,7 +190,8 @@ class TopicCalls:
                 raise InvalidOption(f"each event must be an argument that is str or bytes, not {type(event).__name__}")
         if expected is not None:
             _check_expected(expected)
-        append, version_key = partial(self._append, stream, events, expected, timeout), STREAM_KEYS + to_bytes(stream)
+        append = partial(self._append, stream, events, expected, timeout)
+        version_key = STREAM_KEYS + to_bytes(stream)
         try:
             return await append(version_key)
         except PermissionDenied:
@@ -233,14 +235,17 @@ class TopicCalls:
                 return last + len(events)
 
     async def _last_event(self, stream: str, timeout: float | None) -> int:
-        first, end, limit = _event_key(stream, 0), _event_key(stream, _EVENTS_MAX), 1
+        first = _event_key(stream, 0)
+        end = _event_key(stream, _EVENTS_MAX)
+        limit = 1
         while kvs := (
             await self._kv.get(first, end, order="descend", limit=limit, keys_only=True, timeout=timeout)
         ).kvs:
             for kv in kvs:
                 if len(kv.key) == len(first) and kv.key[-_EVENT_DIGITS:].isdigit():
                     return int(kv.key[-_EVENT_DIGITS:])
-            end, limit = kvs[-1].key, _PAGE
+            end = kvs[-1].key
+            limit = _PAGE
         return 0
 
 

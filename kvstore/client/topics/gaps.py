@@ -90,7 +90,8 @@ async def follow_past_gaps(
             yield MessagesPruned(name, found.gap.first_revision, found.gap.last_revision)
             after = found.gap.last_revision, END_OF_REVISION
         if found.from_revision > request.from_revision:
-            request.from_revision, request.from_time = found.from_revision, 0
+            request.from_revision = found.from_revision
+            request.from_time = 0
         try:
             # Pruning waits for a subscription, so a warning about it concerns topics that this one does not read.
             items_of = follow_lists(calls, request, calls.timeout, request.from_revision - 1, lambda _: None)
@@ -104,7 +105,8 @@ async def follow_past_gaps(
         except (Unavailable, QuotaExceeded, RateLimited) as error:
             refused = None
             if after[0] >= max(request.from_revision, 1):
-                request.from_revision, request.from_time = after[0] + (after[1] == END_OF_REVISION), 0
+                request.from_revision = after[0] + (after[1] == END_OF_REVISION)
+                request.from_time = 0
             await (wait_for_quota(error) if isinstance(error, QuotaExceeded) else asyncio.sleep(RETRY_SECONDS))
 
 

@@ -67,7 +67,8 @@ class Inbox:
             self._session = SubscriptionSession(self._client, self._ttl)
             try:
                 await self._session.__aenter__()
-                self._is_opened, self._is_closed = True, False
+                self._is_opened = True
+                self._is_closed = False
                 return
             except Unavailable:  # the failed call may have granted a lease, which is left to expire
                 if loop.time() >= end or self._session._is_client_closed:
@@ -83,8 +84,10 @@ class Inbox:
             if self._reading is not None:
                 self._reading.cancel()
                 await asyncio.wait([self._reading])
-            assigned, self._assigned = self._assigned, {}
-            errors, leave = {self._current: failure}, partial(self._tasks.fail, is_leaving=True)
+            assigned = self._assigned
+            self._assigned = {}
+            errors = {self._current: failure}
+            leave = partial(self._tasks.fail, is_leaving=True)
             returns = [
                 until_admitted(partial(leave, id_, token, errors.get(token, ""), is_released=not errors.get(token)))
                 for token, id_ in assigned.items()
@@ -157,7 +160,8 @@ class Inbox:
 
     def check(self) -> None:
         """Raise the error that has occurred in the background, if there is one."""
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         if error is not None:
             self._current = 0
             raise error

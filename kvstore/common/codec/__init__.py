@@ -48,7 +48,8 @@ def resolve(annotation: Any, namespace: dict[str, Any]) -> Any:
 
 def is_plain(hint: Any) -> bool:
     """Whether values of this type certainly need no conversion."""
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if origin in _MAPPINGS:
         return not arguments or (arguments[0] in (str, Any) and is_plain(arguments[1]))
     if origin in (*_SEQUENCES, Union, UnionType):
@@ -157,7 +158,8 @@ def skipped_fields(data: Any, value: Any) -> set[str]:
         inner = [skipped_fields(data[name], getattr(value, name)) for name in own & data.keys()]
         return {f"{type(value).__name__}.{name}" for name in data.keys() - own}.union(*inner)
     if isinstance(data, dict) and isinstance(value, dict):
-        data, value = list(data.values()), list(value.values())
+        data = list(data.values())
+        value = list(value.values())
     is_nested = isinstance(data, list) and isinstance(value, list | tuple)
     return set().union(*map(skipped_fields, data, value)) if is_nested else set()
 
@@ -351,7 +353,8 @@ def _is_same(arrived: Any, value: Any) -> bool:
 
 def _decode_union(data: Any, members: list[Any]) -> Any:
     if isinstance(data, dict) and data.keys() == {_TYPE, _VALUE}:
-        members, data = [one for one in members if _name(one) == data[_TYPE]] or members, data[_VALUE]
+        members = [one for one in members if _name(one) == data[_TYPE]] or members
+        data = data[_VALUE]
     if len(members) == 1:
         return decode(data, members[0])
     if any(is_plain(one) and _unwrap(one)[1] in (type(data), Any, object) for one in members):

@@ -58,7 +58,8 @@ def _unset(value: Any) -> dict[Any, Any]:
 
 def _check_arrived(sent: Any, arrived: Any) -> None:
     """Raise TypeError if a field that was set has fallen back to its default."""
-    before, after = _parts(sent), _parts(arrived)
+    before = _parts(sent)
+    after = _parts(arrived)
     missing: Iterable[str] = ()
     if is_model(type(sent)) and is_model(type(arrived)):
         missing = sent.model_fields_set - arrived.model_fields_set

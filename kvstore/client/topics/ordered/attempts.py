@@ -69,14 +69,16 @@ class Attempts:
         if offset[0] > self._turn.first_revision:
             self._suspects = 0  # this change was made after the crash, so it cannot have caused the crash
         if self._is_stored and (self._suspects or offset in self.failures):
-            self._suspects, self._started = max(self._suspects - 1, 0), offset
+            self._suspects = max(self._suspects - 1, 0)
+            self._started = offset
             await self._store()
 
     async def finish(self) -> None:
         """Record that the handler returned without crashing. Also drop the failure counts of committed changes."""
         if self._started is not None:
             await self._turn.flush()
-            started, self._started = self._started, None
+            started = self._started
+            self._started = None
             if started > self._turn.offset:
                 await self._store()
         self._forget_committed()
@@ -94,7 +96,8 @@ class Attempts:
     def _delay(self, failure: Failure) -> float:
         if failure.delay is not None:
             return failure.delay
-        first, longest = self._source.backoff_ms or BACKOFF_MS, self._source.backoff_max_ms or BACKOFF_MAX_MS
+        first = self._source.backoff_ms or BACKOFF_MS
+        longest = self._source.backoff_max_ms or BACKOFF_MAX_MS
         return min(first << min(failure.attempts - 1, 40), longest) / 1000
 
     def _count(self, offset: Offset, error: str, *, is_final: bool, delay: float | None = None) -> Failure:

@@ -39,7 +39,8 @@ class LoopGuard:
         return loop
 
     def _is_reading(self) -> bool:
-        loop, owner = self._loop(), self._owner
+        loop = self._loop()
+        owner = self._owner
         if owner is None or not (getattr(loop, "gi_frame", None) or getattr(loop, "ag_frame", None)):
             return False
         return owner.is_alive() if isinstance(owner, threading.Thread) else not owner.done()

@@ -46,7 +46,8 @@ class ChangeReader:
         self._reads_topics = bool(source.pattern)
         self._request = FollowRequest(key=source.key, range_end=source.range_end)
         if after == (0, 0):
-            self._request.from_revision, self._request.from_time = request.from_revision, request.from_time
+            self._request.from_revision = request.from_revision
+            self._request.from_time = request.from_time
         else:
             self._request.from_revision = after[0] + (after[1] == END_OF_REVISION)
         self._task = asyncio.create_task(self._read())

@@ -59,7 +59,10 @@ class Redelivery:
     async def take(self) -> Change | None:
         """Return the waiting change, or None if it cannot be delivered."""
         assert self.waiting is not None
-        self._attempt, self.waiting, self.change, self.is_held = self.waiting, None, None, True
+        self._attempt = self.waiting
+        self.waiting = None
+        self.change = None
+        self.is_held = True
         if not self._attempt.HasField("change"):
             log.warning("dead-lettering a message", id=self._attempt.task.id, reason=PRUNED)
             await self.fail(PRUNED, is_final=True)
@@ -71,7 +74,9 @@ class Redelivery:
     async def done(
         self, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
     ) -> bool:
-        id_, token, request = self._attempt.task.id, self._attempt.token, txn.txn(compares, operations)
+        id_ = self._attempt.task.id
+        token = self._attempt.token
+        request = txn.txn(compares, operations)
         try:
             outcome = await self._turn.session.retry(lambda: self._tasks.complete(id_, token, txn=request, tasks=tasks))
         except StaleAttempt:
@@ -82,14 +87,17 @@ class Redelivery:
 
     async def fail(self, error: str, *, is_final: bool = False, delay: float | None = None) -> None:
         if self.is_held:
-            id_, token, self.is_held = self._attempt.task.id, self._attempt.token, False
+            id_ = self._attempt.task.id
+            token = self._attempt.token
+            self.is_held = False
             with suppress(PreconditionFailed):  # the attempt is over already
                 fail = partial(self._tasks.fail, id_, token, error, is_final=is_final, delay=delay)
                 await self._turn.session.retry(fail)
 
     async def release(self) -> None:
         """Return the assigned dead letters to the queue, without counting an attempt."""
-        held, self.is_held = [self._attempt] if self.is_held else [], False
+        held = [self._attempt] if self.is_held else []
+        self.is_held = False
         for attempt in [*held, *([self.waiting] if self.waiting else [])]:
             with suppress(PreconditionFailed):
                 await self._tasks.fail(attempt.task.id, attempt.token, is_released=True, is_leaving=True)

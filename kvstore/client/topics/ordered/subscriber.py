@@ -106,7 +106,8 @@ class Subscriber:
         return self._deliver(reader.pending.popleft())
 
     def _deliver(self, change: Change) -> Change:
-        self._previous, self._handling = self._delivered, change
+        self._previous = self._delivered
+        self._handling = change
         self._delivered = change.event.kv.mod_revision, change.sub
         return change
 
@@ -159,7 +160,8 @@ class Subscriber:
 
     async def _skip(self, offset: Offset) -> None:
         """Skip the changes up to `offset`. Also commit `offset`, unless a delivered change is still uncommitted."""
-        before, self._delivered = self._delivered, max(offset, self._delivered)
+        before = self._delivered
+        self._delivered = max(offset, self._delivered)
         await self.turn.flush()
         if before <= self.turn.offset:
             await self.turn.advance(offset)
@@ -186,7 +188,8 @@ class Subscriber:
     async def _time_out(self, change: Change) -> None:
         """Fail an attempt that takes too long, and let a standby subscriber take over in case the handler hangs."""
         await asyncio.sleep(self._run_timeout)
-        self._expiring, self._timer = self._timer, None
+        self._expiring = self._timer
+        self._timer = None
         try:
             await self.turn.flush()
             await self.failed(change, f"the attempt took longer than {self._run_timeout:g} s", is_final=False)
@@ -212,7 +215,9 @@ class Subscriber:
             raise InvalidOption(f"expected a change that the subscription has delivered, not {given!r:.200}")
         if change is self._handling or self._has_gone_back or _offset(change) <= self._delivered:
             return change
-        key, first, end = change.event.kv.key, self._source.key, self._source.range_end
+        key = change.event.kv.key
+        first = self._source.key
+        end = self._source.range_end
         if key != first and not (first < key and (end == b"\0" or key < end)):
             raise InvalidOption(f"the subscription {self._source.name} does not read the key {key!r:.200}")
         return change
@@ -313,11 +318,13 @@ class Subscriber:
             self._reader.pending.appendleft(last)
 
     async def _read_after(self, offset: Offset) -> None:
-        self._has_gone_back, self._delivered = self._has_gone_back or offset < self._delivered, offset
+        self._has_gone_back = self._has_gone_back or offset < self._delivered
+        self._delivered = offset
         self._refused = {one for one in self._refused if one <= offset}
         self._handling = None
         self._stop_timer()
-        reader, self._reader = self._reader, None
+        reader = self._reader
+        self._reader = None
         self.turn.changed.set()
         if reader is not None:
             await reader.close()

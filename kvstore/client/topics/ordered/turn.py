@@ -176,7 +176,8 @@ class Turn:
         if offset < self.offset:
             self.end()  # the offset was moved back, so committing the next change would skip those in between
         else:
-            self._stored, self.offset = stored, offset
+            self._stored = stored
+            self.offset = offset
 
     async def _is_rewound(self) -> bool:
         committed = self.offset  # copied first, since another commit may advance it during the read
@@ -206,7 +207,8 @@ class Turn:
 
     async def _flush_acks(self) -> None:
         while self._acked is not None and not self.is_over:
-            offset, self._acked = self._acked, None
+            offset = self._acked
+            self._acked = None
             try:
                 await self.advance(offset)
             except ClientError as error:
@@ -227,7 +229,8 @@ class Turn:
         async with self._committing:
             if offset < self.offset and (operations or tasks):
                 raise ValueError(f"subscription offset has already advanced past the change at revision {offset[0]}")
-            work, failures = (offset, [*operations, *tasks]), 0
+            work = (offset, [*operations, *tasks])
+            failures = 0
             if offset > self.offset:
                 self._work = work
             elif work[1] and work != self._work:
@@ -251,7 +254,9 @@ class Turn:
         self, offset: Offset, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
     ) -> bool:
         """Store the offset, unless an earlier request has already done so. Returns whether the offset has moved."""
-        before, key, value = self.offset, self._key, encode_offset(offset)
+        before = self.offset
+        key = self._key
+        value = encode_offset(offset)
         # Require that the stored offset is unchanged. A request that got no response may still arrive after its retry,
         # and must not be applied a second time.
         unchanged = txn.version(key).equals(0) if self._stored is None else txn.value(key).equals(self._stored)
@@ -273,7 +278,8 @@ class Turn:
         else:
             succeeded = (await self._client.txn(when, then)).succeeded
         if succeeded:
-            self._stored, self.offset = value, offset
+            self._stored = value
+            self.offset = offset
         else:
             self._unsure = None
             await self._reload()
