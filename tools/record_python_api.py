@@ -13,10 +13,13 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
+from kvstore.client import types
 from tools.pages import filled
 
 PAGE: Final = Path(__file__).parents[1] / "docs/reference/python-api.md"
 WIDTH: Final = 120
+MODULE_PREFIX: Final = re.compile(r"\btypes\.")  # the client names some results by their package, to load them late
+RESULTS: Final = [name for name in types.__all__ if inspect.isclass(getattr(types, name))]
 # Section title -> module -> names. An empty string selects every public name that the module defines.
 SECTIONS: Final = {
     "Clients": {"kvstore.client": "Client SyncClient"},
@@ -55,7 +58,7 @@ SECTIONS: Final = {
         "kvstore.client.quotas": "Quotas PrefixQuota UserQuota TopicLimits",
         "kvstore.client.history.erasure": "EraseResult Erasure Erasures ErasureProgress",
     },
-    "Results": {"kvstore.client.types": ""},
+    "Results": {"kvstore.client.types": " ".join(RESULTS)},
     "Errors": {"kvstore.client.errors": ""},
     "Discovery": {"kvstore.discovery": ""},
     "Embedding and testing": {
@@ -131,6 +134,7 @@ def signature(name: str, function: Any, node: Function) -> str:
     text = f"{'async ' * is_async}{name}({', '.join(words)})"
     if node.returns is not None and (result := ast.unparse(node.returns).replace("'", "")) != "None":
         text += f" -> {result}".replace(" ", "\0")
+    text = MODULE_PREFIX.sub("", text)
     return "```py\n" + wrapped(text, "    ").replace("\0", " ") + "\n```"
 
 
@@ -145,7 +149,7 @@ def attributes(node: ast.ClassDef, lines: list[str]) -> Iterator[str]:
             name = ast.unparse(statement.targets[0])
         else:
             continue
-        name = name.removeprefix("self.")
+        name = MODULE_PREFIX.sub("", name.removeprefix("self."))
         if not name.startswith("_") and "former name" not in comment:
             yield wrapped(f"- `{name}`: {comment}" if comment else f"- `{name}`", "  ")
 
@@ -182,7 +186,8 @@ def describe_class(path: str, cls: type) -> Iterator[str]:
     documented = list(filter(is_documented, methods.values()))
     properties = [one for one in documented if any("property" in ast.unparse(mark) for mark in one.decorator_list)]
     for one in properties:
-        items.append(wrapped(f"- `{one.name}: {ast.unparse(one.returns or one)}`: {ast.get_docstring(one)}", "  "))
+        annotation = ast.unparse(one.returns or one).strip("'")
+        items.append(wrapped(f"- `{one.name}: {annotation}`: {ast.get_docstring(one)}", "  "))
     if items:
         yield "Attributes:\n\n" + "\n".join(items)
     if cls.__name__ not in WITHOUT_METHODS:

@@ -3,17 +3,17 @@
 Names are imported on first use, so that `import kvstore.client.errors` does not import grpc.
 """
 
-import importlib
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from kvstore.client.former_names import CURRENT_NAMES, FormerNames
+from kvstore.client.former_names import FormerNames
+from kvstore.client.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from kvstore.client import errors, txn
     from kvstore.client.client import Client
     from kvstore.client.consumer import DeadLetter
-    from kvstore.client.errors import ClientError, MessagesPruned, NotANumber, OutOfBounds
+    from kvstore.client.errors import ClientError, KvstoreWarning, MessagesPruned, NotANumber, OutOfBounds
     from kvstore.client.history import CaughtUp, Difference, Differences, HistoryBudget, HistoryRetention, PastKeys
     from kvstore.client.history.erasure import EraseResult, Erasure, ErasureProgress, Erasures
     from kvstore.client.lease import KeepAlive
@@ -93,6 +93,7 @@ __all__ = [
     "IncrementResult",
     "KeepAlive",
     "KeyValue",
+    "KvstoreWarning",
     "LeaseGrant",
     "LeaseKept",
     "LeaseList",
@@ -131,14 +132,21 @@ __all__ = [
     "txn",
 ]
 
-# The modules that `__getattr__` searches for a name in `__all__`, in this order. The first two do not import grpc.
-_MODULES = "errors types history history.erasure quotas lease watch recipes consumer client sync"
-
-
-def __getattr__(name: str) -> Any:
-    if name in ("errors", "txn") or f"kvstore.client.{name}" in CURRENT_NAMES:
-        return importlib.import_module(f"kvstore.client.{name}")
-    if name not in __all__:
-        raise AttributeError(f"module 'kvstore.client' has no attribute {name!r}")
-    modules = (importlib.import_module(f"kvstore.client.{module}") for module in _MODULES.split())
-    return next(getattr(module, name) for module in modules if hasattr(module, name))
+_SOURCES = [
+    # These do not import grpc.
+    "errors",
+    "types",
+    # `Client` needs these.
+    "txn",
+    "client",
+    "history",
+    "history.erasure",
+    "quotas",
+    "lease",
+    "watch",
+    "recipes",
+    # Only some programs need these.
+    "consumer",
+    "sync",
+]
+__getattr__, __dir__ = lazy_exports(__name__, _SOURCES)

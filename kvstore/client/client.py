@@ -17,11 +17,9 @@ from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore import rpc
-from kvstore.client.auth import AuthCalls
-from kvstore.client.blocking.direct_gets import DirectGets
 from kvstore.client.calls import Calls
 from kvstore.client.calls.credentials import Credentials, TokenFile
 from kvstore.client.calls.endpoints import EndpointPool
@@ -34,11 +32,15 @@ from kvstore.client.kv import DIAL_TIMEOUT_SECONDS, TIMEOUT_SECONDS, KeysAndLeas
 from kvstore.client.lease import LeaseHub
 from kvstore.client.quotas import QuotaCalls
 from kvstore.client.recipes import RecipeCalls
-from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics import TopicCalls
 from kvstore.client.topics.subscribing import SubscriptionCalls
 from kvstore.client.watch import WatchHub
 from kvstore.common.client_urls import TOKEN_FILE_VARIABLE, default_endpoints, parse_endpoints
+
+if TYPE_CHECKING:
+    from kvstore.client.auth import AuthCalls
+    from kvstore.client.blocking.direct_gets import DirectGets
+    from kvstore.client.tasks import TaskCalls
 
 PROBE_MS: Final = 1000  # so that a connection that was dropped is replaced well within the 10 s of a lock's lease
 CONNECTIONS_MAX: Final = 64  # to one endpoint; a proxy allows about 100 calls on each, and some calls wait for long
@@ -120,12 +122,10 @@ class Client(
         credentials = TokenFile(Path(token_file)) if token_file else Credentials(user, password) if user else None
         self._pool = EndpointPool(endpoints, make_channel, credentials)
         self._calls = Calls(self._pool, timeout, dial_timeout, retry_writes)
-        # Lets the blocking client send gets without the event loop. Disabled if the caller supplies `make_channel`,
-        # because these gets would not use its channels.
-        self._direct_gets = None if self._connect_again is None else DirectGets(self._pool)
         self._membership = membership = Membership(self._pool, has_tls=tls is not None)
         if self._connect_again is not None:
             self._pool.connect_hooks.append(self._membership.wake)
+        self._direct_gets: DirectGets | None = None  # set by the blocking client
         self._watches = WatchHub(self._pool, dial_timeout)
         self._leases = LeaseHub(self._pool, dial_timeout)
 
@@ -151,11 +151,15 @@ class Client(
         await self._pool.close()
 
     @cached_property
-    def auth(self) -> AuthCalls:
+    def auth(self) -> "AuthCalls":
         """The calls that manage users, roles and permissions."""
+        from kvstore.client.auth import AuthCalls
+
         return AuthCalls(self._calls, self._pool.credentials)
 
     @cached_property
-    def tasks(self) -> TaskCalls:
+    def tasks(self) -> "TaskCalls":
         """The low-level calls for tasks, queues, schedules and consumer groups. See also `kvstore.tasks`."""
+        from kvstore.client.tasks import TaskCalls
+
         return TaskCalls(self._calls, self._pool)

@@ -1,26 +1,17 @@
 """The client's calls that inspect and maintain the cluster: members, feature levels, snapshots and alarms."""
 
+from __future__ import annotations
+
 import hashlib
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from typing import Final, Literal
 
+from kvstore.client import types
 from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.errors import DataLoss, Unavailable, Unimplemented
 from kvstore.client.logs import warn
-from kvstore.client.types import (
-    Alarm,
-    AlarmList,
-    ClusterTime,
-    Downgrade,
-    HashKv,
-    MemberAdded,
-    MemberList,
-    PeerList,
-    SnapshotPart,
-    Status,
-)
 from kvstore.pb import peer_pb2, rpc_pb2
 
 DEFRAGMENT_TIMEOUT_SECONDS: Final = 600.0
@@ -33,13 +24,13 @@ class ClusterCalls:
     _calls: Calls
     _pool: EndpointPool
 
-    async def member_list(self, *, linearizable: bool = True, timeout: float | None = None) -> MemberList:
+    async def member_list(self, *, linearizable: bool = True, timeout: float | None = None) -> types.MemberList:
         """Return the members of the cluster and their addresses.
 
         linearizable: if False, return the serving member's local view, which is available without a quorum.
         """
         request = rpc_pb2.MemberListRequest(linearizable=linearizable)
-        return MemberList.of(await self._calls.read(lambda e: e.cluster.MemberList, request, timeout))
+        return types.MemberList.of(await self._calls.read(lambda e: e.cluster.MemberList, request, timeout))
 
     async def refresh_endpoints(self, *, timeout: float | None = None) -> None:
         """Fetch the addresses of all voting members and add them to this client's endpoints for failover.
@@ -52,18 +43,20 @@ class ClusterCalls:
 
     sync = refresh_endpoints  # the former name
 
-    async def peers(self, *, timeout: float | None = None) -> PeerList:
+    async def peers(self, *, timeout: float | None = None) -> types.PeerList:
         """Return each member's reachability and replication lag, and the autopilot's next action for it.
 
         This call needs neither a leader nor a quorum.
         """
         request = peer_pb2.ListPeersRequest()
         try:
-            return PeerList.of(await self._calls.read(lambda e: e.peers.List, request, timeout))
+            return types.PeerList.of(await self._calls.read(lambda e: e.peers.List, request, timeout))
         except Unimplemented:  # an older member; during an upgrade, other members may support the call
             for endpoint in self._pool.endpoints:
                 with suppress(Unimplemented, Unavailable):
-                    return PeerList.of(await self._calls.read(lambda e: e.peers.List, request, timeout, endpoint.url))
+                    return types.PeerList.of(
+                        await self._calls.read(lambda e: e.peers.List, request, timeout, endpoint.url)
+                    )
             raise
 
     async def set_voters(self, voters: int | None, *, timeout: float | None = None) -> None:
@@ -74,9 +67,9 @@ class ClusterCalls:
         request = peer_pb2.SetVotersRequest(voters=voters or 0)
         await self._calls.mutate(lambda e: e.peers.SetVoters, request, timeout)
 
-    async def cluster_time(self, *, timeout: float | None = None) -> ClusterTime:
+    async def cluster_time(self, *, timeout: float | None = None) -> types.ClusterTime:
         """Return the cluster time, which is used for history and task timers, and each member's clock skew."""
-        return ClusterTime.of(await self._calls.read(lambda e: e.peers.Time, peer_pb2.TimeRequest(), timeout))
+        return types.ClusterTime.of(await self._calls.read(lambda e: e.peers.Time, peer_pb2.TimeRequest(), timeout))
 
     async def correct_time(self, *, timeout: float | None = None) -> float:
         """Reset a cluster time that has run ahead of the voters' clocks. Returns the correction in seconds."""
@@ -110,7 +103,7 @@ class ClusterCalls:
 
     async def member_add(
         self, peer_urls: Sequence[str], *, learner: bool = False, timeout: float | None = None
-    ) -> MemberAdded:
+    ) -> types.MemberAdded:
         """Add a member to the cluster. Start it afterwards with `--initial-cluster-state=existing`.
 
         peer_urls: the addresses at which the other members will reach the new member.
@@ -119,34 +112,34 @@ class ClusterCalls:
         Raises `ClientError` if too few members are connected to add one safely.
         """
         request = rpc_pb2.MemberAddRequest(peerURLs=peer_urls, isLearner=learner)
-        return MemberAdded.of(await self._calls.mutate(lambda e: e.cluster.MemberAdd, request, timeout))
+        return types.MemberAdded.of(await self._calls.mutate(lambda e: e.cluster.MemberAdd, request, timeout))
 
-    async def member_remove(self, member_id: int, *, timeout: float | None = None) -> MemberList:
+    async def member_remove(self, member_id: int, *, timeout: float | None = None) -> types.MemberList:
         """Remove a member permanently and return the remaining members. Its process exits, and its id is not reused.
 
         member_id: an id from `member_list`. Raises `NotFound` if there is no such member.
         """
         request = rpc_pb2.MemberRemoveRequest(ID=member_id)
-        return MemberList.of(await self._calls.mutate(lambda e: e.cluster.MemberRemove, request, timeout))
+        return types.MemberList.of(await self._calls.mutate(lambda e: e.cluster.MemberRemove, request, timeout))
 
     async def member_update(
         self, member_id: int, peer_urls: Sequence[str], *, timeout: float | None = None
-    ) -> MemberList:
+    ) -> types.MemberList:
         """Replace a member's peer URLs.
 
         member_id: an id from `member_list`. Raises `NotFound` if there is no such member.
         peer_urls: the addresses at which the other members will reach the member.
         """
         request = rpc_pb2.MemberUpdateRequest(ID=member_id, peerURLs=peer_urls)
-        return MemberList.of(await self._calls.mutate(lambda e: e.cluster.MemberUpdate, request, timeout))
+        return types.MemberList.of(await self._calls.mutate(lambda e: e.cluster.MemberUpdate, request, timeout))
 
-    async def member_promote(self, member_id: int, *, timeout: float | None = None) -> MemberList:
+    async def member_promote(self, member_id: int, *, timeout: float | None = None) -> types.MemberList:
         """Promote a learner to a voter.
 
         member_id: an id from `member_list`. Raises `PreconditionFailed` until the learner has caught up.
         """
         request = rpc_pb2.MemberPromoteRequest(ID=member_id)
-        return MemberList.of(await self._calls.mutate(lambda e: e.cluster.MemberPromote, request, timeout))
+        return types.MemberList.of(await self._calls.mutate(lambda e: e.cluster.MemberPromote, request, timeout))
 
     async def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
         """Transfer leadership to another member. The current leader must be this client's only endpoint.
@@ -156,26 +149,28 @@ class ClusterCalls:
         request = rpc_pb2.MoveLeaderRequest(targetID=member_id)
         await self._calls.mutate(lambda e: e.maintenance.MoveLeader, request, timeout)
 
-    async def status(self, endpoint: str | None = None, *, timeout: float | None = None) -> Status:
+    async def status(self, endpoint: str | None = None, *, timeout: float | None = None) -> types.Status:
         """Return a member's version, database size, Raft state and errors.
 
         endpoint: the address of the member, or None for any member.
         """
         request = rpc_pb2.StatusRequest()
-        return Status.of(await self._calls.read(lambda e: e.maintenance.Status, request, timeout, endpoint))
+        return types.Status.of(await self._calls.read(lambda e: e.maintenance.Status, request, timeout, endpoint))
 
-    async def hash_kv(self, endpoint: str | None = None, *, revision: int = 0, timeout: float | None = None) -> HashKv:
+    async def hash_kv(
+        self, endpoint: str | None = None, *, revision: int = 0, timeout: float | None = None
+    ) -> types.HashKv:
         """Return a hash of a member's keys. Different hashes at the same revisions indicate corruption.
 
         endpoint: the address of the member, or None for any member.
         revision: the last revision to include, or 0 for the current revision.
         """
         request = rpc_pb2.HashKVRequest(revision=revision)
-        return HashKv.of(await self._calls.read(lambda e: e.maintenance.HashKV, request, timeout, endpoint))
+        return types.HashKv.of(await self._calls.read(lambda e: e.maintenance.HashKV, request, timeout, endpoint))
 
     async def snapshot(
         self, endpoint: str | None = None, *, timeout: float = SNAPSHOT_TIMEOUT_SECONDS
-    ) -> AsyncGenerator[SnapshotPart, None]:
+    ) -> AsyncGenerator[types.SnapshotPart, None]:
         """Stream a snapshot of a member. Concatenate the `blob` of each part to obtain the snapshot file.
 
         endpoint: the address of the member, or None for any member.
@@ -191,14 +186,16 @@ class ClusterCalls:
             async for message in messages:
                 if not last and message.HasField("header") and not message.header.cluster_id:
                     warn("the member could not reach a majority, so its snapshot may lack writes")
-                part = SnapshotPart.of(message)
+                part = types.SnapshotPart.of(message)
                 digest.update(last)
                 last = part.blob
                 yield part
         if last != digest.digest():
             raise DataLoss("the received snapshot is corrupt or incomplete")
 
-    async def backup(self, endpoint: str | None = None, *, timeout: float = 60.0) -> AsyncGenerator[SnapshotPart, None]:
+    async def backup(
+        self, endpoint: str | None = None, *, timeout: float = 60.0
+    ) -> AsyncGenerator[types.SnapshotPart, None]:
         """Stream a complete, unencrypted backup of a member. Concatenate the `blob` of each part to obtain the file.
 
         endpoint: the address of the member, or None for any member.
@@ -212,18 +209,18 @@ class ClusterCalls:
             async for message in messages:
                 if message.HasField("header") and not message.header.cluster_id:
                     warn("the member could not reach a majority, so its backup may lack writes")
-                yield SnapshotPart.of(message)
+                yield types.SnapshotPart.of(message)
 
-    async def alarms(self, *, timeout: float | None = None) -> AlarmList:
+    async def alarms(self, *, timeout: float | None = None) -> types.AlarmList:
         """Return the active alarms.
 
         NOSPACE means that the quota is exhausted, and rejects writes that need more space. CORRUPT means that a
         member's data is corrupt, and rejects all writes.
         """
         request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
-        return AlarmList.of(await self._calls.read(lambda e: e.maintenance.Alarm, request, timeout))
+        return types.AlarmList.of(await self._calls.read(lambda e: e.maintenance.Alarm, request, timeout))
 
-    async def alarm_disarm(self, alarm: Alarm, *, timeout: float | None = None) -> AlarmList:
+    async def alarm_disarm(self, alarm: types.Alarm, *, timeout: float | None = None) -> types.AlarmList:
         """Clear an alarm after freeing space or replacing the corrupt member. Returns the cleared alarms.
 
         alarm: an alarm returned by `alarms`.
@@ -231,7 +228,7 @@ class ClusterCalls:
         off = rpc_pb2.AlarmRequest.DEACTIVATE
         kind = rpc_pb2.AlarmType.Value(alarm.type)
         request = rpc_pb2.AlarmRequest(action=off, memberID=alarm.member_id, alarm=kind)
-        return AlarmList.of(await self._calls.mutate(lambda e: e.maintenance.Alarm, request, timeout))
+        return types.AlarmList.of(await self._calls.mutate(lambda e: e.maintenance.Alarm, request, timeout))
 
     async def defragment(self, endpoint: str, *, timeout: float = DEFRAGMENT_TIMEOUT_SECONDS) -> None:
         """Make a member return unused disk space to the operating system. It keeps serving requests meanwhile.
@@ -242,7 +239,7 @@ class ClusterCalls:
 
     async def downgrade(
         self, action: Literal["validate", "enable", "cancel"], version: str = "", *, timeout: float | None = None
-    ) -> Downgrade:
+    ) -> types.Downgrade:
         """Prepare the cluster for members of the previous minor version.
 
         action: "validate" checks whether a downgrade is possible, "enable" starts it, and "cancel" cancels it.
@@ -252,4 +249,4 @@ class ClusterCalls:
         """
         wanted = rpc_pb2.DowngradeRequest.DowngradeAction.Value(action.upper())
         request = rpc_pb2.DowngradeRequest(action=wanted, version=version)
-        return Downgrade.of(await self._calls.mutate(lambda e: e.maintenance.Downgrade, request, timeout))
+        return types.Downgrade.of(await self._calls.mutate(lambda e: e.maintenance.Downgrade, request, timeout))

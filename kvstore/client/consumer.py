@@ -38,9 +38,9 @@ from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import Logger, warn
 from kvstore.client.tasks import TaskCalls, TaskInfo
 from kvstore.client.topics.failures import ALREADY_DONE, FAILED_TOO_LATE, count_failure, error_text, failure_of
-from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
+from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.topics.inbox import Inbox
-from kvstore.client.topics.options import SubscriptionOptions, subscription_request
+from kvstore.client.topics.options import OnGap, SubscriptionOptions, check_on_gap, subscription_request
 from kvstore.client.topics.throttling import until_admitted
 from kvstore.client.tracing import ConsumerSpans
 from kvstore.client.types import Message
@@ -54,7 +54,6 @@ __all__ = ["Consumer", "DeadLetter", "Parked", "SubscriptionOptions", "dead_lett
 log = Logger(__name__)
 
 QUEUE: Final = SUBSCRIPTION_QUEUE
-PREFETCH: Final = 10
 REMEMBERED_SECONDS: Final = 60.0  # how long the cluster recognizes a repeated `done`
 RETRY_SECONDS: Final = 0.2
 REFUSED_SECONDS: Final = 1.0

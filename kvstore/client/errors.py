@@ -260,6 +260,10 @@ class NotLeader(ClientError):
     """The caller is not the leader of the election."""
 
 
+class KvstoreWarning(UserWarning):
+    """The category of all warnings that kvstore issues with Python's `warnings` module."""
+
+
 _BY_ERROR: Final[dict[KvError, type[ClientError]]] = {
     table.COMPACTED: Compacted,
     table.FUTURE_REVISION: FutureRevision,

@@ -8,6 +8,8 @@ A lease is lost when the server reports that it has expired, or when a full TTL 
 renewal. The server may have revoked it by then, so the holder of a lock must stop.
 """
 
+from __future__ import annotations
+
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator
@@ -15,12 +17,13 @@ from contextlib import aclosing, suppress
 from types import TracebackType
 from typing import Any, Final, Self, cast
 
+from kvstore.client import types
 from kvstore.client.calls import Calls
 from kvstore.client.calls.attempts import Method
 from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool
 from kvstore.client.calls.resumption import Resumption
 from kvstore.client.errors import ClientError, LeaseNotFound, NotFound, Unavailable, Unimplemented
-from kvstore.client.types import Header, LeaseGrant, LeaseKept, LeaseList, LeaseRevoked, LeaseTtl
+from kvstore.client.types import Header
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.pb import rpc_pb2
 
@@ -33,11 +36,11 @@ class LeaseCalls:
     """The part of `Client` for leases."""
 
     _calls: Calls
-    _leases: "LeaseHub"
+    _leases: LeaseHub
 
     async def lease_grant(
         self, ttl: int, lease: int = 0, *, idempotency_key: str | None = None, timeout: float | None = None
-    ) -> LeaseGrant:
+    ) -> types.LeaseGrant:
         """Create a lease. Pass the result's `id` to `put` to have a key deleted when the lease expires.
 
         ttl: the seconds until the lease expires unless it is renewed. The server may grant more; see the result's
@@ -46,27 +49,31 @@ class LeaseCalls:
         idempotency_key: your own name for this write. A repeat within five minutes only returns the first result.
         """
         request = rpc_pb2.LeaseGrantRequest(TTL=ttl, ID=lease)
-        return LeaseGrant.of(await self._calls.mutate(lambda e: e.lease.LeaseGrant, request, timeout, idempotency_key))
+        return types.LeaseGrant.of(
+            await self._calls.mutate(lambda e: e.lease.LeaseGrant, request, timeout, idempotency_key)
+        )
 
-    async def lease_revoke(self, lease: int, *, timeout: float | None = None) -> LeaseRevoked:
+    async def lease_revoke(self, lease: int, *, timeout: float | None = None) -> types.LeaseRevoked:
         """Revoke a lease and delete its keys atomically.
 
         lease: the lease id. Raises `NotFound` if there is no such lease.
         """
         request = rpc_pb2.LeaseRevokeRequest(ID=lease)
         response = await self._calls.mutate(lambda e: e.lease.LeaseRevoke, request, timeout)
-        return LeaseRevoked(Header.of(response.header))
+        return types.LeaseRevoked(Header.of(response.header))
 
-    async def lease_time_to_live(self, lease: int, *, keys: bool = False, timeout: float | None = None) -> LeaseTtl:
+    async def lease_time_to_live(
+        self, lease: int, *, keys: bool = False, timeout: float | None = None
+    ) -> types.LeaseTtl:
         """Return the seconds that a lease has left in the result's `ttl`, which is -1 if there is no such lease.
 
         lease: the lease id.
         keys: also return the keys attached to the lease.
         """
         request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=keys)
-        return LeaseTtl.of(await self._calls.read(lambda e: e.lease.LeaseTimeToLive, request, timeout))
+        return types.LeaseTtl.of(await self._calls.read(lambda e: e.lease.LeaseTimeToLive, request, timeout))
 
-    async def leases(self, *, only_readable: bool = False, timeout: float | None = None) -> LeaseList:
+    async def leases(self, *, only_readable: bool = False, timeout: float | None = None) -> types.LeaseList:
         """Return the ids of all leases.
 
         only_readable: omit other users' workers, and the leases with keys that the user may not read; if there are
@@ -75,22 +82,22 @@ class LeaseCalls:
         request = rpc_pb2.LeaseLeasesRequest()
         if only_readable:
             with suppress(Unimplemented):  # etcd, or an older member
-                return LeaseList.of(await self._calls.read(lambda e: e.keys.Leases, request, timeout))
-        return LeaseList.of(await self._calls.read(lambda e: e.lease.LeaseLeases, request, timeout))
+                return types.LeaseList.of(await self._calls.read(lambda e: e.keys.Leases, request, timeout))
+        return types.LeaseList.of(await self._calls.read(lambda e: e.lease.LeaseLeases, request, timeout))
 
-    async def lease_keep_alive_once(self, lease: int, *, timeout: float | None = None) -> LeaseKept:
+    async def lease_keep_alive_once(self, lease: int, *, timeout: float | None = None) -> types.LeaseKept:
         """Renew a lease once, for its full TTL.
 
         lease: the lease id. Raises `NotFound` if there is no such lease.
         """
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
         # Renewal is idempotent, so it is retried like a read.
-        kept = LeaseKept.of(await self._calls.read_small(_keep_alive_once, request, timeout))
+        kept = types.LeaseKept.of(await self._calls.read_small(_keep_alive_once, request, timeout))
         if not kept.ttl:
             raise LeaseNotFound(LEASE_NOT_FOUND.message)
         return kept
 
-    def lease_keep_alive(self, lease: int, *, timeout: float | None = None) -> "KeepAlive":
+    def lease_keep_alive(self, lease: int, *, timeout: float | None = None) -> KeepAlive:
         """Renew a lease in the background during an `async with` block.
 
         lease: the lease id. Raises `NotFound` if there is no such lease.
@@ -108,11 +115,11 @@ class KeepAlive:
     rest of its TTL. Iteration yields each renewal until the lease is lost.
     """
 
-    def __init__(self, hub: "LeaseHub", lease: int, timeout: float) -> None:
+    def __init__(self, hub: LeaseHub, lease: int, timeout: float) -> None:
         self.lease = lease
         self.ttl = 0  # the granted TTL in seconds, or 0 before the first renewal
         self.renewals = 0
-        self.last: LeaseKept | None = None  # the most recent renewal
+        self.last: types.LeaseKept | None = None  # the most recent renewal
         self._hub = hub
         self._timeout = timeout
         self._is_entered = self._is_closed = False
@@ -164,7 +171,7 @@ class KeepAlive:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> LeaseKept:
+    async def __anext__(self) -> types.LeaseKept:
         self._check_entered()
         self._renewed.clear()
         if not (self.is_lost or self._is_closed):
@@ -204,7 +211,7 @@ class KeepAlive:
             expired = Unavailable(f"no keep-alive response for {ttl} s; the lease may have expired")
             self._expiry = loop.call_at(sent_at + ttl, self.lose, expired)
         self.ttl = ttl
-        self.last = LeaseKept.of(message)
+        self.last = types.LeaseKept.of(message)
         self.renewals += 1
         self._renewed.set()
 
@@ -323,7 +330,7 @@ class LeaseHub:
         return self._waited >= min(timeouts)
 
 
-async def _requests(outbox: "asyncio.Queue[int]") -> AsyncIterator[rpc_pb2.LeaseKeepAliveRequest]:
+async def _requests(outbox: asyncio.Queue[int]) -> AsyncIterator[rpc_pb2.LeaseKeepAliveRequest]:
     while True:
         yield rpc_pb2.LeaseKeepAliveRequest(ID=await outbox.get())
 

@@ -7,8 +7,7 @@ from contextvars import Context, ContextVar, copy_context
 from functools import lru_cache
 from typing import Any, Final, TypeAlias, final
 
-import structlog
-
+from kvstore.client.errors import KvstoreWarning
 from kvstore.common.redaction import redact_urls
 
 Place: TypeAlias = tuple[str, int, dict[str, Any]]  # a file, a line, and the globals of its module
@@ -38,7 +37,7 @@ def warn(text: str) -> None:
     if text:
         file, line, names = caller()
         registry = names.setdefault("__warningregistry__", {})
-        warnings.warn_explicit(text, UserWarning, file, line, names.get("__name__", "<string>"), registry)
+        warnings.warn_explicit(text, KvstoreWarning, file, line, names.get("__name__", "<string>"), registry)
 
 
 @lru_cache(maxsize=1024)
@@ -64,6 +63,8 @@ class Logger:
         self._name = name
 
     def __getattr__(self, method: str) -> Any:
+        import structlog  # only now, because that takes longer than most calls
+
         if structlog.is_configured():
             return getattr(structlog.get_logger(self._name), method)
         processors: list[Any] = [structlog.processors.format_exc_info, lambda _logger, _level, event: str(Event(event))]

@@ -27,8 +27,8 @@ from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import warn
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.topics.failures import FAILED_TOO_LATE, error_text, failure_of
-from kvstore.client.topics.gaps import OnGap, PendingGap, check_on_gap
-from kvstore.client.topics.options import RetryOptions, subscription_request
+from kvstore.client.topics.gaps import PendingGap
+from kvstore.client.topics.options import OnGap, RetryOptions, check_on_gap, subscription_request
 from kvstore.client.topics.ordered.loops import LoopGuard
 from kvstore.client.topics.ordered.subscriber import UNREGISTERED, Subscriber
 from kvstore.client.topics.ordered.turn import NO_OFFSET, RETRY_SECONDS, Turn

@@ -30,6 +30,7 @@ from kvstore.client.blocking import (
     making,
     with_shortcut,
 )
+from kvstore.client.blocking.direct_gets import DirectGets
 from kvstore.client.client import Client
 from kvstore.client.consumer import Consumer
 from kvstore.client.durations import Duration
@@ -392,8 +393,9 @@ class SyncClient(Blocking[Client], FixedSettings):
             make_channel=make_channel,
             retry_writes=retry_writes,
         )
-        membership = (client := make())._membership
-        super().__init__(_closed_when_dropped(client), lambda: _closed_when_dropped(make()._following(membership)))
+        client = make()
+        membership = client._membership
+        super().__init__(_prepared(client), lambda: _prepared(make()._following(membership)))
 
     def __enter__(self) -> Self:
         return self
@@ -501,9 +503,12 @@ class SyncClient(Blocking[Client], FixedSettings):
         return SyncElection(self._reach()[1].election(name, ttl, session=_shared(session)))
 
 
-def _closed_when_dropped(client: Client) -> Client:
-    """Close the client's connections once nothing uses them. The background loop would keep them open for ever."""
+def _prepared(client: Client) -> Client:
+    """Prepare a client for use behind a `SyncClient`."""
+    # The background loop would otherwise keep the connections open for ever.
     client._pool.close_when_dropped(loop_thread().loop)
+    if client._connect_again is not None:  # direct gets would bypass the channels of the program's `make_channel`
+        client._direct_gets = DirectGets(client._pool)
     return client
 
 

@@ -21,7 +21,7 @@ from typing import Any, Final, Literal, TypeAlias, TypedDict, Unpack, overload
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.task_ids import check_name
 from kvstore.client.types import Bytes, key_range, to_bytes
-from kvstore.common import codec, topics
+from kvstore.common import topics
 from kvstore.common.transactions import AnyTxn, all_ops
 from kvstore.pb import keys_pb2, rpc_pb2
 from kvstore.pb.tasks_pb2 import Task
@@ -217,6 +217,8 @@ def signal(run_id: str, name: str, value: object = None, *, kind: Any = None) ->
 
     kind: the type that the run waits for. It is needed only for a union whose members look alike as JSON.
     """
+    from kvstore.common import codec
+
     if not isinstance(run_id, str):
         raise InvalidOption(f"a run's id must be a str, not {type(run_id).__name__}")
     check_name("a signal", name)

@@ -13,7 +13,6 @@ from typing import Any, Final, final
 
 from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import wait_for_quota
-from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import (
     MessagesPruned,
     NotFound,
@@ -24,6 +23,7 @@ from kvstore.client.errors import (
     Unimplemented,
 )
 from kvstore.client.history import CaughtUp, follow_lists
+from kvstore.client.topics.options import OnGap
 from kvstore.client.types import Change
 from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
@@ -31,14 +31,6 @@ from kvstore.pb.history_pb2 import FollowRequest, Place
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskSkipPrunedRequest, TaskSkipPrunedResponse
 
 RETRY_SECONDS: Final = 0.2
-
-OnGap = Callable[[MessagesPruned], object]  # a function or a coroutine function
-
-
-def check_on_gap(on_gap: object) -> None:
-    """Raise `InvalidOption` unless `on_gap` is callable or None, so that a mistake shows before the first gap."""
-    if on_gap is not None and not callable(on_gap):
-        raise InvalidOption(f"on_gap must be a function, not {on_gap!r}")
 
 
 @final

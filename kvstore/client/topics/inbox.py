@@ -18,7 +18,8 @@ from kvstore.client.logs import Logger
 from kvstore.client.tasks import TaskCalls
 from kvstore.client.tasks.work import WorkStream, must_confirm
 from kvstore.client.topics.failures import PRUNED, error_text
-from kvstore.client.topics.gaps import OnGap, PendingGap, gap_in
+from kvstore.client.topics.gaps import PendingGap, gap_in
+from kvstore.client.topics.options import OnGap
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.client.topics.throttling import T, until_admitted
 from kvstore.client.types import Message

@@ -2,15 +2,20 @@
 
 import math
 import secrets
+from collections.abc import Callable
 from datetime import datetime
 from typing import Final, TypedDict
 
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
+from kvstore.client.errors import MessagesPruned
 from kvstore.client.history import Time, nanoseconds
 from kvstore.client.types import Bytes, key_range
 from kvstore.pb import tasks_pb2 as pb
 
 UNLIMITED_RETRIES: Final = 2**32 - 1
+PREFETCH: Final = 10  # how many unacknowledged messages a consumer holds by default
+
+OnGap = Callable[[MessagesPruned], object]  # a function or a coroutine function
 
 
 class RetryOptions(TypedDict, total=False):
@@ -78,3 +83,9 @@ def subscription_request(
         keep=keep,
         request_id=0 if keep else secrets.randbits(64),
     )
+
+
+def check_on_gap(on_gap: object) -> None:
+    """Raise `InvalidOption` unless `on_gap` is callable or None, so that a mistake shows before the first gap."""
+    if on_gap is not None and not callable(on_gap):
+        raise InvalidOption(f"on_gap must be a function, not {on_gap!r}")

@@ -1,21 +1,20 @@
 """The client's calls that create ordered subscriptions (subscription.py) and consumer groups (consumer.py)."""
 
 from collections.abc import AsyncGenerator
-from typing import Unpack, cast
+from typing import TYPE_CHECKING, Unpack, cast
 
 from kvstore.client.calls import Calls
-from kvstore.client.consumer import PREFETCH, Consumer, DeadLetter, dead_letters
 from kvstore.client.history import HistoryCalls, Time
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import warn
 from kvstore.client.recipes.lock import LOCK_TTL
-from kvstore.client.subscription import Subscription
-from kvstore.client.tasks import TaskCalls
-from kvstore.client.topics.gaps import OnGap
-from kvstore.client.topics.options import RetryOptions, SubscriptionOptions, subscription_request
-from kvstore.client.types import (
-    Bytes,
-)
+from kvstore.client.topics.options import PREFETCH, OnGap, RetryOptions, SubscriptionOptions, subscription_request
+from kvstore.client.types import Bytes
+
+if TYPE_CHECKING:  # these modules are loaded by the first call that needs them
+    from kvstore.client.consumer import Consumer, DeadLetter
+    from kvstore.client.subscription import Subscription
+    from kvstore.client.tasks import TaskCalls
 
 
 class SubscriptionCalls:
@@ -24,7 +23,7 @@ class SubscriptionCalls:
     _calls: Calls
 
     @property
-    def tasks(self) -> TaskCalls:
+    def tasks(self) -> "TaskCalls":
         raise NotImplementedError  # `Client` provides it
 
     def subscribe(
@@ -41,7 +40,7 @@ class SubscriptionCalls:
         ttl: int = LOCK_TTL,
         on_gap: OnGap | None = None,
         **options: Unpack[RetryOptions],
-    ) -> Subscription:
+    ) -> "Subscription":
         """Read changes in revision order, resuming at an offset that the cluster stores. Not in etcd.
 
         One subscriber per name is active at a time, and `async with` waits to become that one. Iterate over the
@@ -63,6 +62,8 @@ class SubscriptionCalls:
         backoff: the seconds before the first retry, doubled for each further retry. The default is 1.
         run_timeout: the seconds that the handler may take for a change. The default is no limit.
         """
+        from kvstore.client.subscription import Subscription
+
         return Subscription(
             cast(KeysAndLeases, self),
             self._calls,
@@ -90,7 +91,7 @@ class SubscriptionCalls:
         at_once: int | None = None,
         on_gap: OnGap | None = None,
         **options: Unpack[SubscriptionOptions],
-    ) -> Consumer:
+    ) -> "Consumer":
         """Join a consumer group, in which each message is assigned to one consumer at a time. Not in etcd.
 
         `async with` creates the group's subscription if it does not exist. Iterate over the consumer, and call `done`,
@@ -114,6 +115,8 @@ class SubscriptionCalls:
         backoff: the seconds before the first retry, doubled for each further retry. The default is 1.
         run_timeout: the seconds that the handler may take for a message. The default is no limit.
         """
+        from kvstore.client.consumer import Consumer
+
         request = subscription_request(name, key, keep=True, **options)
         prefetch = prefetch if at_once is None else at_once
         return Consumer(cast(KeysAndLeases, self), self.tasks, request, prefetch, ttl, self._calls.timeout, on_gap)
@@ -142,12 +145,14 @@ class SubscriptionCalls:
         else:
             await self.tasks.set_subscription(request, timeout=timeout)
 
-    def dead_letters(self, name: str, *ids: str) -> AsyncGenerator[DeadLetter, None]:
+    def dead_letters(self, name: str, *ids: str) -> AsyncGenerator["DeadLetter", None]:
         """Iterate over the dead-lettered messages of a subscription of either kind.
 
         name: the name of the subscription. Raises `NotFound` if it does not exist.
         ids: read only the dead letters with these ids. An id that is not one of them is skipped with a warning.
         """
+        from kvstore.client.consumer import dead_letters
+
         return dead_letters(cast(HistoryCalls, self), self.tasks, name, *ids)
 
     parked = dead_letters  # the former name

@@ -1,0 +1,39 @@
+"""Converts the keys, values and ranges that callers give to the bytes of a request."""
+
+from typing import TypeAlias, cast
+
+Bytes: TypeAlias = str | bytes  # str is encoded as UTF-8
+
+
+def to_bytes(data: Bytes) -> bytes:
+    if isinstance(data, str):
+        return data.encode()
+    return data if isinstance(data, bytes) else _buffer_to_bytes(data)
+
+
+def _buffer_to_bytes(data: object) -> bytes:
+    if isinstance(data, bytearray | memoryview):
+        return bytes(data)
+    if data is None:  # protobuf treats None as an empty field, and programs rely on that
+        return cast(bytes, None)
+    hint = "; pass a number as text, such as str(5)" if isinstance(data, int | float) else ""
+    raise TypeError(f"a key or value must be str or bytes, not {type(data).__name__}{hint}")
+
+
+def prefix_end(prefix: bytes) -> bytes:
+    """Return the first key after all keys with this prefix, or a NUL byte (no upper bound) if there is none."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes((stem[-1] + 1,)) if stem else b"\0"
+
+
+def key_range(key: Bytes, range_end: Bytes | None, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
+    """Return (key, range_end) for a request. Give at most one of range_end, prefix and from_key."""
+    if prefix + from_key + (range_end is not None) > 1:
+        raise ValueError("give at most one of range_end, prefix and from_key")
+    first = to_bytes(key)
+    if prefix:
+        # The empty prefix matches all keys. "\0" is the first key, since a key cannot be empty.
+        return (first, prefix_end(first)) if first else (b"\0", b"\0")
+    if from_key:
+        return first or b"\0", b"\0"
+    return first, to_bytes(range_end) if range_end is not None else b""

@@ -1,0 +1,117 @@
+"""What the history and subscriptions deliver."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from kvstore.client.logs import warn
+from kvstore.client.types.events import Event
+from kvstore.common import topics
+
+if TYPE_CHECKING:
+    from kvstore.pb import history_pb2, tasks_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class TtlChange:
+    """A change of a key's TTL by `Client.expire`. Such a change creates no revision."""
+
+    ttl: float | None  # in seconds, or None if the TTL was removed
+    user: str
+    time_ns: int  # Unix time of the log entry
+    follows_gap: bool = False  # changes just before this one were not kept
+
+    @classmethod
+    def of(cls, message: history_pb2.TtlChange) -> TtlChange:
+        return cls(message.ttl_ms / 1000 or None, message.user, message.time, message.follows_gap)
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """An event from the history, with its time and author."""
+
+    event: Event
+    time_ns: int  # Unix time of the log entry
+    index: int  # the Raft index of the log entry
+    term: int
+    member_id: int  # the member that received the request
+    user: str
+    request_id: str
+    sub: int = 0  # the position among the changes of the same revision
+    ttl_changes: tuple[TtlChange, ...] = field(default=(), repr=False, compare=False)  # for a PUT, later TTL changes
+
+    @property
+    def revision(self) -> int:
+        """The revision of the change."""
+        return self.event.kv.mod_revision
+
+    @classmethod
+    def of(cls, message: history_pb2.Change) -> Change:
+        return cls(
+            Event.of(message.event),
+            message.time,
+            message.index,
+            message.term,
+            message.member,
+            message.user,
+            message.request_id,
+            message.sub,
+            tuple(map(TtlChange.of, message.ttl_changes[:])),
+        )
+
+
+class _LazyChange:
+    """Builds a message's `change` lazily. It accounts for most of a message's cost, and few consumers need it."""
+
+    __slots__ = ("_encoded_change",)
+
+    if not TYPE_CHECKING:  # hidden from type checkers, which would otherwise accept any attribute
+
+        def __getattr__(self, name: str) -> Change:
+            if name != "change":
+                return object.__getattribute__(self, name)
+            from kvstore.pb import history_pb2
+
+            change = Change.of(history_pb2.Change.FromString(self._encoded_change))
+            object.__setattr__(self, "change", change)
+            return change
+
+
+@dataclass(frozen=True, slots=True)
+class Message(_LazyChange):
+    """A message of a topic. `Message.of` converts a `Change`; for an ordinary key, topic and headers are empty."""
+
+    change: Change
+    topic: str
+    key: bytes
+    value: bytes
+    headers: dict[str, str]
+    attempt: int = 1  # the number of the delivery attempt
+    task: str = ""  # the message's task id in the consumer group's queue
+    token: int = 0  # the fencing token of this attempt
+
+    @classmethod
+    def of(cls, change: Change, attempt: int = 1, task: str = "", token: int = 0) -> Message:
+        kv = change.event.kv
+        if change.event.type == "DELETE" and topics.split_key(kv.key):
+            warn("this change is the deletion of a topic's key, and not a message; check `change.event.type`")
+        return cls._of_key(change, kv.key, kv.value, attempt, task, token)
+
+    @classmethod
+    def _of_attempt(cls, attempt: tasks_pb2.TaskAttempt) -> Message:
+        change = attempt.change
+        kv = change.event.kv
+        message = cls._of_key(None, kv.key, kv.value, attempt.number, attempt.task.id, attempt.token)
+        object.__delattr__(message, "change")
+        # Keep the change as bytes, because the protobuf object would keep the whole response in memory.
+        object.__setattr__(message, "_encoded_change", change.SerializeToString())
+        return message
+
+    @classmethod
+    def _of_key(cls, change: Any, key: bytes, value: bytes, attempt: int, task: str, token: int) -> Message:
+        found = topics.split_key(key)
+        if found is None:
+            return cls(change, "", key, value, {}, attempt, task, token)
+        value, headers = topics.decode(value)
+        return cls(change, *found, value, headers, attempt, task, token)

@@ -1,0 +1,99 @@
+"""The results of reading and writing keys."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from kvstore.pb import kv_pb2, rpc_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    """The header of a response."""
+
+    cluster_id: int
+    member_id: int  # the member that served the request
+    revision: int  # that member's revision at the time
+    raft_term: int
+
+    @classmethod
+    def of(cls, message: rpc_pb2.ResponseHeader) -> Header:
+        return cls(message.cluster_id, message.member_id, message.revision, message.raft_term)
+
+
+@dataclass(frozen=True, slots=True)
+class KeyValue:
+    """A key with its value and metadata."""
+
+    key: bytes
+    value: bytes
+    create_revision: int
+    mod_revision: int
+    version: int
+    lease: int
+    erased: bool = field(default=False, repr=False)  # True if this past value was erased; `value` is then empty
+
+    @classmethod
+    def of(cls, message: kv_pb2.KeyValue) -> KeyValue:
+        return cls(
+            message.key,
+            message.value,
+            message.create_revision,
+            message.mod_revision,
+            message.version,
+            message.lease,
+            message.erased,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class GetResult:
+    """The result of `Client.get`."""
+
+    header: Header
+    kvs: tuple[KeyValue, ...]
+    more: bool  # the limit truncated the result
+    count: int  # the number of keys in the range, regardless of the limit
+
+    @property
+    def value(self) -> bytes | None:
+        """The value of the first key, or None if no key matched."""
+        return self.kvs[0].value if self.kvs else None
+
+    @classmethod
+    def of(cls, message: rpc_pb2.RangeResponse) -> GetResult:
+        return cls(Header.of(message.header), tuple(map(KeyValue.of, message.kvs[:])), message.more, message.count)
+
+
+@dataclass(frozen=True, slots=True)
+class PutResult:
+    """The result of `Client.put`."""
+
+    header: Header
+    prev_kv: KeyValue | None
+
+    @classmethod
+    def of(cls, message: rpc_pb2.PutResponse) -> PutResult:
+        return cls(Header.of(message.header), KeyValue.of(message.prev_kv) if message.HasField("prev_kv") else None)
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteResult:
+    """The result of `Client.delete`."""
+
+    header: Header
+    deleted: int
+    prev_kvs: tuple[KeyValue, ...]
+
+    @classmethod
+    def of(cls, message: rpc_pb2.DeleteRangeResponse) -> DeleteResult:
+        return cls(Header.of(message.header), message.deleted, tuple(KeyValue.of(kv) for kv in message.prev_kvs))
+
+
+@dataclass(frozen=True, slots=True)
+class CompactResult:
+    """The result of `Client.compact`."""
+
+    header: Header

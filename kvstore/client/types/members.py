@@ -1,0 +1,173 @@
+"""The members of a cluster, with their health and their clocks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from kvstore.client.types.keys import Header
+
+if TYPE_CHECKING:
+    from kvstore.pb import peer_pb2, rpc_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A member of the cluster."""
+
+    id: int
+    name: str  # empty until the member has started once
+    peer_urls: tuple[str, ...]
+    client_urls: tuple[str, ...]
+    is_learner: bool
+
+    @classmethod
+    def of(cls, message: rpc_pb2.Member) -> Member:
+        return cls(message.ID, message.name, tuple(message.peerURLs), tuple(message.clientURLs), message.isLearner)
+
+
+@dataclass(frozen=True, slots=True)
+class MemberList:
+    """The members of the cluster."""
+
+    header: Header
+    members: tuple[Member, ...]
+
+    @classmethod
+    def of(
+        cls,
+        message: rpc_pb2.MemberListResponse
+        | rpc_pb2.MemberRemoveResponse
+        | rpc_pb2.MemberUpdateResponse
+        | rpc_pb2.MemberPromoteResponse,
+    ) -> MemberList:
+        return cls(Header.of(message.header), tuple(Member.of(member) for member in message.members))
+
+
+@dataclass(frozen=True, slots=True)
+class PeerLink:
+    """The state of the connection from one member to another."""
+
+    member_id: int  # the member at the other end
+    answers: bool  # the former name of `is_reachable`
+    seconds: float  # how long the link has been in this state
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether the other member responds over this link."""
+        return self.answers
+
+
+@dataclass(frozen=True, slots=True)
+class Shipping:
+    """The status of log shipping, which a member determines by listing the shipped files."""
+
+    is_standby: bool  # another member ships to the same URL
+    restorable_time_ns: int  # Unix time of the newest state that can be restored, or 0 if there is none
+    lag: float  # seconds since the oldest write that is not yet restorable, or 0 if there is none
+    is_stale: bool  # the lag is above a minute
+    problem: str = ""  # what an operator must repair, and how: a vanished folder, or corrupt files
+
+    @classmethod
+    def of(cls, message: peer_pb2.ShippingStatus) -> Shipping:
+        lag = message.lag_ms / 1000
+        return cls(message.is_standby, message.restorable_time, lag, message.is_stale, message.problem)
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """A member's health, as reported by `Client.peers`."""
+
+    member: Member
+    is_leader: bool
+    answers: bool  # the former name of `is_reachable`
+    version: str  # `version`, `zone`, `lag` and `links` are empty if the member is unreachable or too old
+    zone: str
+    lag: int  # the number of log entries by which it trails the most advanced member
+    links: tuple[PeerLink, ...]  # its links to all other members
+    next: str  # the autopilot's next action for this member, with the reason
+    shipping: Shipping | None = None  # None if the member does not ship the log, or does not report it
+    unfit: str = ""  # why the member is not fit, such as "slow: fsync takes 620 ms"; empty if it is
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether the serving member, or any other member that it queried, can reach this member."""
+        return self.answers
+
+
+@dataclass(frozen=True, slots=True)
+class MemberClock:
+    """A member's clock skew."""
+
+    member: Member
+    skew: float | None  # seconds ahead of the majority's time, or None if the member did not respond
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterTime:
+    """The result of `Client.cluster_time`."""
+
+    header: Header
+    time_ns: int  # Unix time
+    ahead: float  # seconds ahead of the time that a majority of the voters' clocks agree on
+    is_agreed: bool  # the clocks of a majority of the voters agree
+    clocks: tuple[MemberClock, ...]
+
+    @classmethod
+    def of(cls, message: peer_pb2.TimeResponse) -> ClusterTime:
+        clocks = [
+            MemberClock(Member.of(one.member), one.skew / 1e9 if one.HasField("skew") else None)
+            for one in message.clocks
+        ]
+        return cls(Header.of(message.header), message.time, message.ahead / 1e9, message.is_agreed, tuple(clocks))
+
+
+@dataclass(frozen=True, slots=True)
+class PeerList:
+    """The result of `Client.peers`."""
+
+    header: Header
+    peers: tuple[Peer, ...]
+    voters_wanted: int | None = None  # the target number of voters, or None if none was set
+
+    @classmethod
+    def of(cls, message: peer_pb2.ListPeersResponse) -> PeerList:
+        # Take the leader's id from the member that reports the highest term. The leader itself may run a release that
+        # is too old to send a report.
+        newest = max([(peer.standing.term, peer.standing.leader) for peer in message.peers], default=(0, 0))
+        return cls(
+            Header.of(message.header),
+            tuple(
+                Peer(
+                    Member.of(one.member),
+                    newest[1] == one.member.ID,
+                    one.answers,
+                    one.standing.version,
+                    one.standing.zone,
+                    one.lag,
+                    tuple(PeerLink(link.member, link.answers, link.since_ms / 1000) for link in one.standing.links),
+                    one.next,
+                    Shipping.of(one.standing.shipping) if one.standing.HasField("shipping") else None,
+                    one.standing.unfit,
+                )
+                for one in message.peers
+            ),
+            message.voters_wanted or None,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class MemberAdded:
+    """The result of `Client.member_add`."""
+
+    header: Header
+    member: Member
+    members: tuple[Member, ...]
+
+    @classmethod
+    def of(cls, message: rpc_pb2.MemberAddResponse) -> MemberAdded:
+        return cls(
+            Header.of(message.header),
+            Member.of(message.member),
+            tuple(Member.of(member) for member in message.members),
+        )
