@@ -8,15 +8,12 @@
 Add the user `root` with the role `root` before `enable`. From then on every client needs `user` and `password`.
 """
 
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Literal, final
 from urllib.parse import quote
 
 from kvstore.client.calls import Calls
 from kvstore.client.calls.credentials import Credentials
-from kvstore.client.errors import ClientError
-from kvstore.client.logs import warn
 from kvstore.client.types import Bytes, Header, key_range
 from kvstore.common.reserved import CURRENT_PASSWORD
 from kvstore.pb import rpc_pb2 as pb
@@ -24,7 +21,6 @@ from kvstore.pb.auth_pb2 import Permission as PermissionMessage
 from kvstore.pb.auth_pb2 import UserAddOptions
 from kvstore.pb.command_pb2 import AccessSettings
 from kvstore.pb.peer_pb2 import AccessRequest, AccessResponse
-from kvstore.pb.quota_pb2 import ListQuotasRequest
 
 Kind = Literal["read", "write", "readwrite"]
 _KINDS: Final[dict[Kind, PermissionMessage.Type.ValueType]] = {
@@ -148,13 +144,8 @@ class AuthCalls:
         return Names(Header.of(response.header), tuple(response.users))
 
     async def user_delete(self, name: str, *, timeout: float | None = None) -> Header:
-        """Delete a user. Raises `PreconditionFailed` if there is no such user."""
-        header = await self._change("UserDelete", pb.AuthUserDeleteRequest(name=name), timeout)
-        with suppress(ClientError):  # the user is deleted anyway, and etcd has no quotas
-            quotas = await self._calls.read(lambda e: e.quotas.List, ListQuotasRequest(), timeout)
-            if any(one.user == name for one in quotas.users):
-                warn(f"the quota of {name} stays for a later user of that name; see `kvctl quota remove --for-user`")
-        return header
+        """Delete a user, but not its quota. Raises `PreconditionFailed` if there is no such user."""
+        return await self._change("UserDelete", pb.AuthUserDeleteRequest(name=name), timeout)
 
     async def user_change_password(
         self, name: str, password: str, *, current_password: str = "", timeout: float | None = None

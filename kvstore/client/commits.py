@@ -5,27 +5,24 @@ TTLs or increments         Keys.Txn
 tasks                      Tasks.Submit or Tasks.Complete, with one of those two txns inside
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
 from kvstore.client import tracing, txn
 from kvstore.client.calls import Calls
-from kvstore.client.errors import ClientError, Unimplemented
-from kvstore.client.logs import warn
+from kvstore.client.errors import Unimplemented
 from kvstore.client.task_ids import is_generated, warn_if_reused
-from kvstore.client.types import Header, IncrementResult, SubmitResult, TxnResult
+from kvstore.client.types import Header, SubmitResult, TxnResult
 from kvstore.common import levels
 from kvstore.common.task_rules import newest_option
 from kvstore.common.transactions import AnyTxn, has_signals, keeps_ttl
-from kvstore.pb.keys_pb2 import IncrementRequest, KeysOp, KeysTxnRequest
+from kvstore.pb.keys_pb2 import KeysTxnRequest
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteResponse, TaskSubmitRequest, TaskSubmitResponse
 
 T = TypeVar("T")
-Result = TypeVar("Result", bound=TxnResult | None)
 
 
 async def commit(
@@ -54,7 +51,7 @@ async def commit(
         outcome = txn_result(response)
         if response.duplicates and outcome is not None and outcome.succeeded:
             warn_if_reused(wanted.tasks[at] for at in response.duplicates)
-        return _with_tasks(then, response, await checked(calls, request, outcome, timeout))
+        return _with_tasks(then, response, outcome)
     call: Callable[..., Any] = calls.read if txn.reads_only(request) else write
     if not isinstance(request, KeysTxnRequest):
         with sending(request):
@@ -62,48 +59,7 @@ async def commit(
     if keeps_ttl(request):
         await calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
     with sending(request):
-        result = TxnResult.of(await of_keys_service(call(lambda e: e.keys.Txn, request, timeout)))
-    return await checked(calls, request, result, timeout)
-
-
-async def checked(calls: Calls, request: AnyTxn | None, result: Result, timeout: float | None) -> Result:
-    """Return the result of a transaction, after a warning if a key lacks the TTL that its write expected."""
-    if result is not None and isinstance(request, KeysTxnRequest):
-        kept = []
-        for op, response in _applied_ops(request, result):
-            if isinstance(response, IncrementResult):
-                await warn_if_stuck(calls, op.request_increment, response.value, timeout)
-            elif op.request_put.keep_ttl:
-                kept.append(op.request_put.key)
-        await warn_if_created(calls, kept, result.header.revision, timeout)
-    return result
-
-
-def _applied_ops(request: KeysTxnRequest, result: TxnResult) -> Iterator[tuple[KeysOp, object]]:
-    for op, response in zip(request.success if result.succeeded else request.failure, result.responses, strict=False):
-        if isinstance(response, TxnResult):
-            yield from _applied_ops(op.request_txn, response)
-        else:
-            yield op, response
-
-
-async def warn_if_stuck(calls: Calls, request: IncrementRequest, value: int, timeout: float | None) -> None:
-    # Only the last increment that fits checks the TTL, so a rate limit pays at most one read per window.
-    if request.ttl_ms and request.by < value <= request.maximum < value + request.by:
-        with suppress(ClientError):  # the increment has succeeded
-            found = await calls.read_small(lambda e: e.keys.TimeToLive, txn.ttl(request.key), timeout)
-            if found.exists and not found.ttl_ms:
-                warn("the counter is at its maximum and has no TTL, because it existed without one; call `expire`")
-
-
-async def warn_if_created(calls: Calls, keys: Sequence[bytes], revision: int, timeout: float | None) -> None:
-    with suppress(ClientError):  # the put has succeeded, and its user may lack the permission to read
-        size = calls.limits.txn_ops or len(keys) or 1  # nested transactions together can exceed --max-txn-ops
-        for at in range(0, len(keys), size):
-            reads = [txn.get(key, revision=revision, keys_only=True) for key in keys[at : at + size]]
-            found = await calls.read(lambda e: e.kv.Txn, txn.txn(then=reads), timeout)
-            if any(kv.version == 1 for one in found.responses for kv in one.response_range.kvs):
-                warn("keep_ttl found the key missing or expired, and has created it without a TTL")
+        return TxnResult.of(await of_keys_service(call(lambda e: e.keys.Txn, request, timeout)))
 
 
 async def require_features(calls: Calls, tasks: Iterable[Task], request: AnyTxn | None, timeout: float | None) -> None:

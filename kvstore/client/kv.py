@@ -7,7 +7,7 @@ from typing import Any, Final, Unpack, cast
 from kvstore.client import txn as ops
 from kvstore.client.calls import BREAKS_MAX, Calls, Stream, with_header
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.commits import commit, of_keys_service, warn_if_created, warn_if_stuck
+from kvstore.client.commits import commit, of_keys_service
 from kvstore.client.durations import Duration
 from kvstore.client.errors import ClientError, Compacted, Unavailable, Unimplemented
 from kvstore.client.former_names import client_alias
@@ -99,7 +99,7 @@ class KeyCalls:
 
         key, value: bytes, or a `str`, which is encoded as UTF-8.
         ttl: delete the key after this many seconds, or this `timedelta`. A put without it removes the key's TTL.
-        keep_ttl: keep the key's TTL, if it has one. It warns if the key was missing or had expired.
+        keep_ttl: keep the key's TTL, if it has one. A missing or expired key is created without a TTL.
         lease: the id of a lease whose expiry deletes the key. Raises `NotFound` if there is no such lease.
         prev_kv: return the key's previous state in `prev_kv`.
         ignore_value, ignore_lease: keep the current value or lease. Raises `KeyNotFound` if the key does not exist.
@@ -112,10 +112,7 @@ class KeyCalls:
             if keep_ttl:
                 await self._calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
             call = self._calls.mutate(lambda e: e.keys.Put, expiring, timeout, idempotency_key)
-            result = PutResult.of(await of_keys_service(call))
-            if keep_ttl:
-                await warn_if_created(self._calls, [expiring.key], result.header.revision, timeout)
-            return result
+            return PutResult.of(await of_keys_service(call))
         request = ops.put(key, value, **options)
         return PutResult.of(await self._calls.mutate(lambda e: e.kv.Put, request, timeout, idempotency_key))
 
@@ -166,9 +163,7 @@ class KeyCalls:
     async def _increment(
         self, request: keys_pb2.IncrementRequest, key: str | None, timeout: float | None = None
     ) -> keys_pb2.IncrementResponse:
-        response = await of_keys_service(self._calls.mutate(lambda e: e.keys.Increment, request, timeout, key))
-        await warn_if_stuck(self._calls, request, response.value, timeout)
-        return response
+        return await of_keys_service(self._calls.mutate(lambda e: e.keys.Increment, request, timeout, key))
 
     async def ttl(self, key: Bytes, *, timeout: float | None = None) -> float | None:
         """Return the seconds until a key expires, or None if it has no TTL or does not exist.

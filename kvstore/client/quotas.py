@@ -6,25 +6,15 @@ for quota in (await client.quotas()).prefixes:
     print(quota.prefix, quota.used_bytes)
 """
 
-from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, Literal, SupportsIndex, final
+from typing import SupportsIndex, final
 
 from kvstore.client.calls import Calls
 from kvstore.client.durations import Duration, InvalidOption, duration_ms
-from kvstore.client.errors import ClientError
 from kvstore.client.former_names import client_alias
-from kvstore.client.logs import warn
 from kvstore.client.types import Bytes, to_bytes
 from kvstore.common import levels
-from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
 from kvstore.pb import quota_pb2 as pb
-from kvstore.pb.rpc_pb2 import AuthUserGetRequest
-
-_USER_LIMITS: Final[dict[Literal["max_requests_per_second", "max_watches"], str]] = {
-    "max_requests_per_second": "requests a second",
-    "max_watches": "watches",
-}
 
 
 @final
@@ -133,8 +123,6 @@ class QuotaCalls:
         if max_finished_bytes:
             await self._calls.require_level(levels.FINISHED_LIMIT, "a limit for finished tasks", timeout)
         found = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(prefix=quota), timeout)
-        if max_bytes and (meant := quota.prefix + b"/") in (QUEUE_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS):
-            warn(f"this quota limits only keys, not tasks, backlogs or dead letters; use the prefix {meant.decode()}")
         return PrefixQuota.of(found.prefix)
 
     async def set_user_quota(
@@ -151,28 +139,12 @@ class QuotaCalls:
         max_requests_per_second: further requests get `RateLimited`. None keeps the current limit, and 0 means no limit.
         max_watches: the same for open watches and other streams, such as those of workers. Further ones are refused.
 
-        A user's quota replaces the default entirely. The call warns if it lifts a default limit that it does not name.
+        A user's quota replaces the default entirely, so a limit that its first quota leaves out no longer applies.
         """
         _check_limits(32, max_requests_per_second=max_requests_per_second, max_watches=max_watches)
         quota = pb.UserQuota(user=user, max_requests_per_second=max_requests_per_second, max_watches=max_watches)
-        lifted = await self._lifted_defaults(quota, timeout)
         found = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(user=quota), timeout)
-        for limit in lifted:
-            warn(f"the default limit of {limit} no longer applies to {user}; set that limit too, or 0 for none")
         return UserQuota.of(found.user)
-
-    async def _lifted_defaults(self, quota: pb.UserQuota, timeout: float | None) -> list[str]:
-        """Return the default limits that apply to the user now, and that its first quota leaves out."""
-        omitted = [name for name in _USER_LIMITS if not quota.HasField(name)]
-        if quota.user == "*" or not omitted:
-            return []
-        with suppress(ClientError):  # the request that sets the quota reports its own errors
-            before = {one.user: one for one in (await self.quotas(timeout=timeout)).users}
-            lifted = [f"{n} {_USER_LIMITS[name]}" for name in omitted if (n := getattr(before.get("*"), name, 0))]
-            if lifted and quota.user not in before:
-                user = await self._calls.read(lambda e: e.auth.UserGet, AuthUserGetRequest(name=quota.user), timeout)
-                return [] if "root" in user.roles else lifted
-        return []
 
     async def set_topic_limits(
         self,

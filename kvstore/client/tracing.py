@@ -113,8 +113,6 @@ def sending(request: _Request, calls: Calls, *, has_own_key: bool = False) -> Ab
     for destination, is_queue in list(batches) if has_own_key else ():
         if not (is_queue and calls.is_at_level(levels.TASK_INDEX)):
             del batches[destination, is_queue]
-            what = "below feature level 7, a task" if is_queue else "a message"
-            log_once(log, f"{what} gets no trace context in a request with an idempotency_key")
     return _sending(batches, (calls.limits.request_bytes or REQUEST_BYTES) - request.ByteSize())
 
 

@@ -386,29 +386,16 @@ class HistoryCalls:
 
         size: the limit in bytes for compacted changes. With 0, changes are pruned as soon as they are compacted.
         age: the maximum age of a change.
-        prefixes: a shorter or longer maximum age by key prefix. The longest matching prefix applies. Leaving out a
-            prefix of the present policy warns; pass `{}` to remove them all.
+        prefixes: a shorter or longer maximum age by key prefix. The longest matching prefix applies.
 
-        Without arguments, everything is retained. Revisions that have not been compacted are never pruned.
+        A limit or a prefix that is left out is removed, so without arguments everything is retained. Revisions that
+        have not been compacted are never pruned.
         """
         seconds = None if age is None else round(age.total_seconds())
         budget = pb.HistoryBudget(bytes=size, age_seconds=seconds)
-        known = await self._calls.read(lambda e: e.history.Budget, pb.HistoryBudgetRequest(), timeout)
-        kept = {to_bytes(prefix) for prefix in prefixes or ()}
-        dropped = [one for one in known.budget.prefixes if one.prefix not in kept]
-        if dropped and (prefixes or (prefixes is None and (size is not None or age is not None))):
-            ages = [f"{one.prefix.decode(errors='replace')}={one.age_seconds / 3600:g}h" for one in dropped]
-            warn(f"the new retention policy removes these ages of prefixes: {', '.join(ages)}")
-        if not known.is_default and (prefixes or size is not None or age is not None):
-            if size is None and known.budget.HasField("bytes"):
-                warn("the new retention policy removes the limit on the history's size")
-            if age is None and known.budget.HasField("age_seconds"):
-                warn("the new retention policy removes the limit on the history's age")
         if prefixes:
-            if not known.whole_revision:
-                raise Unimplemented("the member runs an earlier version that does not support retention by prefix")
-            for prefix, own in prefixes.items():
-                budget.prefixes.add(prefix=to_bytes(prefix), age_seconds=round(own.total_seconds()))
+            for prefix, prefix_age in prefixes.items():
+                budget.prefixes.add(prefix=to_bytes(prefix), age_seconds=round(prefix_age.total_seconds()))
         return await self._retention(pb.HistoryBudgetRequest(budget=budget), timeout)
 
     async def set_unread_retention(self, size: int, *, timeout: float | None = None) -> HistoryRetention:

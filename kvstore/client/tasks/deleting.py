@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from kvstore.client import txn as ops
 from kvstore.client.durations import InvalidOption, time_ms
-from kvstore.client.errors import ClientError, NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
+from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed, UpgradeRequired
 from kvstore.client.logs import warn
 from kvstore.client.task_states import FINISHED, state_word
 from kvstore.client.tasks.finding import FindingCalls, TaskFilters, wire_state
@@ -60,8 +60,7 @@ class DeletingCalls(FindingCalls):
     ) -> None:
         """Delete one dead-lettered or cancelled task, but not its descendants. Raises `PreconditionFailed` for others.
 
-        While the task's group is unfinished, a dead letter is marked as "cancelled" instead of being deleted. Without
-        `if_state`, that causes a warning.
+        While the task's group is unfinished, a dead letter is marked as "cancelled" instead of being deleted.
 
         if_state: delete the task only if it is in this state. With "done", a completed task is deleted, unless its
             group is unfinished. Needs feature level 7.
@@ -73,12 +72,6 @@ class DeletingCalls(FindingCalls):
         else:
             await self._calls.require_level(levels.TRANSACTIONS, "dismiss", timeout)
         await self._write(lambda e: e.tasks.Cancel, request, timeout)
-        if if_state:
-            return
-        with suppress(ClientError):  # the response is the same whether or not the task was deleted
-            task = await self.get(id_, exact=exact, timeout=timeout)
-            if task.state == "cancelled" and task.then:
-                warn(f"the task {id_} stays as cancelled; first dismiss the final task {task.then}")
 
     async def delete(
         self,

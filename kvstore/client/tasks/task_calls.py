@@ -7,7 +7,7 @@ from typing import Any, Final, final
 from kvstore.client import tracing
 from kvstore.client.calls import Calls
 from kvstore.client.calls.endpoints import EndpointPool
-from kvstore.client.commits import checked, require_features, txn_field, txn_result
+from kvstore.client.commits import require_features, txn_field, txn_result
 from kvstore.client.durations import InvalidOption
 from kvstore.client.errors import PreconditionFailed, Unimplemented
 from kvstore.client.logs import warn
@@ -83,7 +83,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         duplicates = [tasks[at].id for at in response.duplicates] or [
             task.id for task, id_ in zip(tasks, ids, strict=False) if response.repeated or not id_.endswith(task.id)
         ]
-        outcome = None if txn is None else await checked(self._calls, txn, txn_result(response), timeout)
+        outcome = None if txn is None else txn_result(response)
         return Submitted(ids, response.repeated, outcome, tuple(duplicates))
 
     async def _field(self, txn: AnyTxn | None, timeout: float | None) -> dict[str, Any]:
@@ -168,7 +168,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         duplicates = [tasks[at] for at in response.duplicates]
         warn_if_reused(duplicates)
         ids = tuple(task.id for task in duplicates)
-        outcome = await checked(self._calls, txn, txn_result(response), timeout)
+        outcome = txn_result(response)
         return Completed(response.completed, outcome, ids, response.unread_signals)
 
     async def complete_many(self, attempts: Sequence[tuple[str, int]]) -> None:

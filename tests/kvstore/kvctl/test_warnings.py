@@ -113,14 +113,6 @@ async def test_a_filtered_list_of_a_subscription_says_that_it_has_only_dead_lett
     assert "only the dead letters" in (await kvctl(*command, "--since", "1h ago")).err
 
 
-async def test_deleting_a_user_warns_that_its_quota_stays(app: App, kvctl: Kvctl) -> None:
-    for name in ("ann", "bob"):
-        await app.client.auth.user_add(name, None)
-    await app.client.set_user_quota("ann", max_watches=1)
-    assert "the quota of ann stays" in (await kvctl("user", "delete", "ann")).err
-    assert not (await kvctl("user", "delete", "bob")).err
-
-
 async def test_a_backup_by_hand_keeps_as_many_as_the_schedules_do(app: App, kvctl: Kvctl) -> None:
     assert await job._default_keep(app.client) == 7
     for name, keep, expected in (("hourly", 3, 7), ("nightly", 30, 30), ("yearly", 0, 0)):

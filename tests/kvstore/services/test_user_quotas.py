@@ -110,16 +110,6 @@ async def test_watches_are_limited_across_streams(member: RunningMember) -> None
             assert member.server.hub.watcher_count == 2
 
 
-async def test_a_first_quota_warns_of_the_default_limit_that_it_lifts(member: RunningMember) -> None:
-    async with client_of(member, "root") as root:
-        await root.set_user_quota("*", max_watches=1000)
-        with pytest.warns(UserWarning, match="limit of 1000 watches no longer applies to ann"):
-            await root.set_user_quota("ann", max_requests_per_second=2000)
-        await root.set_user_quota("ann", max_requests_per_second=3000)
-        await root.set_user_quota("bob", max_requests_per_second=2000, max_watches=0)
-        await root.set_user_quota("root", max_requests_per_second=2000)  # the default has never applied to root
-
-
 async def test_every_kind_of_stream_counts_as_a_watch(member: RunningMember) -> None:
     async with (
         client_of(member, "root") as root,
@@ -335,10 +325,3 @@ async def test_each_user_has_a_share_beyond_the_limit_of_leases(
         await bob.lease_revoke(granted[-1].id)
         outcomes = await asyncio.gather(bob.lease_grant(60), bob.lease_grant(60), return_exceptions=True)
         assert [isinstance(one, errors.QuotaExceeded) for one in outcomes].count(True) == 1
-
-
-async def test_a_quota_that_misses_a_backlog_by_its_slash_warns(tmp_path: Path) -> None:
-    async with RunningMember(tmp_path) as member, Client(member.url) as client:
-        for prefix in ("kvstore/tasks", "kvstore/topics", "kvstore/subscriptions"):
-            with pytest.warns(UserWarning, match=f"use the prefix {prefix}/"):
-                await client.set_prefix_quota(prefix, max_bytes=1000)

@@ -13,7 +13,7 @@ import grpc.aio
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.client import CaughtUp, Client, Message, SyncClient, consumer, errors, txn
+from kvstore.client import CaughtUp, Client, KvstoreWarning, Message, SyncClient, consumer, errors, txn
 from kvstore.client.history import follow_lists
 from kvstore.client.task_ids import new_id
 from kvstore.common.idempotency import warn_of_empty_key
@@ -64,7 +64,7 @@ async def test_two_locks_of_one_name_and_session_warn(client: Client) -> None:
             pass
 
 
-async def test_an_expired_key_is_not_streamed_and_keep_ttl_warns_of_it(member: RunningMember, client: Client) -> None:
+async def test_an_expired_key_is_not_streamed(member: RunningMember, client: Client) -> None:
     await client.put("a/1", ttl=1)
     await client.put("a/1", keep_ttl=True)
     revision = (await client.put("a/2")).header.revision
@@ -73,32 +73,18 @@ async def test_an_expired_key_is_not_streamed_and_keep_ttl_warns_of_it(member: R
     assert [kv.key async for kv in client.get_stream("a/", prefix=True)] == [b"a/2"]
     assert [kv.key async for kv in client.get_stream("a/1")] == []
     assert len([kv async for kv in client.get_stream("a/", prefix=True, revision=revision)]) == 2
-    with pytest.warns(UserWarning, match="without a TTL") as caught:
-        await client.put("a/1", keep_ttl=True)
-    assert caught[0].filename == __file__
 
 
-async def test_keep_ttl_in_a_transaction_warns_if_it_creates_the_key(member: RunningMember, client: Client) -> None:
-    renew = [txn.version("a").greater(0)], [txn.put("a", keep_ttl=True)], [txn.put("a", ttl=1)]
-    with capture_logs() as logs:
-        assert [(await client.txn(*renew)).succeeded for _ in range(2)] == [False, True]
-        member.server.clock += 100
-        with pytest.warns(UserWarning, match="without a TTL"):
-            result = await client.txn(then=[txn.txn(then=[txn.put("a", keep_ttl=True)])])
-    logged = [(one.get("key"), one["revision"]) for one in logs if "keep_ttl" in one["event"]]
-    assert logged == [(None, result.header.revision)]
-    puts = [txn.put(f"many/{number}", keep_ttl=True) for number in range(130)]
-    await client.txn(then=[txn.txn(then=[txn.put(one.key) for one in part]) for part in (puts[:65], puts[65:-1])])
-    with (
-        mock.patch.object(type(client._calls), "read", autospec=True, side_effect=type(client._calls).read) as read,
-        pytest.warns(UserWarning, match="without a TTL"),
-    ):
-        await client.txn(then=[txn.txn(then=puts[:65]), txn.txn(then=puts[65:])])
-    assert read.call_count == 2
-    with pytest.warns(UserWarning, match="without a TTL"):
-        await client.txn(then=[txn.submit(Task(id="1")), txn.put("b", keep_ttl=True)])
-    with pytest.warns(UserWarning, match="without a TTL"):
-        await client.tasks.submit([Task(id="2")], txn.txn(then=[txn.put("c", keep_ttl=True)]))
+async def test_writes_make_no_second_request(client: Client) -> None:
+    await client.auth.user_add("ann", "secret")
+    await client.put("counter", "1")
+    with mock.patch.multiple(client._calls, read=None, read_small=None):
+        await client.put("a", keep_ttl=True)
+        await client.txn(then=[txn.put("b", keep_ttl=True)])
+        await client.increment("counter", maximum=2, ttl=60)
+        await client.set_history_retention(age=timedelta(days=1))
+        await client.set_user_quota("ann", max_watches=1)
+        await client.auth.user_delete("ann")
 
 
 async def test_wider_readers_are_warned_of_dropped_messages(
@@ -229,20 +215,17 @@ async def test_an_append_without_access_to_the_version_warns(member: RunningMemb
     await client.auth.role_grant_permission("ann", "readwrite", "s/", prefix=True)
     await client.auth.enable()
     async with Client(member.url, user="ann", password="secret") as ann:
-        with pytest.warns(UserWarning, match="are reused"):
+        with pytest.warns(KvstoreWarning, match="are reused") as caught:
             assert await ann.append("s", "event") == 1
+        assert caught[0].filename == __file__
 
 
-async def test_kvctl_prints_that_a_policy_removes_the_ages_of_prefixes(
-    member: RunningMember, client: Client, capsys: pytest.CaptureFixture[str]
-) -> None:
-    async def replace(session: Any) -> None:
-        await session.client.set_history_retention(size=10**9)
+async def test_kvctl_prints_a_warning_of_the_client(member: RunningMember, capsys: pytest.CaptureFixture[str]) -> None:
+    async def assign(session: Any) -> None:
+        session.client.timeout = 1
 
-    await client.set_history_retention(prefixes={"audit/": timedelta(days=2)})
-    for expected in ("warning: the new retention policy removes these ages of prefixes: audit/=48h\n", ""):
-        assert await asyncio.to_thread(run_reporting, replace, "", {"endpoints": member.url}, {}) == 0
-        assert capsys.readouterr().err == expected
+    assert await asyncio.to_thread(run_reporting, assign, "", {"endpoints": member.url}, {}) == 0
+    assert capsys.readouterr().err.startswith("warning: assigning `timeout` has no effect")
 
 
 async def test_a_seek_below_feature_level_2_warns(level_0: None, tmp_path: Path) -> None:
@@ -265,16 +248,6 @@ async def test_an_empty_idempotency_key_is_logged(tmp_path: Path, front: str) ->
                 metadata = () if key is None else [("idempotency-key", key)]
                 await call(request or AuthRoleAddRequest(name=repr(key)), metadata=metadata)
             assert any("empty idempotency-key" in one["event"] for one in logs) == (key == "")
-
-
-async def test_a_policy_with_other_prefixes_warns_of_those_that_it_drops(client: Client) -> None:
-    day = timedelta(days=1)
-    await client.set_history_retention(prefixes={"audit/": day, "locks/": day})
-    with pytest.warns(UserWarning, match="prefixes: audit/=24h$"):
-        await client.set_history_retention(prefixes={b"locks/": 2 * day, b"hits/": day})
-    await client.set_history_retention(age=day, prefixes={})
-    with pytest.warns(UserWarning, match="removes the limit on the history's age"):
-        await client.set_history_retention(size=10**9)
 
 
 async def test_a_txn_logs_a_reused_task_unless_its_id_was_chosen(client: Client) -> None:
@@ -331,22 +304,6 @@ async def test_leaving_a_lost_election_is_logged_unless_the_program_knows(client
             await client.lease_revoke(session.lease)
             await (election if is_known else session).lost()
     assert [one["election"] for one in logs if "leadership was lost" in one["event"]] == ([] if is_known else ["lost"])
-
-
-async def test_a_full_counter_that_ignored_its_ttl_warns(client: Client) -> None:
-    await client.put("permanent", "0")
-    for key in ("expiring", "expiring", "permanent"):
-        await client.increment(key, maximum=2, ttl=60)
-    with pytest.warns(UserWarning, match="has no TTL"):
-        assert await client.increment("permanent", maximum=2, ttl=60) == 2
-
-
-async def test_a_full_counter_that_ignored_its_ttl_warns_in_a_transaction(client: Client) -> None:
-    await client.put("permanent", "0")
-    for key in ("expiring", "expiring", "permanent"):
-        await client.txn(then=[txn.increment(key, maximum=2, ttl=60)])
-    with pytest.warns(UserWarning, match="has no TTL"):
-        await client.txn(then=[txn.txn(then=[txn.increment("permanent", maximum=2, ttl=60)])])
 
 
 async def test_two_candidates_of_one_election_and_session_warn(client: Client) -> None:

@@ -145,7 +145,7 @@ async def test_tracing_makes_no_request_fail_or_repeat(member: RunningMember, sp
                 then=[where.using(on_failure=where).task(), txn.message("keyed", "x")], idempotency_key="order-7"
             )
             published = await client.publish("once", "x", id="order-7")
-        assert ["a message gets no trace" in call.args[0] for call in log.warning.call_args_list] == [True]
+        log.warning.assert_not_called()
     assert published.repeated
     (keyed,), _ = await client.tasks.find()
     assert (await client.tasks._definition(keyed.id)).trace_context

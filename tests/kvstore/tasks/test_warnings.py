@@ -167,14 +167,14 @@ def test_failed_run_reports_a_changed_exception_an_unexpected_retry_and_its_chil
     assert [warned(text) for text in ("another class", "retries=0", "children go on")] == [is_odd] * 3
 
 
-async def test_group_that_is_left_blocked_or_keeps_a_dismissed_task_is_reported(app, warned):
+async def test_group_that_is_left_blocked_is_reported_and_keeps_a_dismissed_task(app, warned):
     member = mail.task()
     group = await app.submit_group([member], app.task(name="final")(lambda: None))
     await Worker(app, until_empty=True).run()
     assert warned("final task is blocked") == 1
     await app.handle(member.id).cancel()
-    with pytest.warns(UserWarning, match=f"stays as cancelled; first dismiss the final task {group.id}"):
-        await app.handle(member.id).dismiss()
+    await app.handle(member.id).dismiss()
+    assert (await app.client.tasks.get(member.id)).state == "cancelled"
     await group.cancel()
     await group.dismiss()
     await app.handle(member.id).dismiss()

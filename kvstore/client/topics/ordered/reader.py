@@ -5,13 +5,12 @@ import re
 from collections import deque
 from contextlib import aclosing
 from fnmatch import translate
-from itertools import takewhile
-from typing import Final, final
+from typing import final
 
 from kvstore.client.calls import Calls
 from kvstore.client.errors import MessagesPruned
 from kvstore.client.history import CaughtUp
-from kvstore.client.logs import Logger, log_once
+from kvstore.client.logs import Logger
 from kvstore.client.topics.gaps import follow_past_gaps
 from kvstore.client.types import Change
 from kvstore.common.offsets import END_OF_REVISION, Offset
@@ -21,8 +20,6 @@ from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.tasks_pb2 import TaskSetSubscriptionRequest
 
 log = Logger(__name__)
-
-UNKNOWN_AUTHOR: Final = "delivering deletions from a snapshot file, which the cluster may have made only to free space"
 
 
 @final
@@ -100,9 +97,6 @@ class ChangeReader:
         if self._pattern is not None:
             topics = [(one, split_key(one.event.kv.key)) for one in changes]
             changes = [one for one, found in topics if found is not None and self._pattern.fullmatch(found[0])]
-        restored = takewhile(lambda one: not one.time_ns, changes)  # a snapshot file has neither times nor authors
-        if self._reads_topics and any(one.event.type == "DELETE" for one in restored):
-            log_once(log, UNKNOWN_AUTHOR, subscription=self._name)
         if erased := [one.revision for one in changes if one.event.kv.erased]:
             log.warning("skipped changes whose values were erased", subscription=self._name, revisions=erased)
         return [one for one in changes if not one.event.kv.erased] if erased else changes

@@ -94,8 +94,7 @@ def test_restore_replays_the_log_and_leaves_the_source_unchanged(source: Path, t
 
 def test_what_a_replay_logs_goes_to_stderr(tmp_path: Path) -> None:
     with running(tmp_path / "live") as client:
-        with pytest.warns(UserWarning, match="without a TTL"):
-            client.put("secret", keep_ttl=True)
+        client.put("secret", keep_ttl=True)
         source = as_after_a_crash(tmp_path / "live", tmp_path / "crashed")
     command = [sys.executable, "-m", "kvstore", "restore", f"--from={source}", f"--data-dir={tmp_path}/new"]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
