@@ -21,7 +21,7 @@ COMPILED_TESTS := tests/test_builds.py tests/raft/test_codec.py $(addprefix test
 # The newest Python for which all our dependencies have wheels; rocksdict has none for 3.15.
 NEWEST_PYTHON ?= 3.14
 NEWEST := build/python-$(NEWEST_PYTHON)
-NEWEST_TESTS := tests/kvstore/rpc/test_trust.py tests/kvstore/contrib/test_django.py $(addprefix tests/e2e/test_tls.py::test_, \
+NEWEST_TESTS := tests/kvstore/rpc/test_trust.py tests/kvstore/contrib/test_django.py $(addprefix tests/e2e/security/test_tls.py::test_, \
 	tls_cluster_serves_clients_with_a_valid_certificate[native] the_ca_is_replaced_without_a_restart[relayed])
 ENGINE ?= docker
 IMAGE ?= kvstore
@@ -250,7 +250,7 @@ pydantic-ai: $(DEV_READY) ## suite: Pydantic AI's tests of durable engines, with
 chart: $(DEV_READY) build/kubernetes/.ready ## suite: the Helm chart on a real control plane, ten minutes (root, micromamba)
 	PATH="$(CURDIR)/build/kubernetes/bin:$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m tests.chart
 single-sign-on: $(DEV_READY) build/kubernetes/.ready ## suite: sign-in with the tokens of a real kube-apiserver (micromamba)
-	PATH="$(CURDIR)/build/kubernetes/bin:$$PATH" $(PYTEST) -s tests/e2e/test_single_sign_on.py -m long $(ARGS)
+	PATH="$(CURDIR)/build/kubernetes/bin:$$PATH" $(PYTEST) -s tests/e2e/security/test_single_sign_on.py -m long $(ARGS)
 alerts: MINUTES = 10
 alerts: $(DEV_READY) build/prometheus/bin/prometheus ## suite: a real Prometheus watches members under load for MINUTES; no alert may fire (micromamba)
 	$(BIN)/python -m tests.live_alerts build/prometheus/bin/prometheus $(MINUTES)

@@ -16,6 +16,9 @@ from tests.support.seed import tries_all
 if TYPE_CHECKING:
     from tests.support.certificates import Certificates
 
+# Failed assertions then show their values in the support modules of these folders too.
+pytest.register_assert_rewrite("tests.docs", "tests.e2e", "tests.kvstore")
+
 pytest_plugins = [f"tests.support.{name}" for name in ("tiers", "compiled", "quick_collection")]
 
 # No deadline per example: on a busy machine a deadline causes failures that reveal no bug.

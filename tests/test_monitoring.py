@@ -25,7 +25,7 @@ import yaml
 
 from kvstore.pb import quota_pb2, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2, tasks_pb2_grpc
 from kvstore.pb import rpc_pb2 as pb
-from tests.docs.test_pages import headings
+from tests.docs.pages import headings
 from tests.support.certificates import Certificates
 from tests.support.cluster import Cluster, Member
 from tests.support.waiting import wait_for

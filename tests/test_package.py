@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.installs import ROOT, UV, installed, run, wheel
-from tests.test_tidy import Source, imports
+from tests.support.sources import Source, imports
 
 CLIENT = ROOT / "deploy" / "client"
 PUBLIC = ("kvstore.client", "kvstore.tasks", "kvstore.discovery", "kvstore.contrib")

@@ -63,7 +63,10 @@ def test_event_sourcing_the_history_outlives_a_compaction(cluster: Cluster) -> N
 
 def test_master_worker_a_worker_commits_the_write_of_a_task(cluster: Cluster, tmp_path: Path) -> None:
     kvctl(cluster, "task", "submit", "--queue=count", "count", "[7]").ok()
-    arguments, log = ["tests.e2e.counting_app:app", f"--endpoints={','.join(cluster.endpoints)}"], tmp_path / "log"
+    arguments, log = (
+        ["tests.e2e.tasks.counting_app:app", f"--endpoints={','.join(cluster.endpoints)}"],
+        tmp_path / "log",
+    )
     worker = bear("kvstore worker", arguments, environment(), log, log)
     try:
         found = wait_for(

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.kvctl.main import MODULES
+from tests.support.sources import Source, imports
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("raft", "kvstore", "tests", "bench", "tools", "proto")
@@ -189,16 +190,6 @@ LEFTOVER = re.compile("|".join(["TO" + "DO", "FIX" + "ME", r"\bX" + "XX\\b"]))
 MACHINE = re.compile(r"/(?:" + "|".join(["wo" + "rk", "fa" + "rm", "ho" + r"me/\w+"]) + r")/")
 
 
-class Source:
-    """One source file: its path relative to the root, its text and its syntax tree."""
-
-    def __init__(self, path: str, text: str) -> None:
-        self.path = path
-        self.text = text
-        self.tree = ast.parse(text)
-        self.nodes = list(ast.walk(self.tree))
-
-
 @functools.cache
 def sources() -> list[Source]:
     """Return all Python files of the project, except generated ones."""
@@ -210,21 +201,6 @@ def sources() -> list[Source]:
     finally:
         gc.freeze()
         gc.enable()
-
-
-@functools.cache
-def imports(source: Source) -> list[tuple[int, str]]:
-    """Return (line, name) for every import anywhere in the file. `from a import b` gives a.b, module or not."""
-    found = []
-    for node in source.nodes:
-        if isinstance(node, ast.Import):
-            found += [(node.lineno, alias.name) for alias in node.names]
-        elif isinstance(node, ast.ImportFrom):
-            package = source.path.removesuffix(".py").split("/")
-            start = ".".join(package[: -node.level]) + "." if node.level else ""
-            module = f"{start}{node.module or ''}".rstrip(".")
-            found += [(node.lineno, f"{module}.{alias.name}") for alias in node.names]
-    return found
 
 
 def module_graph(files: list[Source]) -> dict[str, set[str]]:
@@ -270,6 +246,14 @@ def bans(source: Source) -> list[str]:
             if inside(module, prefix) and not any(inside(module, one) for one in ban.allowed)
         }
     return sorted(complaints)
+
+
+def imported_tests(source: Source) -> list[str]:
+    return [
+        f"{source.path}:{line} imports {name}: move what tests share into a support module or a conftest.py"
+        for line, name in imports(source)
+        if inside(name, "tests") and ".test_" in name
+    ]
 
 
 def leftovers(source: Source) -> list[str]:
@@ -320,7 +304,7 @@ def shared_errors(source: Source) -> list[str]:
     ]
 
 
-RULES = [layers, bans, leftovers, machine_paths, docstrings, swallowed, shared_errors]
+RULES = [layers, bans, imported_tests, leftovers, machine_paths, docstrings, swallowed, shared_errors]
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
@@ -433,6 +417,8 @@ BAD = [
     (bans, "kvstore/kvctl/main.py", "from kvstore.mvcc.store import MvccStore"),
     (bans, "kvstore/server/server.py", "import rocksdict"),
     (bans, "kvstore/member/app.py", "import tests.support.cluster"),
+    (imported_tests, "tests/raft/test_a.py", "from tests.raft.test_b import helper"),
+    (imported_tests, "tests/raft/test_a.py", "from . import test_b"),
     (leftovers, "raft/node.py", "# " + "TO" + "DO later"),
     (machine_paths, "raft/node.py", "PATH = '/" + "work/main'"),
     (docstrings, "raft/node.py", "x = 1"),

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.docs.test_pages import blocks, commands, plain
+from tests.docs.pages import blocks, commands, plain
 from tests.support.installs import ROOT, UV, environment, installed, local, run
 from tests.support.ports import ports_in_a_row
 from tools.build_compiled import copy_checkout

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.docs.test_pages import ROOT
+from tests.docs.pages import ROOT
 from tests.support.cluster import clean_environment
 from tests.support.programs import program, shared_kvctl
 

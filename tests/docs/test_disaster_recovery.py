@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.client import Client, SyncClient
 from tests.docs.machines import NETWORK, THREE_HEALTHY, Machines, machines, page_blocks
-from tests.e2e.test_disaster import LOST_SECONDS_MAX, URL, Load, check_state
+from tests.e2e.backups.workload import LOST_SECONDS_MAX, URL, Load, check_state
 from tests.support.s3 import can_serve_s3, s3_server
 from tests.support.waiting import until
 

@@ -17,8 +17,8 @@ BACKUP = "var/tmp/kvstore-backup.db"
 LOSE_DISK = "systemctl kill kvstore; rm -r /var/lib/kvstore/data"
 NOT_RUN = {
     "deploy#1-install",  # needs root and a package index
-    "upgrade#rolling-upgrade:2",  # needs root and a package index; tests/e2e/test_upgrade.py upgrades real members
-    "upgrade#rolling-upgrade:3",  # needs systemd; tests/e2e/test_rollback.py lifts the hold of real members
+    "upgrade#rolling-upgrade:2",  # needs root and a package index; tests/e2e/upgrades does it with real members
+    "upgrade#rolling-upgrade:3",  # needs systemd; tests/e2e/upgrades/test_rollback.py lifts the hold of real members
     *(block for block in page_blocks() if block.startswith("kubernetes#")),  # `make suite WHAT=chart` runs these
     # These need authentication. tests/kvstore/kvctl/test_team.py and `make single-sign-on` run their commands.
     *(block for block in page_blocks() if block.startswith(("teams#", "single-sign-on#"))),

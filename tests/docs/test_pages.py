@@ -23,57 +23,22 @@ import yaml
 from kvstore.pb import rpc_pb2
 from kvstore.settings.config import resolve
 from kvstore.settings.file import read_file
+from tests.docs.pages import ROOT, blocks, commands, headings, plain
 from tests.kvstore.backup.programs import ETCDUTL
 from tests.support.cluster import Cluster, Member, clean_environment
 from tests.support.programs import shared_kvctl
 from tools.pages import filled
 
-ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 SHARING_A_MEMBER = [page for page in PAGES if page.parent.name != "operations"]
 ON_PYPI = [ROOT / "kvstore" / "README.md", ROOT / "deploy" / "client" / "README.md"]
 PROGRAMS = [*SHARING_A_MEMBER, *ON_PYPI]
-BEYOND = re.compile(
-    r"""  ^(make|docker|sudo|etcd|pip|\.venv/bin/\S+)\s      # builds, servers, tests and measurements
-        | \bkvstore\ (serve|local)\b
-        | \b(?!127\.0\.0\.1:)\d+\.\d+\.\d+\.\d+:\d        # another machine
-        | [ =/](run|opt|var|etc)/ | \$member             # folders of the system
-        | ^[^\#]*(\b[0-9a-f]{16}\b | \bP?ID\b)            # an id that only the reader knows
-        | \bauth\ enable\b                                # the other pages would be locked out
-        | Ctrl-C | \bminutes?\b                           # as the comment behind the command says
-    """,
-    re.VERBOSE,
-)
 DONE = "-- done --"  # printed after each command
 TIMEOUT_SECONDS = 500.0  # per page; on a busy machine each kvctl call takes several seconds
 
 
 def name_of(page: Path) -> str:
     return page.relative_to(ROOT).as_posix()
-
-
-def blocks(page: Path, *languages: str) -> list[str]:
-    found = re.findall(r"^```(\w*)\n(.*?)^```$", page.read_text(), re.DOTALL | re.MULTILINE)
-    return [text for language, text in found if language in languages]
-
-
-def commands(page: Path) -> list[tuple[str, str]]:
-    """Return the page's shell commands, each with the output that the page shows for it, or "" if it shows none."""
-    found = (
-        [(one, "") for one in re.findall(r"\| `(kvctl [^`]+)`", page.read_text())] if page.name == "README.md" else []
-    )
-    for block in blocks(page, "sh", "console"):
-        text = re.sub(r"\\\n\s*", "", block)
-        if text.startswith("$ "):
-            found += re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", text, re.MULTILINE)
-        else:
-            found.append(("\n".join(line for line in text.splitlines() if not BEYOND.search(line)), ""))
-    return [one for one in found if re.search(r"^[^#\n]", one[0], re.MULTILINE) and not BEYOND.search(one[0])]
-
-
-def plain(text: str) -> str:
-    """Normalize the parts of an output that differ from run to run: numbers, ids and column widths."""
-    return " ".join(re.sub(r"\b([0-9a-f]{5,}|[\w.:]*\d[\w.:]*)\b", "0", re.sub(r"-+", "-", text)).split())
 
 
 @pytest.fixture(scope="module")
@@ -182,12 +147,6 @@ def test_yaml_examples_are_valid(page: Path, tmp_path: Path) -> None:
         elif (page.name == "settings.md" or page.parent.name == "operations") and not is_foreign:
             (tmp_path / "member.yaml").write_text(text)
             assert read_file(tmp_path / "member.yaml", [])
-
-
-def headings(page: Path) -> set[str]:
-    """Return the link anchors of the page's headings."""
-    found = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in found}
 
 
 def test_relative_links_and_anchors_resolve() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.test_pages import ROOT
+from tests.docs.pages import ROOT
 from tests.support.cluster import Cluster, clean_environment
 
 PAGE = (ROOT / "docs/guides/locks-and-recipes.md").read_text()

@@ -5,19 +5,13 @@ from typing import Any
 
 import pytest
 
+from tests.jepsen.checker_support import call
 from tests.jepsen.checkers.append import check_append
 from tests.jepsen.checkers.set import check_set
-from tests.jepsen.record import NEVER, Call, calls, history
+from tests.jepsen.record import Call, calls, history
 from tests.support.cluster import Member
 from tests.support.consistency.agreement import check_log
 from tests.support.consistency.checkers import check_linearizable
-
-
-def call(f: str, key: str, asked: Any, begin: int, end: int, kind: str = "ok", value: Any = None, **more: Any) -> Call:
-    return Call(
-        0, f, key, asked, begin, kind, asked if value is None else value, NEVER if kind == "info" else end, **more
-    )
-
 
 # Logs
 

@@ -7,6 +7,7 @@ import pytest
 from kvstore.pb import kv_pb2, rpc_pb2
 from raft.storage.dump import LogImage
 from raft.types import HardState
+from tests.jepsen.checker_support import assert_complaint, call
 from tests.jepsen.checkers.counter import check_counter
 from tests.jepsen.checkers.increments import check_increments
 from tests.jepsen.checkers.lease import SECOND, check_lease
@@ -20,14 +21,7 @@ from tests.jepsen.checkers.ttl import check_ttl
 from tests.jepsen.checkers.votes import Voter, check_votes
 from tests.jepsen.checkers.watch import check_watch, request_of, response_of
 from tests.jepsen.record import NEVER, Call
-from tests.jepsen.test_checkers import call
 from tests.support.consistency.checkers import Truth
-
-
-def assert_complaint(complaints: list[str], why: str) -> None:
-    """Assert that some complaint contains `why`, or that there is no complaint if `why` is empty."""
-    assert any(why in one for one in complaints) if why else not complaints, complaints
-
 
 # Counters
 

@@ -5,10 +5,9 @@ from typing import Any
 
 import pytest
 
+from tests.jepsen.checker_support import assert_complaint, call
 from tests.jepsen.checkers.workflows import STEPS, WORKERS, check_workflows, sent_key, summary
 from tests.jepsen.record import Call
-from tests.jepsen.test_checkers import call
-from tests.jepsen.test_oracles import assert_complaint
 
 SIGNALS = [0, 1, 2]
 ALL = dict.fromkeys(STEPS, 5)  # every step has added 5

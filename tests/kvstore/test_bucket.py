@@ -11,15 +11,11 @@ from kvstore.backup.complete import bucket, disk, drivers
 from kvstore.backup.complete.bucket import Bucket, Link
 from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
+from tests.support import s3
 from tests.support.certificates import Authority
 from tests.support.faulty_s3 import URL, FaultyS3, faulty_s3
-from tests.support.s3 import served_bucket
 
-
-@pytest.fixture
-def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    with served_bucket(tmp_path / "s3", monkeypatch) as folder:
-        yield folder
+served = s3.served  # a fixture
 
 
 @pytest.fixture

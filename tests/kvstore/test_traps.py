@@ -27,7 +27,7 @@ TESTS = Path(__file__).parents[1]
 TRAPS = {
     # Durability and consistency
     "#14370 a single member acknowledges before its fsync": [
-        "e2e/test_failures.py::test_acknowledged_writes_survive_when_a_single_member_dies",
+        "e2e/faults/test_failures.py::test_acknowledged_writes_survive_when_a_single_member_dies",
         "raft/test_durability.py::test_failed_fsync_stops_the_node_before_it_acknowledges",
     ],
     "#13766 applied index and data out of step": [
@@ -45,7 +45,7 @@ TRAPS = {
     "#14685 a crash while it defragments": [f"{HERE}::test_acknowledged_writes_survive_a_kill_during_defragmentation"],
     "#18055 two snapshots asked for at once": ["kvstore/backup/test_save.py::test_concurrent_snapshots_are_limited"],
     "#20418 a stale read after a pause": [
-        "e2e/test_failures.py::test_paused_leader_serves_no_stale_read_after_it_resumes"
+        "e2e/faults/test_failures.py::test_paused_leader_serves_no_stale_read_after_it_resumes"
     ],
     # Watch
     "#15220 #17507 #20271 progress before all have everything": [
@@ -56,7 +56,7 @@ TRAPS = {
         "kvstore/mvcc/test_watch.py::test_no_progress_while_a_watch_begins_in_the_future"
     ],
     "#15271 a watch goes back in time": [
-        "e2e/test_snapshots.py::test_paused_member_catches_up_by_snapshot_and_its_watch_continues",
+        "e2e/storage/test_snapshots.py::test_paused_member_catches_up_by_snapshot_and_its_watch_continues",
         "kvstore/mvcc/test_watch_swap.py::test_progress_is_withheld_until_the_events_of_a_snapshot_are_delivered",
     ],
     "#17247 an event twice after a txn": [f"{HERE}::test_events_of_a_txn_are_delivered_exactly_once"],
@@ -78,7 +78,7 @@ TRAPS = {
     ],
     # Wire
     "one port: h2c, HTTP/1.1 and TLS": [
-        "e2e/test_tls.py::test_grpc_port_also_serves_http_except_with_grpcio",
+        "e2e/security/test_tls.py::test_grpc_port_also_serves_http_except_with_grpcio",
         "kvstore/rpc/test_http1.py::test_protocol_is_detected_when_the_first_bytes_arrive_one_by_one",
     ],
     "pings each five seconds are allowed": [
@@ -109,7 +109,7 @@ TRAPS = {
     ],
     "all is validated before anything is applied": ["kvstore/state/test_applier.py::test_refused_txn_changes_nothing"],
     "#16028 a restored cluster uses no revision again": [
-        "e2e/test_snapshot_round_trip.py::test_restore_with_bump_revision_never_reuses_a_revision"
+        "e2e/backups/test_snapshot_round_trip.py::test_restore_with_bump_revision_never_reuses_a_revision"
     ],
 }
 

@@ -13,7 +13,7 @@ INTERFACES = {
         "docs/test_disaster_recovery.py",
     ],
     "the client": ["kvstore/client/test_*.py", "kvstore/test_discovery.py"],
-    "tasks and workflows": ["kvstore/tasks/**/test_*.py", "e2e/test_worker_*.py"],
+    "tasks and workflows": ["kvstore/tasks/**/test_*.py", "e2e/**/test_worker_*.py"],
     "integrations": ["kvstore/contrib/test_*.py"],
     "embedding and fixtures": ["kvstore/test_embedded.py", "kvstore/test_plugin.py"],
     "commands and settings": ["kvstore/kvctl/test_*.py", "kvstore/test_cli.py", "kvstore/test_config*.py"],

@@ -1,36 +1,10 @@
 """Tests that a heartbeat that only announces a commit index is held back briefly, in case an append can carry it."""
 
-import asyncio
-from collections.abc import Callable
-from unittest.mock import Mock
-
 import pytest
 
-from raft.commit_notifier import CommitNotifier
 from raft.messages import AppendEntries, Heartbeat, HeartbeatResponse, Message
 from raft.types import Entry
-
-
-class World:
-    """A CommitNotifier with a fake event loop whose timer the test controls."""
-
-    def __init__(self) -> None:
-        self.timer: Callable[[], None] | None = None
-        self.woken = 0
-        self.notifier = CommitNotifier(self._wake)
-
-    def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
-        assert self.timer is None, "one timer is enough"
-        self.timer, self.seconds = callback, seconds
-        return Mock(spec=asyncio.TimerHandle, cancel=lambda: None)
-
-    def _wake(self) -> None:
-        self.woken += 1
-
-    def pass_time(self) -> None:
-        timer, self.timer = self.timer, None
-        assert timer is not None
-        timer()
+from tests.raft.notifier_world import World
 
 
 @pytest.fixture

@@ -15,32 +15,9 @@ import raft
 from raft import ChangeRefused, ConfigError, DeadlineExceeded, Diverged, Member, NotLeader, PeerRefused, State
 from raft.member import machine, outbox
 from raft.member.state import decode_error, encode_error
+from tests.raft.account import Account, Overdrawn, balance
 
 A, B, C, D = (f"node{number}:7000" for number in (1, 2, 3, 4))
-
-
-class Overdrawn(Exception):
-    def __init__(self, *, missing):
-        super().__init__("overdrawn", missing)
-        self.missing = missing
-
-
-class Account(State):
-    balance = 0
-
-    def apply(self, amount):
-        if amount == "set":
-            return {1}
-        if isinstance(amount, bytes):
-            return amount[::-1]
-        if self.balance + amount < 0:
-            raise Overdrawn(missing=-self.balance - amount)
-        self.balance += amount
-        return self.balance
-
-
-def balance(account):
-    return account.balance
 
 
 def follower_of(cluster):

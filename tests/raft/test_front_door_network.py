@@ -14,7 +14,7 @@ from raft.member import Environment
 from raft.runtime import Runtime
 from raft.storage.file_system import OsFileSystem
 from raft.transport.grpc_network import GrpcNetwork
-from tests.raft.test_front_door import Account, balance
+from tests.raft.account import Account, balance
 from tests.support.certificates import Certificates
 from tests.support.ports import free_ports
 

@@ -5,8 +5,8 @@ a timer.
 import pytest
 
 from raft.thrifty_replication import RACE_TICKS, ThriftyReplication
+from tests.raft.notifier_world import World
 from tests.raft.paper.bench import ack, beat, leader
-from tests.raft.test_commit_notifier import World
 
 
 class Leader:

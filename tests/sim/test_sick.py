@@ -8,8 +8,8 @@ import pytest
 from kvstore.errors import KvError
 from tests.sim.member.member import Member
 from tests.sim.member.world import World
+from tests.sim.scripted_cluster import simulate, until
 from tests.sim.sick.scenarios import MARKS, run
-from tests.sim.test_leader_priority import simulate, until
 
 QUICK = (
     "hung_apply_at_leader",

@@ -69,3 +69,9 @@ def s3_server(folder: Path) -> Iterator[dict[str, str]]:
             yield _environment(address)
         finally:
             server.kill()
+
+
+@pytest.fixture
+def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    with served_bucket(tmp_path / "s3", monkeypatch) as folder:
+        yield folder

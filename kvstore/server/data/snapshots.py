@@ -5,7 +5,7 @@
                          database once to check its content, and renames it to state-560/
                install   opens it, changes CURRENT, and puts it in the place of the old state in the MvccStore
 
-A kill at any step leaves either the old state or the new one (tests/e2e/test_snapshot_crash.py). After CURRENT has been
+A kill at any step leaves either the old state or the new one (tests/e2e/storage). After CURRENT has been
 changed and before the log has been reset, the state is ahead of the log; the next start notices that and resets the log
 (directory.py).
 

@@ -15,7 +15,9 @@ from kvstore.backup.complete.archive import KIND, Archive, Header, list_backups
 from kvstore.backup.complete.bucket import Bucket, BucketError, open_file
 from kvstore.backup.complete.codec import BackupError, Decoder, Encoder, Recoder, encode, read_key
 from kvstore.common import room
-from tests.kvstore.test_bucket import served  # noqa: F401
+from tests.support import s3
+
+served = s3.served  # a fixture
 
 KEY = bytes(range(32))
 FILES = {"000007.sst": b"secret " * 50, "EMPTY": b"", "CURRENT": b"MANIFEST-1\n"}

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
-from kvstore.backup.etcd.load import INDEX, TERM, Loaded, load
+from kvstore.backup.etcd.bbolt.reader import BboltError
+from kvstore.backup.etcd.load import INDEX, TERM
 from kvstore.mvcc import schema as rows
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.history.changes import read_history
@@ -27,18 +27,13 @@ from kvstore.state.cluster.alarms import read_alarms
 from kvstore.state.cluster.members import ClusterTable
 from tests.kvstore.backup.bbolt.files import Buckets, decode, encode
 from tests.kvstore.backup.files import MEMBERS, save
+from tests.kvstore.backup.loading import load_file, shown
 from tests.kvstore.state.support import State
 from tests.kvstore.state.workload import LEASES, a_write
 from tests.support.events import read_events
 from tests.support.seed import tiered, tries_all
 
 ALL = pb.RangeRequest(key=b"\0", range_end=b"\0")
-
-
-def load_file(path: Path, store: MvccStore, bump: int = 0) -> Loaded:
-    size = path.stat().st_size
-    with BboltReader(path, size - size % 512) as reader:
-        return load(reader, store, bump, lambda _: None)
 
 
 def load_buckets(folder: Path, buckets: Buckets, bump: int = 0) -> MvccStore:
@@ -51,10 +46,6 @@ def load_buckets(folder: Path, buckets: Buckets, bump: int = 0) -> MvccStore:
         store.close()
         raise
     return store
-
-
-async def shown(store: MvccStore, revision: int) -> bytes:
-    return b"".join((await range_(store, pb.RangeRequest(key=b"\0", range_end=b"\0", revision=revision))).kvs)
 
 
 @pytest.mark.parametrize("seed", tiered(range(12), in_ci=4))

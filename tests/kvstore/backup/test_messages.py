@@ -18,8 +18,7 @@ from kvstore.pb.history_pb2 import HistoryBudget, PrefixAge
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskCommand, TaskSetSubscriptionRequest, TaskSubmitRequest
 from tests.kvstore.backup.bbolt.files import decode, encode
 from tests.kvstore.backup.files import save
-from tests.kvstore.backup.test_load import shown
-from tests.kvstore.backup.test_tasks import load_file
+from tests.kvstore.backup.loading import load_into_folder, shown
 from tests.kvstore.state.support import State
 
 MESSAGE = b"kvstore/topics/orders/k"
@@ -45,7 +44,7 @@ async def compact_and_save(state: State, file: Path) -> None:
 
 async def restored_history(state: State, file: Path) -> dict[bytes, list[int]]:
     """Restore the file, check that etcd's API shows the same as `state`, and return the revisions of each old key."""
-    load_file(file, file.parent / "restored")
+    load_into_folder(file, file.parent / "restored")
     again = State(file.parent / "restored")
     revision = state.store.current_revision
     await again.put(b"later")  # so that reading at `revision` goes through the history
@@ -92,7 +91,7 @@ async def test_retention_policy_is_kept_and_does_not_prune_changes_of_unknown_ag
     await state.apply(HistoryCommand(forget=5))
     await compact_and_save(state, tmp_path / "file")
     assert await restored_history(state, tmp_path / "file") == {MESSAGE: [5, 8, 11]}, "what is pruned stays pruned"
-    load_file(tmp_path / "file", tmp_path / "again")
+    load_into_folder(tmp_path / "file", tmp_path / "again")
     again = State(tmp_path / "again")
     assert (again.store.history, again.store.first_revision) == (state.store.history, 5)
     assert (due_revision(again.store, policy, 10**18), due_horizon(again.store, policy, 10**18).highest()) == (0, 5)

@@ -5,10 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.backup.etcd.bbolt.reader import BboltError, BboltReader
-from kvstore.backup.etcd.load import load
+from kvstore.backup.etcd.bbolt.reader import BboltError
 from kvstore.mvcc import schema as rows
-from kvstore.mvcc.store import MvccStore
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskState, TaskSubmitRequest, TaskWorkRequest
@@ -16,6 +14,7 @@ from kvstore.state.applier import AppliedResult
 from kvstore.state.tasks.reads import list_tasks
 from tests.kvstore.backup.bbolt.files import decode, encode
 from tests.kvstore.backup.files import save
+from tests.kvstore.backup.loading import load_into_folder
 from tests.kvstore.backup.programs import ETCDCTL_34, ETCDUTL
 from tests.kvstore.state.support import State
 
@@ -32,22 +31,12 @@ async def state_with_tasks(path: Path) -> State:
     return state
 
 
-def load_file(path: Path, folder: Path) -> None:
-    store = MvccStore.open(folder)
-    size = path.stat().st_size
-    try:
-        with BboltReader(path, size - size % 512) as reader:
-            load(reader, store, 0, lambda _: None)
-    finally:
-        store.close()
-
-
 async def test_a_restore_keeps_the_feature_level(tmp_path: Path) -> None:
     state = await state_with_tasks(tmp_path / "s")
     await state.apply(FeatureLevel(level=rows.LEVEL_ISOLATION))
     await state.put(b"large", bytes(5000))
     await save(state.store, tmp_path / "file")
-    load_file(tmp_path / "file", tmp_path / "again")
+    load_into_folder(tmp_path / "file", tmp_path / "again")
     again = State(tmp_path / "again")
     assert (again.store.format, again.store.feature_level) == (rows.FORMAT_FEATURE_LEVEL, rows.LEVEL_ISOLATION)
     state.close()
@@ -57,7 +46,7 @@ async def test_a_restore_keeps_the_feature_level(tmp_path: Path) -> None:
 async def test_tasks_resume_after_a_restore(tmp_path: Path) -> None:
     state = await state_with_tasks(tmp_path / "s")
     await save(state.store, tmp_path / "file")
-    load_file(tmp_path / "file", tmp_path / "again")
+    load_into_folder(tmp_path / "file", tmp_path / "again")
     again = State(tmp_path / "again")
     assert again.store.format == rows.FORMAT_TASKS
     assert list_tasks(again.store, "", 9) == list_tasks(state.store, "", 9)
@@ -93,4 +82,4 @@ async def test_invalid_task_rows_are_rejected(tmp_path: Path) -> None:
     buckets[TASKS][b"hnobody"] = b""
     (tmp_path / "bad").write_bytes(encode(buckets))
     with pytest.raises(BboltError, match="the rows of tasks are invalid"):
-        load_file(tmp_path / "bad", tmp_path / "loaded")
+        load_into_folder(tmp_path / "bad", tmp_path / "loaded")

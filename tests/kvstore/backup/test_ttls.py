@@ -10,9 +10,9 @@ from kvstore.client import txn
 from kvstore.mvcc import schema
 from kvstore.pb.keys_pb2 import KeysExpiry
 from tests.kvstore.backup.files import save
-from tests.kvstore.backup.test_tasks import load_file
+from tests.kvstore.backup.loading import load_into_folder
 from tests.kvstore.state.support import State, live_bytes
-from tests.kvstore.state.test_ttls import SECOND, SETUP, op
+from tests.kvstore.state.ttl_support import SECOND, SETUP, op
 
 
 async def test_keys_expire_after_a_restore(tmp_path: Path) -> None:
@@ -22,7 +22,7 @@ async def test_keys_expire_after_a_restore(tmp_path: Path) -> None:
     await state.apply(*SETUP, *map(op, puts), txn.put("cancelled"))
     await save(state.store, tmp_path / "file")
     state.close()
-    load_file(tmp_path / "file", tmp_path / "again")
+    load_into_folder(tmp_path / "file", tmp_path / "again")
     again = State(tmp_path / "again")
     assert again.store.live.keys == live_bytes(again.store)
     again.time = 2 * SECOND

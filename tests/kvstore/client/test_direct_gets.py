@@ -17,7 +17,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.rpc import ChannelTls, default_front
 from kvstore.rpc.client.direct import DirectConnection
 from tests.kvstore.client.fake import FakeMember, Script, answer, die, hang
-from tests.kvstore.client.test_keyed_writes import Member, fail
+from tests.kvstore.client.keyed_member import Member, fail
 from tests.support.certificates import Certificates
 
 pytestmark = pytest.mark.skipif(default_front() != "native", reason="grpcio has no direct connections")

@@ -1,46 +1,17 @@
 """Against real members, each write of the client is applied exactly once, even if its response is lost."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-import grpc
-import grpc.aio
 import pytest
 
-from kvstore import rpc
 from kvstore.client import Client, errors, txn
-from kvstore.common.idempotency import KEYED_METHODS
 from kvstore.mvcc import schema
+from tests.kvstore.client.lossy_channel import LossyChannel
 from tests.kvstore.kvctl.processes import Outcome, run
+from tests.kvstore.server.feature_support import create_as_older_release, levels, start
 from tests.kvstore.server.live import Live
-from tests.kvstore.server.test_features import create_as_older_release, levels, start
-
-
-class LossyChannel:
-    """Loses the first response to each write, after the write has been applied and `then` has run."""
-
-    def __init__(self, url: str, seen: set[str], then: Callable[[], Awaitable[None]]) -> None:
-        self._channel = rpc.make_channel(url, rpc.ChannelOptions())
-        self._seen = seen
-        self._then = then
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._channel, name)
-
-    def unary_unary(self, path: str, **options: Any) -> Any:
-        method = self._channel.unary_unary(path, **options)
-
-        async def call(request: Any, *, timeout: float, metadata: Any) -> Any:
-            response, key = await method(request, timeout=timeout, metadata=metadata), metadata[-1][1]
-            if key in self._seen:
-                return response
-            self._seen.add(key)
-            await asyncio.shield(self._then())
-            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), "lost")
-
-        return call if path in KEYED_METHODS else method
 
 
 async def test_writes_whose_responses_are_lost_are_applied_once(tmp_path: Path) -> None:

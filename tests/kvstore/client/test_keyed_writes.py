@@ -7,72 +7,14 @@ from typing import Any
 import pytest
 
 from kvstore import errors as table
-from kvstore.client import Client, errors
+from kvstore.client import errors
 from kvstore.client.calls import hedge, keyed_write
-from kvstore.common.idempotency import IDEMPOTENCY_KEY, KEY_OUT_OF_TIME, RETENTION_MS
+from kvstore.common.idempotency import KEY_OUT_OF_TIME
 from kvstore.errors import KvError
-from kvstore.pb import rpc_pb2
-from kvstore.pb.peer_pb2 import FeaturesResponse
-from kvstore.pb.peer_pb2_grpc import PeersServicer, add_PeersServicer_to_server
-from kvstore.pb.rpc_pb2_grpc import (
-    AuthServicer,
-    ClusterServicer,
-    add_AuthServicer_to_server,
-    add_ClusterServicer_to_server,
-)
-from kvstore.rpc.client.grpc_types import STATUS
-from tests.kvstore.client.fake import FakeMember, Script, answer, die, hang, refuse
+from tests.kvstore.client.fake import Script, answer, die, hang
+from tests.kvstore.client.keyed_member import LEADER_CHANGED, Member, connect, fail
 from tests.support.clock import skip_ahead
 from tests.support.waiting import until
-
-LOG_TIME_MS = 0x10_0000_0000
-
-
-def fail(error: KvError) -> Script:
-    return refuse(STATUS[error.code], error.message)
-
-
-LEADER_CHANGED = fail(table.LEADER_CHANGED)
-
-
-class Member(FakeMember, PeersServicer, AuthServicer, ClusterServicer):
-    """A fake member that uses the next script for each request, and repeats its last script."""
-
-    def __init__(self, *scripts: Script, level: int = 3, cluster_id: int = 1) -> None:
-        super().__init__(self._next)
-        self._scripts = list(scripts or [answer])
-        self.features = FeaturesResponse(log_time_ms=LOG_TIME_MS, retention_ms=RETENTION_MS * (level >= 3))
-        self.features.header.cluster_id = cluster_id
-        self.queries = 0
-        self.open_calls = 0
-        self.keys: list[str | None] = []
-        self.tokens: list[str | None] = []
-        self.logins: list[Script] = []  # scripts for the next logins, which otherwise succeed
-        add_PeersServicer_to_server(self, self.server)
-        add_AuthServicer_to_server(self, self.server)
-        add_ClusterServicer_to_server(self, self.server)
-
-    async def _next(self, member: FakeMember, request: Any, context: Any) -> Any:
-        metadata = dict(context.invocation_metadata())
-        self.keys.append(metadata.get(IDEMPOTENCY_KEY))
-        self.tokens.append(metadata.get("token"))
-        script = self._scripts.pop(0) if len(self._scripts) > 1 else self._scripts[0]
-        self.open_calls += 1
-        try:
-            return await script(member, request, context)
-        finally:
-            self.open_calls -= 1
-
-    async def Features(self, request: Any, context: Any) -> FeaturesResponse:
-        self.queries += 1
-        return self.features
-
-    async def Authenticate(self, request: Any, context: Any) -> Any:
-        if self.logins:
-            await self.logins.pop(0)(self, request, context)
-        return rpc_pb2.AuthenticateResponse(token=f"token{len(self.tokens)}")
-
-    MemberAdd = FakeMember._unary
 
 
 @pytest.fixture(autouse=True)
@@ -83,10 +25,6 @@ def short_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def quick_hedges(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hedge, "ATTEMPT_SECONDS", 0.05)
-
-
-def connect(*members: FakeMember, **options: Any) -> Client:
-    return Client([member.url for member in members], **{"timeout": 30, "dial_timeout": 30} | options)
 
 
 async def error_of(call: Any) -> errors.ClientError:

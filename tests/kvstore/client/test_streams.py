@@ -8,7 +8,9 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.topics import VersionConflict
 from kvstore.embedded import Member
-from tests.kvstore.client.test_topics import client  # noqa: F401 -- a fixture
+from tests.kvstore.client import ticking_member
+
+client = ticking_member.client  # a fixture
 
 
 async def conflict(call) -> tuple[int, int]:
@@ -19,7 +21,7 @@ async def conflict(call) -> tuple[int, int]:
     return error.expected, error.actual
 
 
-async def test_other_keys_under_the_prefix_are_ignored(client: Client) -> None:  # noqa: F811
+async def test_other_keys_under_the_prefix_are_ignored(client: Client) -> None:
     await client.put("orders/7/0000000000000001", "written without a version key")
     await client.append("orders/7/items", "a cat", "a dog")
     await client.append("orders/7/0000000000000005", "a nested stream")
@@ -30,7 +32,7 @@ async def test_other_keys_under_the_prefix_are_ignored(client: Client) -> None: 
 
 
 @pytest.mark.parametrize("deleted", [[1], [2], [3], [1, 2, 3]])
-async def test_deleting_events_does_not_change_the_version(client: Client, deleted: list[int]) -> None:  # noqa: F811
+async def test_deleting_events_does_not_change_the_version(client: Client, deleted: list[int]) -> None:
     await client.append("s", "a", "b", "c")
     for number in deleted:
         await client.delete(f"s/{number:016}")
@@ -39,23 +41,23 @@ async def test_deleting_events_does_not_change_the_version(client: Client, delet
     assert await client.append("s", "d", expected=3) == 4
 
 
-async def test_a_stream_is_the_same_whether_its_name_is_text_or_bytes(client: Client) -> None:  # noqa: F811
+async def test_a_stream_is_the_same_whether_its_name_is_text_or_bytes(client: Client) -> None:
     await client.append("s", "a")
     await client.append(b"s", "b")
     assert [kv.value for kv in (await client.get("s/", prefix=True)).kvs] == [b"a", b"b"]
 
 
-async def test_concurrent_appends_get_distinct_numbers(client: Client) -> None:  # noqa: F811
+async def test_concurrent_appends_get_distinct_numbers(client: Client) -> None:
     assert sorted(await asyncio.gather(*[client.append("s", "x") for _ in range(10)])) == list(range(1, 11))
 
 
-async def test_append_accepts_as_many_events_as_a_txn_has_operations(client: Client) -> None:  # noqa: F811
+async def test_append_accepts_as_many_events_as_a_txn_has_operations(client: Client) -> None:
     assert await client.append("s", *["x"] * 128) == 128
     assert await client.append("s", "x", expected=128) == 129
 
 
 @pytest.mark.parametrize("id_", ["", "an id"])
-async def test_publish_conflict_reports_the_expected_and_actual_versions(client: Client, id_: str) -> None:  # noqa: F811
+async def test_publish_conflict_reports_the_expected_and_actual_versions(client: Client, id_: str) -> None:
     await client.publish("orders", "x", key="ann")
     assert await conflict(client.publish("orders", "y", key="ann", expected=4, id=id_)) == (4, 1)
 

@@ -1,9 +1,7 @@
 """Topics, event streams and consumer groups."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,20 +13,9 @@ from kvstore.client.types import Message
 from kvstore.embedded import Member
 from kvstore.mvcc.slices import Budget
 from kvstore.pb.tasks_pb2 import Task
-from tests.kvstore.services.member import RunningMember
+from tests.kvstore.client import ticking_member
 
-
-@pytest.fixture
-async def client(tmp_path: Path) -> AsyncIterator[Client]:
-    async def pass_time() -> None:
-        while True:
-            await asyncio.sleep(0.01)
-            member.server.clock += 0.01
-
-    async with RunningMember(tmp_path / "state") as member, Client(member.url) as client:
-        passing = asyncio.create_task(pass_time())
-        yield client
-        passing.cancel()
+client = ticking_member.client  # a fixture
 
 
 def by_place(message: Message) -> int:

@@ -4,80 +4,26 @@ import asyncio
 import gzip
 import json
 import sys
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from starlette.applications import Starlette
 
 from kvstore.errors import TIMEOUT
-from kvstore.gateway.app import Pages, make_app
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import HistoryBudget
-from tests.kvstore.server.live import Live, LiveMember
+from tests.kvstore.gateway.asgi import app_of, ask, metrics_of
+from tests.kvstore.server.live import Live
 from tests.support.waiting import until
 
 HEALTHY = (200, '{"health":"true","reason":""}')
 PLAIN = "text/plain; charset=utf-8"
 
 
-class Answer:
-    def __init__(self) -> None:
-        self.status = 0
-        self.headers: dict[str, str] = {}
-        self.body = b""
-
-    @property
-    def short(self) -> tuple[int, str]:
-        return self.status, self.body.decode()
-
-
-async def ask(app: Starlette, target: str, method: str = "GET", headers: Iterable[tuple[bytes, bytes]] = ()) -> Answer:
-    """Send one request to the ASGI application, as an HTTP server would."""
-    path, _, query = target.partition("?")
-    answer = Answer()
-
-    async def receive() -> dict[str, object]:
-        return {"type": "http.request", "body": b"", "more_body": False}
-
-    async def send(message: dict[str, object]) -> None:
-        if message["type"] == "http.response.start":
-            answer.status = int(str(message["status"]))
-            pairs: list[tuple[bytes, bytes]] = message["headers"]  # type: ignore[assignment]
-            answer.headers = {name.decode(): value.decode() for name, value in pairs}
-        else:
-            body = message.get("body", b"")
-            assert isinstance(body, bytes)
-            answer.body += body
-
-    scope = {
-        "type": "http",
-        "method": method,
-        "path": path,
-        "raw_path": path.encode(),
-        "root_path": "",
-        "query_string": query.encode(),
-        "headers": list(headers),
-        "http_version": "1.1",
-        "scheme": "http",
-    }
-    await app(scope, receive, send)  # type: ignore[arg-type]
-    return answer
-
-
-def metrics_of(text: str) -> dict[str, float]:
-    lines = [line.rpartition(" ") for line in text.splitlines() if line and not line.startswith("#")]
-    return {name: float(value) for name, _, value in lines}
-
-
 @pytest.fixture
 async def live(tmp_path: Path) -> AsyncIterator[Live]:
     async with Live(tmp_path, 3) as live:
         yield live
-
-
-def app_of(member: LiveMember, **options: bool) -> Starlette:
-    return make_app(Pages(member.server), **options)
 
 
 async def test_health_version_and_debug_vars_are_served_and_other_paths_return_404(live: Live) -> None:

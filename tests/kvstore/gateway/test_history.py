@@ -11,7 +11,7 @@ import pytest
 from kvstore.gateway.access import Access
 from kvstore.gateway.json.rpc import Gateway
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
-from tests.kvstore.gateway.test_json import SECONDS, begin, line, post
+from tests.kvstore.gateway.json_client import SECONDS, begin, line, post
 from tests.kvstore.services.member import RunningMember
 
 

@@ -27,10 +27,10 @@ from kvstore.rpc.server.base import Call, Stream
 from kvstore.rpc.server.gate import Gate, Rules
 from kvstore.rpc.server.http1 import Http1Handover, Http1Limits, Http1Listener
 from kvstore.rpc.server.local import LocalMethods
+from tests.kvstore.gateway.json_client import SECONDS, begin, line, post
 from tests.support.waiting import until
 from tests.support.websocket import WebSocket
 
-SECONDS = 20.0
 LIMIT = 1000
 
 
@@ -108,42 +108,6 @@ async def port(handover: Http1Handover) -> AsyncIterator[int]:
     yield int(url.rpartition(":")[2])
     listener.close()
     await handover.stop(0)
-
-
-async def begin(port: int, path: str, body: bytes, **headers: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    head = [
-        f"POST {path} HTTP/1.1",
-        "host: a",
-        *[f"{name.replace('_', '-')}: {text}" for name, text in headers.items()],
-    ]
-    if "transfer_encoding" not in headers:
-        head.append(f"content-length: {len(body)}")
-    writer.write("\r\n".join(head).encode() + b"\r\n\r\n" + body)
-    return reader, writer
-
-
-async def finish(reader: asyncio.StreamReader) -> tuple[int, Any]:
-    head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
-    length = int(head.partition("content-length: ")[2].partition("\r\n")[0])
-    return int(head.split()[1]), json.loads(await reader.readexactly(length))
-
-
-async def line(reader: asyncio.StreamReader) -> Any:
-    """Read the next JSON line of a streamed response, in which each line is one HTTP chunk."""
-    size = int(await reader.readline(), 16)
-    content = await reader.readexactly(size + 2)
-    assert content.endswith(b"\n\r\n")
-    return json.loads(content)
-
-
-async def post(port: int, path: str, body: bytes, **headers: str) -> tuple[int, Any]:
-    reader, writer = await begin(port, path, body, **headers)
-    try:
-        async with asyncio.timeout(SECONDS):
-            return await finish(reader)
-    finally:
-        writer.close()
 
 
 def test_routes_map_paths_to_rpcs_of_the_right_streaming_kind() -> None:

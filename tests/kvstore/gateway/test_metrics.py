@@ -13,7 +13,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.server.members.traffic import PeerTraffic
 from raft.messages import Heartbeat, HeartbeatResponse
 from raft.snapshot import SnapshotFailed
-from tests.kvstore.gateway.test_gateway import app_of, ask, metrics_of
+from tests.kvstore.gateway.asgi import app_of, ask, metrics_of
 from tests.kvstore.server.live import Live, LiveMember, refused
 from tests.support.waiting import until
 

@@ -7,7 +7,7 @@ from starlette.applications import Starlette
 from kvstore.gateway import ui
 from kvstore.gateway.app import Handovers
 from kvstore.settings.config import resolve
-from tests.kvstore.gateway.test_gateway import ask
+from tests.kvstore.gateway.asgi import ask
 from tests.kvstore.services.member import RunningMember
 
 NOT_FOUND = (404, "404 page not found\n")

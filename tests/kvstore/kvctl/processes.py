@@ -1,6 +1,7 @@
 """Runs kvctl and etcdctl as real processes, the way users do."""
 
 import os
+import re
 import subprocess
 from collections.abc import Sequence
 
@@ -55,3 +56,11 @@ class Outcome:
 
 def etcdctl(cluster: Cluster, arguments: Sequence[str], stdin: bytes = b"") -> Outcome:
     return run("etcdctl", f"--endpoints={','.join(cluster.endpoints)}", *arguments, stdin=stdin)
+
+
+def steady(output: bytes) -> bytes:
+    """Mask the parts of an output that differ between two calls: member id, current revision and durations."""
+    output = re.sub(rb'"member_id":\d+,?', b"", output)
+    output = re.sub(rb'"header":\{([^}]*)"revision":\d+', rb'"header":{\1"revision":N', output)
+    output = re.sub(rb'"(MemberID|Revision|Took)" : \S+', rb'"\1" : N', output)
+    return re.sub(rb"\d+(\.\d+)?(ms|s|\xc2\xb5s)\b", b"TIME", output)

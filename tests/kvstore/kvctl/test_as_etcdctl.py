@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.client import Client
 from tests.kvstore.client.clusters import Cluster
-from tests.kvstore.kvctl.processes import environment, etcdctl, kvctl, program
+from tests.kvstore.kvctl.processes import environment, etcdctl, kvctl, program, steady
 
 pytestmark = pytest.mark.slow
 
@@ -43,14 +43,6 @@ def filled(cluster: Cluster) -> Cluster:
 
     asyncio.run(fill())
     return cluster
-
-
-def steady(output: bytes) -> bytes:
-    """Mask the parts of an output that differ between two calls: member id, current revision and durations."""
-    output = re.sub(rb'"member_id":\d+,?', b"", output)
-    output = re.sub(rb'"header":\{([^}]*)"revision":\d+', rb'"header":{\1"revision":N', output)
-    output = re.sub(rb'"(MemberID|Revision|Took)" : \S+', rb'"\1" : N', output)
-    return re.sub(rb"\d+(\.\d+)?(ms|s|\xc2\xb5s)\b", b"TIME", output)
 
 
 @pytest.mark.parametrize("write_out", FORMATS)

@@ -11,8 +11,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.client.errors import ClientError, InvalidRequest, PermissionDenied, WatchCanceled
 from tests.kvstore.client.clusters import Cluster
-from tests.kvstore.kvctl.processes import Outcome, environment, etcdctl, kvctl, run
-from tests.kvstore.kvctl.test_as_etcdctl import steady
+from tests.kvstore.kvctl.processes import Outcome, environment, etcdctl, kvctl, run, steady
 from tests.support import cluster
 
 pytestmark = pytest.mark.slow

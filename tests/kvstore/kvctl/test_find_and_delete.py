@@ -4,7 +4,6 @@ import asyncio
 import sys
 import time
 import warnings
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -18,76 +17,26 @@ from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed
 from kvstore.client.tasks import TaskInfo, deleting
 from kvstore.errors import Reason, reason_of
 from kvstore.kvctl.commands.task.output import call
-from kvstore.kvctl.main import build
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.pb.tasks_pb2 import Task, TaskListRequest, TaskListResponse, TaskStatus
 from kvstore.services.tasks.lists import Lists
 from kvstore.services.tasks.service import PRUNED
 from kvstore.tasks import App, NonRetryable, TaskFailed
 from kvstore.tasks import workflows as wf
-from tests.kvstore.kvctl.test_history import Kvctl, Outcome
-from tests.kvstore.server.live import Live
+from tests.kvstore.kvctl import in_process
+from tests.kvstore.kvctl.in_process import Kvctl
+from tests.kvstore.kvctl.workflow_family import SECONDS, ids, run_family
 from tests.kvstore.tasks.workers import working
 from tests.support.waiting import until
 
-SECONDS = 30
-
-
-@pytest.fixture
-async def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[App]:
-    async with Live(tmp_path, 1) as live, App(live.running[0].url) as app:
-        monkeypatch.setenv("KVCTL_ENDPOINTS", live.running[0].url)
-        monkeypatch.setenv("HOME", str(tmp_path))
-        await app.client.raise_feature_level()
-        yield app
-
-
-@pytest.fixture
-def kvctl(app: App, capfd: pytest.CaptureFixture[str]) -> Kvctl:
-    async def run(*arguments: str) -> Outcome:
-        capfd.readouterr()
-        code = await asyncio.to_thread(build().main, list(arguments), prog_name="kvctl", standalone_mode=False)
-        sys.stdout.flush()
-        return Outcome(int(code or 0), *capfd.readouterr())
-
-    return run
-
-
-async def ids(client: Client, **options: Any) -> list[str]:
-    return [task.id async for task in client.tasks.find_all(**options)]
+app = in_process.app  # a fixture
+kvctl = in_process.kvctl  # a fixture
 
 
 async def cancelled(client: Client, *names: str) -> None:
     for name in names:
         await client.tasks.submit([Task(id=name, name=f"f{name}")])
         await client.tasks.cancel(name)
-
-
-async def run_family(app: App, secret: str = "") -> None:
-    """Complete the run "top", its child "middle" and its grandchild "leaf". Its child "waiter" stays suspended."""
-
-    def double(text: str) -> str:
-        return text.upper()
-
-    leaf = app.task(name="leaf")(double)
-
-    @app.workflow(name="waiter")
-    async def waiter() -> None:
-        await wf.wait_for("go")
-
-    @app.workflow(name="middle")
-    async def middle(text: str) -> str:
-        await wf.step(str.title, text)
-        return await (await wf.child(leaf.using(id="leaf"), text)).result()
-
-    @app.workflow(name="order")
-    async def order(number: int, text: str) -> str:
-        await wf.child(waiter.using(id="waiter"))
-        return await (await wf.child(middle.using(id="middle"), text)).result()
-
-    async with working(app):
-        await (await app.submit(order.using(id="top"), 1042, text=secret)).result(SECONDS)
-        await until(lambda: ids(app.client, state="suspended"))
 
 
 async def test_tasks_are_found_by_each_filter_and_shown_to_people_and_scripts(

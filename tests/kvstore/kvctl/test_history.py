@@ -5,10 +5,10 @@ import csv
 import json
 import sqlite3
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 import typer
@@ -19,20 +19,8 @@ from kvstore.kvctl.commands.history_export import cell, parquet_rows
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.main import build
 from kvstore.mvcc import schema
+from tests.kvstore.kvctl.in_process import Kvctl, Outcome
 from tests.kvstore.services.member import RunningMember
-
-
-class Outcome(NamedTuple):
-    code: int
-    out: str
-    err: str
-
-    @property
-    def documents(self) -> list[Any]:
-        return [json.loads(line) for line in self.out.splitlines()]
-
-
-Kvctl = Callable[..., Awaitable[Outcome]]
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import typer
 
 from kvstore.client import Client
 from kvstore.kvctl.main import build
-from tests.kvstore.kvctl.test_history import Kvctl, Outcome
+from tests.kvstore.kvctl.in_process import Kvctl, Outcome
 from tests.kvstore.server.live import Live
 
 

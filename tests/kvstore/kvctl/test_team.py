@@ -16,7 +16,7 @@ from kvstore.pb.tasks_pb2 import Task, TaskCancelRequest
 from kvstore.tasks import App, Worker
 from kvstore.tasks.function import make_task
 from kvstore.tasks.workflows import child, wait_for
-from tests.kvstore.backup.test_load import load_file
+from tests.kvstore.backup.loading import load_file
 from tests.kvstore.client.clusters import Cluster
 from tests.kvstore.kvctl.processes import kvctl
 from tests.support import cluster, waiting

@@ -11,7 +11,7 @@ from kvstore.client import Client
 from kvstore.client.errors import PreconditionFailed
 from tests.kvstore.kvctl.processes import Outcome, run
 from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.test_unread_messages import prune
+from tests.kvstore.services.topics import prune
 
 pytestmark = pytest.mark.slow
 

@@ -11,11 +11,13 @@ from kvstore.kvctl.commands import history, job
 from kvstore.kvctl.commands.task import watch
 from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App
-from tests.kvstore.kvctl import test_find_and_delete
-from tests.kvstore.kvctl.test_history import Kvctl
+from tests.kvstore.kvctl import in_process
+from tests.kvstore.kvctl.in_process import Kvctl
+from tests.kvstore.kvctl.workflow_family import run_family
 from tests.kvstore.tasks.workers import working
 
-app, kvctl = test_find_and_delete.app, test_find_and_delete.kvctl
+app = in_process.app  # a fixture
+kvctl = in_process.kvctl  # a fixture
 
 
 async def test_history_restore_warns_of_runs_and_of_ttls(app: App, kvctl: Kvctl) -> None:
@@ -57,7 +59,7 @@ async def test_files_and_checks_say_what_they_lack(app: App, kvctl: Kvctl, tmp_p
 
 
 async def test_erasing_a_child_names_the_parent_that_keeps_its_result(app: App, kvctl: Kvctl) -> None:
-    await test_find_and_delete.run_family(app)
+    await run_family(app)
     said = (await kvctl("task", "delete", "middle", "--erase", "--yes")).err
     assert ("the run top stays" in said, "the run middle" in said) == (True, False)
 

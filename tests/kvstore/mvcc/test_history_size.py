@@ -10,23 +10,12 @@ from kvstore.mvcc.history.pruning import Compactor
 from kvstore.mvcc.history.records import check_known, first_known, revision_at, revision_since, time_of
 from kvstore.mvcc.history.retention import SECOND_NS, daily_bytes, due_revision, history_bytes
 from kvstore.mvcc.store import MvccStore
-from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget
+from tests.kvstore.mvcc.histories import DAY, filled
 from tests.kvstore.state.support import State
 
 MB = 1_000_000
-DAY = 86_400 * SECOND_NS
-
-
-async def filled(path: Path) -> State:
-    """Return a store with 100 hourly changes of 100 kB, of which all but the last ten are compacted."""
-    state = State(path)
-    for number in range(100):
-        state.time = DAY * 1000 + number * 3600 * SECOND_NS
-        await state.put(b"k%d" % (number % 5), bytes(100_000))
-    await state.apply(pb.CompactionRequest(revision=91))
-    return state
 
 
 async def test_size_limit_prunes_only_compacted_history(tmp_path: Path) -> None:

@@ -2,10 +2,8 @@
 
 import asyncio
 import tarfile
-from collections.abc import AsyncIterable
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 import pytest
 
@@ -23,37 +21,8 @@ from kvstore.mvcc.reads.range import range_
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import EntryRecord
 from kvstore.pb.kv_pb2 import KeyValue
+from tests.kvstore.mvcc.histories import Keys, joined, written
 from tests.kvstore.state.support import State
-
-T = TypeVar("T")
-Keys = dict[bytes, bytes]  # key -> encoded KeyValue
-
-
-async def joined(lists: AsyncIterable[list[T]]) -> list[T]:
-    return [one async for some in lists for one in some]
-
-
-async def written(state: State, rng: Random, count: int) -> list[Keys]:
-    """Apply random changes, and return the keys at each revision."""
-    store, states = state.store, [{}, {}]
-    while len(states) <= count:
-        key = b"k%02d" % rng.randrange(30)
-        if rng.random() < 0.25:
-            await state.delete(key, b"k%02d" % rng.randrange(30) if rng.random() < 0.2 else b"")
-        else:
-            value = rng.choice([b"a", b"b", b"x" * 5000])
-            await state.apply(*[pb.PutRequest(key=key + b"\0" * at, value=value) for at in range(rng.randrange(1, 3))])
-        while len(states) <= store.current_revision:
-            revision = len(states)
-            keys = dict(states[-1])
-            scan = store.scan(schema.event_from(revision), schema.event_from(revision + 1))
-            for _, event in scan.rest():
-                kv = KeyValue.FromString(event_kv(event))
-                keys.pop(kv.key, None)
-                if not is_delete(event):
-                    keys[kv.key] = event_kv(event)
-            states.append(keys)
-    return states
 
 
 def values(keys: Keys, low: bytes, high: bytes | None) -> dict[bytes, bytes]:

@@ -20,8 +20,7 @@ from kvstore.mvcc.history.state import state_at
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.history_pb2 import HistoryBudget, PrefixAge
-from tests.kvstore.mvcc.test_history_size import filled
-from tests.kvstore.mvcc.test_history_state import joined, written
+from tests.kvstore.mvcc.histories import filled, joined, written
 from tests.kvstore.state.support import State
 from tests.support.seed import tiered
 

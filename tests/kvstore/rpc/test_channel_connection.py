@@ -17,8 +17,8 @@ from kvstore.rpc.client.channel import Channel
 from kvstore.rpc.client.session import ClientSession
 from kvstore.rpc.wire import framing
 from kvstore.rpc.wire.session import Session
+from tests.kvstore.rpc.failed_calls import FAST, failure
 from tests.kvstore.rpc.scripted import HEAD, Peer, echo, scripted, silent, unary_response
-from tests.kvstore.rpc.test_channel_endings import FAST, failure
 from tests.support.certificates import Certificates
 from tests.support.clock import skip_ahead
 from tests.support.waiting import WAIT_SECONDS, until

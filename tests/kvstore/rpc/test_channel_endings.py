@@ -15,17 +15,11 @@ from kvstore.rpc.client import nghttp2
 from kvstore.rpc.client.channel import Channel
 from kvstore.rpc.client.nghttp2 import Connection, StreamClosed
 from kvstore.rpc.wire import framing
+from tests.kvstore.rpc.failed_calls import FAST, failure
 from tests.kvstore.rpc.scripted import HEAD, OK, Peer, echo, scripted, silent, unary_response
 
-FAST = ChannelOptions(reconnect_backoff_ms_min=5, reconnect_backoff_ms_max=20)
 S = grpc.StatusCode
 Ending = Callable[[Connection, int], object]
-
-
-async def failure(call: object) -> grpc.aio.AioRpcError:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call  # type: ignore[misc]
-    return caught.value
 
 
 def message_then(body: bytes, end: list[tuple[bytes, bytes]]) -> Ending:

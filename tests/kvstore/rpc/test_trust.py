@@ -15,15 +15,16 @@ from kvstore.rpc import ChannelOptions, ChannelTls, ServerOptions, make_channel,
 from kvstore.rpc.http2.frames import PREFACE
 from kvstore.rpc.tls import LiveTls
 from kvstore.services import health
-from tests.kvstore.rpc import test_admission
-from tests.kvstore.rpc.test_admission import CHECK, Opened, ask_grpc, tls_of
+from tests.kvstore.rpc import tls_listeners
+from tests.kvstore.rpc.tls_listeners import CHECK, Opened, ask_grpc, tls_of
 from tests.support.certificates import Authority, Certificates, Pair
+
+listener = tls_listeners.listener  # a fixture
+own = tls_listeners.own  # a fixture
 
 SECONDS = 60.0
 VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
 SETTINGS = b"\0\0\0\4\0\0\0\0\0"
-
-listener, own = test_admission.listener, test_admission.own  # fixtures
 
 
 @pytest.fixture(autouse=True)

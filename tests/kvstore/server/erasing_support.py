@@ -1,9 +1,14 @@
 """Helpers that search a member's files and store rows for a value."""
 
+import secrets
 from collections.abc import Iterator
 from pathlib import Path
 
 from kvstore.mvcc.engine import Engine
+from tests.kvstore.server.live import LiveMember
+from tests.support.waiting import until
+
+SECRET = secrets.token_hex(12).encode()
 
 
 def files_with(folder: Path, secret: bytes) -> list[str]:
@@ -28,3 +33,11 @@ def all_rows(engine: Engine) -> Iterator[tuple[bytes, bytes]]:
 
 def rows_with(engine: Engine, secret: bytes) -> list[bytes]:
     return [row for row, value in all_rows(engine) if secret in value]
+
+
+async def finished(members: list[LiveMember], number: int = 1) -> None:
+    await until(lambda: all(one.server.eraser.finished == number or one.failed for one in members), "the erasure")
+    for member in members:
+        assert member.failed is None
+        assert files_with(member.config.data_dir, SECRET) == []
+        assert rows_with(member.server.store.engine, SECRET) == []

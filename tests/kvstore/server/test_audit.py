@@ -43,7 +43,7 @@ from kvstore.settings.config import resolve
 from kvstore.settings.values import SettingsError
 from tests.kvstore.services import rbac
 from tests.kvstore.services.member import AUTH, RunningMember
-from tests.kvstore.services.test_rbac import PASSWORD, Simple, came_to
+from tests.kvstore.services.rbac_calls import PASSWORD, Simple, came_to
 from tests.support.issuer import SUBJECT, Signer
 from tests.support.ports import free_ports
 from tests.support.waiting import until, wait_for

@@ -5,7 +5,6 @@ import shutil
 from itertools import permutations
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import pytest
 
@@ -16,7 +15,7 @@ from kvstore.server.members.bootstrap import Action, members_of, next_step
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import cluster_id, member_id
 from tests.kvstore.server.live import Live, LiveMember
-from tests.support.ports import free_ports
+from tests.kvstore.server.startup_support import configs
 from tests.support.waiting import until
 
 URLS = ["http://a:1", "http://b:1", "http://c:1"]
@@ -73,15 +72,6 @@ def test_mismatched_join_lists_and_duplicate_names_are_reported() -> None:
     founders = Founders()
     founders.all[URLS[1]].name = "a"
     assert "a, a, c have the same --name" in founders.look(URLS[2]).text
-
-
-def configs(live: Live, *names: str) -> list[ServerConfig]:
-    urls = tuple(f"http://127.0.0.1:{port}" for port in free_ports(len(names)))
-    more: dict[str, Any] = {"join": urls, "bootstrap_expect": len(urls), "initial_advertise_peer_urls": ()}
-    more |= {"initial_cluster_given": False}
-    return [
-        live.config(name, url, initial_cluster=((name, ()),), **more) for name, url in zip(names, urls, strict=True)
-    ]
 
 
 async def start(live: Live, config: ServerConfig) -> LiveMember:

@@ -10,11 +10,9 @@ from structlog.testing import capture_logs
 from kvstore.client import Client, errors, txn
 from kvstore.common import room
 from kvstore.server.maintenance import erasure
-from tests.kvstore.server.erasing_support import files_with, rows_with
+from tests.kvstore.server.erasing_support import SECRET, files_with, finished, rows_with
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
-
-SECRET = secrets.token_hex(12).encode()
 
 
 @pytest.fixture(autouse=True)
@@ -38,14 +36,6 @@ async def leak(client: Client, members: list[LiveMember]) -> None:
     await client.put("s/small", SECRET)
     await client.put("s/large", "harmless")
     await client.delete("s/small")
-
-
-async def finished(members: list[LiveMember], number: int = 1) -> None:
-    await until(lambda: all(one.server.eraser.finished == number or one.failed for one in members), "the erasure")
-    for member in members:
-        assert member.failed is None
-        assert files_with(member.config.data_dir, SECRET) == []
-        assert rows_with(member.server.store.engine, SECRET) == []
 
 
 async def test_erased_value_is_in_no_file_or_response_and_other_data_is_intact(tmp_path: Path) -> None:

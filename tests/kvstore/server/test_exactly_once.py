@@ -4,13 +4,12 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import grpc.aio
 import pytest
 
 from kvstore import errors
-from kvstore.common.idempotency import BAD_KEY, IDEMPOTENCY_KEY, KEY_REUSED, KEYED_METHODS, RETENTION_MS
+from kvstore.common.idempotency import BAD_KEY, KEY_REUSED, KEYED_METHODS, RETENTION_MS
 from kvstore.errors import Code
 from kvstore.gateway.access import Access
 from kvstore.gateway.json.rpc import Gateway
@@ -21,42 +20,16 @@ from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.peer_pb2 import FeaturesRequest, FeaturesResponse
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
-from tests.kvstore.gateway.test_json import post
+from tests.kvstore.gateway.json_client import post
+from tests.kvstore.server.caller import Caller
 from tests.kvstore.server.erasing_support import files_with
+from tests.kvstore.server.feature_support import connected, levels, report_without, start
 from tests.kvstore.server.live import Live, LiveMember, refused
-from tests.kvstore.server.test_features import connected, levels, report_without, start
 from tests.kvstore.services.member import RunningMember
 from tests.support.waiting import until
 
 PUT = pb.PutRequest(key=b"a", value=b"1", prev_kv=True)
 INCREMENT = keys_pb2.IncrementRequest(key=b"counter", by=1)
-
-
-class Caller:
-    """Calls any unary method, such as "KV/Put", and strips the member-specific header fields from the response."""
-
-    def __init__(self, channel: Any) -> None:
-        self._channel = channel
-        self.token = ""
-
-    async def __call__(self, method: str, request: Any, key: str = "") -> Any:
-        service, _, name = method.partition("/")
-        [found] = [
-            one.methods_by_name[name]
-            for file in (pb, history_pb2, keys_pb2, quota_pb2, tasks_pb2, v3lock_pb2)
-            if (one := file.DESCRIPTOR.services_by_name.get(service))
-        ]
-        metadata = [(name, text) for name, text in ((IDEMPOTENCY_KEY, key), ("token", self.token)) if text]
-        call = self._channel.unary_unary(f"/{found.containing_service.full_name}/{name}")
-        response = found.output_type._concrete_class.FromString(
-            await call(request.SerializeToString(), metadata=metadata)
-        )
-        response.header.CopyFrom(pb.ResponseHeader(revision=response.header.revision))
-        return response
-
-    async def log_in(self, name: str) -> None:
-        self.token = ""
-        self.token = (await self("Auth/Authenticate", pb.AuthenticateRequest(name=name, password="secret"))).token
 
 
 def caller(member: LiveMember) -> Caller:

@@ -19,17 +19,17 @@ from kvstore.pb.peer_pb2 import MemberView, SetVotersRequest
 from kvstore.pb.peer_pb2_grpc import PeersStub
 from kvstore.pb.tasks_pb2 import Task, TaskSubmitRequest
 from kvstore.pb.tasks_pb2_grpc import TasksStub
-from kvstore.server.data.directory import FEATURES_FILE, open_member
 from kvstore.server.data.restore import restore
 from kvstore.server.members import auto_join
-from kvstore.server.members.features import FeatureGate, query_members
-from kvstore.server.members.leader_calls import MEMBERS
+from kvstore.server.members.features import FeatureGate
 from kvstore.server.server import KvServer
+from tests.kvstore.server import startup_support
+from tests.kvstore.server.feature_support import create_as_older_release, levels, report_without, start
 from tests.kvstore.server.live import Live, LiveMember, refused
-from tests.kvstore.server.test_bootstrap_expect import configs
-from tests.kvstore.server.test_joining import joining, peer_url, why_not
-from tests.kvstore.server.test_restore import close, file  # noqa: F401 -- a fixture
+from tests.kvstore.server.startup_support import configs, joining, peer_url, why_not
 from tests.support.waiting import until
+
+file = startup_support.file  # a fixture
 
 OLDER_SCHEMA = SimpleNamespace(LEVEL_NEWEST=0)
 
@@ -43,55 +43,9 @@ async def live(tmp_path: Path) -> AsyncIterator[Live]:
     await cluster.__aexit__()
 
 
-async def start(*members: LiveMember) -> None:
-    await asyncio.gather(*[member.start() for member in members])
-    await asyncio.gather(*[member.server.published.wait() for member in members])
-    await connected(*members)
-
-
-async def connected(*members: LiveMember) -> None:
-    """Wait until the members can query each other's versions, which the feature gate requires.
-
-    The channels for these queries reconnect later than Raft's.
-    """
-
-    async def all_respond() -> bool:
-        ids = [member.id for member in members]
-        views = [await query_members(one.server.leader_calls, one.server.peers, set(ids) - {one.id}) for one in members]
-        return all(None not in one.values() for one in views)
-
-    await until(all_respond, "the members' channels")
-
-
-def levels(live: Live) -> set[int]:
-    return {member.server.store.feature_level for member in live.running}
-
-
 async def submit(member: LiveMember) -> None:
     """Submit a task through the stub, because the client would retry a refused request."""
     await TasksStub(member._channel).Submit(TaskSubmitRequest(tasks=[Task()]))
-
-
-def report_without(member: LiveMember, *fields: str, **values: int) -> None:
-    """Make the member omit `fields` and report `values` when it describes itself, as an older release does."""
-
-    def prepare(server: KvServer) -> None:
-        async def answer(_: bytes) -> bytes:
-            view = server.peers.view()
-            for field in fields:
-                view.ClearField(field)
-            view.MergeFrom(type(view)(**values))
-            return view.SerializeToString()
-
-        server.leader_calls.methods[MEMBERS] = answer
-
-    member.prepare = prepare
-
-
-async def create_as_older_release(live: Live) -> None:
-    for member in live.members.values():
-        close(await open_member(member.config))
-        (member.config.data_dir / FEATURES_FILE).unlink()
 
 
 async def test_first_task_is_accepted_although_a_member_has_never_started(live: Live) -> None:
@@ -243,7 +197,7 @@ async def test_set_voters_is_refused_if_a_reachable_member_runs_an_older_release
     assert "runs an older release" in error.message
 
 
-async def test_restored_cluster_starts_at_the_newest_feature_level(live: Live, file: Path) -> None:  # noqa: F811
+async def test_restored_cluster_starts_at_the_newest_feature_level(live: Live, file: Path) -> None:
     first, second, _ = live.members.values()
     for member in (first, second):
         await asyncio.to_thread(restore, member.config, file)

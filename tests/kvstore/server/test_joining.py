@@ -16,14 +16,13 @@ from kvstore.errors import Code
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import InviteRequest, ListPeersRequest, SetVotersRequest
 from kvstore.pb.peer_pb2_grpc import PeersStub
-from kvstore.server.data.directory import BootstrapError
 from kvstore.server.members import auto_join, autopilot, autopilot_loop, membership
 from kvstore.server.members.leader_calls import JOIN
 from kvstore.server.members.peers import REMOVED_FILE
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import invited_id, token_hash
 from tests.kvstore.server.live import Live, LiveMember, refused
-from tests.support.ports import free_ports
+from tests.kvstore.server.startup_support import joining, peer_url, why_not
 from tests.support.waiting import until
 
 
@@ -31,24 +30,6 @@ from tests.support.waiting import until
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auto_join, "WAIT_SECONDS", 0.0)
     monkeypatch.setattr(auto_join, "POLL_SECONDS", 0.3)
-
-
-def joining(live: Live, name: str, *addresses: str, **settings: Any) -> ServerConfig:
-    url = f"http://127.0.0.1:{free_ports(1)[0]}"
-    config = live.config(name, url, join=addresses, initial_cluster=((name, (url,)),), initial_cluster_given=False)
-    return replace(config, **settings)
-
-
-def peer_url(member: LiveMember) -> str:
-    return member.config.listen_peer_urls[0]
-
-
-async def why_not(config: ServerConfig) -> str:
-    """Open a member that must fail to start, and return the error message."""
-    member = LiveMember(config)
-    with pytest.raises(BootstrapError) as caught:
-        await member.open()
-    return str(caught.value)
 
 
 async def live_member(live: Live, config: ServerConfig) -> LiveMember:

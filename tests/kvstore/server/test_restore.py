@@ -15,36 +15,23 @@ import pytest
 from kvstore.mvcc.hash import hash_kv
 from kvstore.mvcc.store import MvccStore
 from kvstore.server.data import restore as module
-from kvstore.server.data.directory import OpenMember, first_members, open_member
+from kvstore.server.data.directory import first_members, open_member
 from kvstore.server.data.restore import RestoreError, restore
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import cluster_id
-from tests.kvstore.backup.files import save
-from tests.kvstore.state.support import State, state_hash
+from tests.kvstore.server import startup_support
+from tests.kvstore.server.startup_support import close
+from tests.kvstore.state.support import state_hash
+
+file = startup_support.file  # a fixture
 
 CLUSTER = (("a", ("http://a:2380",)), ("b", ("http://b:2380",)), ("c", ("http://c:2380",)))
-
-
-@pytest.fixture
-async def file(tmp_path: Path) -> Path:
-    state = State(tmp_path / "s")
-    for number in range(300):
-        await state.put(b"k%d" % (number % 100), b"v" * number)
-    await save(state.store, tmp_path / "file.db")
-    state.close()
-    return tmp_path / "file.db"
 
 
 def config_of(tmp_path: Path, name: str = "a") -> ServerConfig:
     return ServerConfig(
         name=name, data_dir=tmp_path / "data" / name, initial_cluster=CLUSTER, initial_cluster_given=True
     )
-
-
-def close(member: OpenMember) -> None:
-    member.storage.close()
-    member.store.close()
-    member.release()
 
 
 async def restored(config: ServerConfig, file: Path, **options: int) -> module.Restored:

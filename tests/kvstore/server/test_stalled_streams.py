@@ -19,8 +19,8 @@ from kvstore.rpc.server.local import Origin
 from kvstore.server import user_quotas
 from kvstore.server.maintenance import erasure
 from kvstore.services import downloads
+from tests.kvstore.server.erasing_support import SECRET, finished
 from tests.kvstore.server.live import Live, LiveMember
-from tests.kvstore.server.test_erasure import SECRET, finished
 from tests.support.descriptors import open_files
 from tests.support.waiting import until
 

@@ -66,7 +66,7 @@ class FakeNode(Node):
     def fitness(self) -> Fitness:
         return self._fitness
 
-    def judge(self, fitness: Fitness) -> None:
+    def set_fitness(self, fitness: Fitness) -> None:
         self._fitness = fitness
         for listener in self.on_fitness:
             listener(fitness)

@@ -1,7 +1,6 @@
 """A quota counts the backlog of topics and queues, and never prevents a consumer from draining that backlog."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from typing import Any
 from unittest.mock import Mock
 
@@ -14,31 +13,13 @@ from kvstore.mvcc import schema
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType
 from kvstore.pb.tasks_pb2 import Task, TaskAddDeadLetterRequest
 from kvstore.server.space import old_levels
-from kvstore.server.space.meter import REPORT_SECONDS
 from kvstore.services.topics import dispatch
 from kvstore.state.command import Op
-from tests.kvstore.services import test_topic_limits
 from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.test_topic_limits import ORDERS
-from tests.kvstore.services.test_unread_messages import both_kinds, publish, read
+from tests.kvstore.services.topics import ORDERS, Measure, both_kinds, publish, read
 from tests.support.waiting import until
 
-member, client = test_topic_limits.member, test_topic_limits.client
 MESSAGE = len(ORDERS + "ann0")
-Measure = Callable[[], Awaitable[int]]
-
-
-@pytest.fixture
-def backlog(member: Any, client: Client) -> Measure:
-    meter = member.server.space.meter
-
-    async def measure() -> int:
-        member.server.clock += REPORT_SECONDS
-        await meter.scan()
-        await meter.report()
-        return (await client.quotas()).prefixes[0].backlog_bytes
-
-    return measure
 
 
 @both_kinds

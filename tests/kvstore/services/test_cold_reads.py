@@ -15,7 +15,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.engine import Engine, StoreCorrupt, cold_reads
 from kvstore.mvcc.reads.meter import Meter
 from kvstore.pb import rpc_pb2 as pb
-from tests.kvstore.services.test_services import Peer, peer  # noqa: F401
+from tests.kvstore.services.stubs import Peer
 from tests.support.waiting import until
 
 SMALL, LARGE = b"s" * 4000, b"l" * 5000  # each row with a small value fills a block
@@ -38,7 +38,7 @@ class StuckDisk:
 
 
 @pytest.fixture
-async def disk(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StuckDisk]:  # noqa: F811
+async def disk(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StuckDisk]:
     """A stuck disk. The keys `small` and `large` are on disk, at revisions 2 and 3, and `warm` is in memory."""
     monkeypatch.setattr(cold_reads, "_ACTIVE_SECONDS", math.inf)
     await peer.put(b"small", SMALL)
@@ -62,7 +62,7 @@ async def disk(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stu
     ],
     ids=["large", "serializable", "with options", "past", "range", "past page"],
 )
-async def test_calls_on_cached_keys_overtake_a_read_that_waits_for_the_disk(peer, disk, request_):  # noqa: F811
+async def test_calls_on_cached_keys_overtake_a_read_that_waits_for_the_disk(peer, disk, request_):
     read = peer.kv.Range(request_)
     await until(lambda: disk.asked)
     await peer.put(b"warm", b"again")
@@ -93,7 +93,7 @@ def _update(key: bytes) -> pb.TxnRequest:
     ],
     ids=["plain put", "put", "delete", "txn", "nested txn"],
 )
-async def test_apply_waits_for_the_disk_in_a_thread_and_keeps_writes_in_order(peer, disk, method, request_):  # noqa: F811
+async def test_apply_waits_for_the_disk_in_a_thread_and_keeps_writes_in_order(peer, disk, method, request_):
     first = getattr(peer.kv, method)(request_)
     await until(lambda: disk.asked)
     second = peer.kv.Put(pb.PutRequest(key=b"warm", value=b"later"))
@@ -103,7 +103,7 @@ async def test_apply_waits_for_the_disk_in_a_thread_and_keeps_writes_in_order(pe
     assert disk.asked == [b"llarge", schema.event_row(3, 0)]
 
 
-async def test_apply_prefetches_only_a_few_values_of_an_untaken_txn_branch(peer, disk, monkeypatch):  # noqa: F811
+async def test_apply_prefetches_only_a_few_values_of_an_untaken_txn_branch(peer, disk, monkeypatch):
     keys = [b"named%d" % number for number in range(100)]
     disk.resumed.set()
     for key in keys:
@@ -115,7 +115,7 @@ async def test_apply_prefetches_only_a_few_values_of_an_untaken_txn_branch(peer,
     assert 0 < sum(row.startswith(schema.EVENT) for row in disk.asked) <= cold_reads._THREADS
 
 
-async def test_get_that_waited_for_the_disk_returns_a_matching_value_and_revision(peer, disk):  # noqa: F811
+async def test_get_that_waited_for_the_disk_returns_a_matching_value_and_revision(peer, disk):
     read = peer.kv.Range(pb.RangeRequest(key=b"small"))
     await until(lambda: disk.asked)
     peer.server.store.engine.cold._active_until = 0
@@ -125,7 +125,7 @@ async def test_get_that_waited_for_the_disk_returns_a_matching_value_and_revisio
     assert (found.header.revision, found.kvs[0].value) == (5, b"new")
 
 
-async def test_event_loop_reads_directly_when_too_many_rows_are_queued(peer, disk, monkeypatch):  # noqa: F811
+async def test_event_loop_reads_directly_when_too_many_rows_are_queued(peer, disk, monkeypatch):
     monkeypatch.setattr(cold_reads, "WAITING_MAX", 1)
     read = peer.kv.Range(pb.RangeRequest(key=b"large"))
     await until(lambda: disk.asked)
@@ -223,7 +223,7 @@ async def test_slow_engine_reads_activate_the_reader_threads(engine, monkeypatch
     assert engine.cold.is_active()
 
 
-async def test_range_stops_when_its_call_is_cancelled(peer, disk, monkeypatch):  # noqa: F811
+async def test_range_stops_when_its_call_is_cancelled(peer, disk, monkeypatch):
     sizes = []
     release = Meter.release
     monkeypatch.setattr(Meter, "release", lambda meter: (sizes.append(meter.size), release(meter)))

@@ -12,7 +12,7 @@ from kvstore.pb.rpc_pb2_grpc import AuthStub
 from kvstore.pb.tasks_pb2_grpc import TasksStub
 from kvstore.rpc import make_channel
 from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.test_services import Peer, refused
+from tests.kvstore.services.stubs import Peer, refused
 
 ALL = pb.DeleteRangeRequest(key=b"k", range_end=b"l")
 

@@ -10,14 +10,18 @@ from random import Random
 import pytest
 
 from kvstore.client import Client
+from tests.kvstore.services import small_windows
 from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.test_unread_messages import client, gaps, member, prune  # noqa: F401
+from tests.kvstore.services.topics import gaps, prune
+
+client = small_windows.client  # a fixture
+member = small_windows.member  # a fixture
 
 MESSAGES = 80
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("WILD", "1"))))
-async def test_no_message_is_lost_duplicated_or_reordered(member: RunningMember, client: Client, seed: int) -> None:  # noqa: F811
+async def test_no_message_is_lost_duplicated_or_reordered(member: RunningMember, client: Client, seed: int) -> None:
     rng = Random(seed)
     sent: dict[bytes, list[int]] = defaultdict(list)
     received: dict[bytes, list[int]] = defaultdict(list)

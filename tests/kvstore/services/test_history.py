@@ -24,7 +24,7 @@ from kvstore.rpc import make_channel
 from kvstore.services.history import service
 from kvstore.state.cluster.members import Member
 from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.test_services import Peer, refused
+from tests.kvstore.services.stubs import Peer, refused
 
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 

@@ -16,7 +16,7 @@ from kvstore.rpc import make_channel
 from kvstore.server.members.leader_calls import KEEP_ALIVE_LEASES
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
-from tests.kvstore.services.test_services import header, refused
+from tests.kvstore.services.stubs import header, refused
 from tests.kvstore.state.support import State
 
 LONGEST = 9_000_000_000

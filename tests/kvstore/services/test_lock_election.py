@@ -27,7 +27,7 @@ from kvstore.services.lock_queue import Queue, Waiters
 from kvstore.services.loopback import InnerClient, origin_of
 from kvstore.state.command import Op
 from tests.kvstore.services.member import FakeServer, RunningMember
-from tests.kvstore.services.test_services import refused
+from tests.kvstore.services.stubs import refused
 from tests.support.clock import skip_ahead
 from tests.support.waiting import until
 

@@ -12,7 +12,7 @@ from kvstore.rpc import make_channel
 from kvstore.server.space.quota import DEFAULT_BYTES, Quota
 from kvstore.state.command import Op
 from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.test_services import Peer, refused
+from tests.kvstore.services.stubs import Peer, refused
 from tests.support.waiting import until
 
 QUOTA = 100_000

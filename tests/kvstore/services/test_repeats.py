@@ -11,9 +11,9 @@ from kvstore.errors import NO_SPACE
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.tasks_pb2 import Task, TaskSubmitRequest
 from kvstore.rpc import make_channel
-from tests.kvstore.client.test_exactly_once import LossyChannel
+from tests.kvstore.client.lossy_channel import LossyChannel
+from tests.kvstore.server.caller import Caller
 from tests.kvstore.server.live import refused
-from tests.kvstore.server.test_exactly_once import Caller
 from tests.kvstore.services.member import RunningMember
 
 

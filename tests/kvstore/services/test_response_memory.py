@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,8 @@ from kvstore.rpc.server.local import Origin
 from kvstore.services import kv
 from tests.kvstore.rpc import raw
 from tests.kvstore.services import member as fake
-from tests.kvstore.services.test_services import Peer, refused
+from tests.kvstore.services.stubs import Peer, refused
+from tests.support.waiting import until
 
 LIMIT = 16 << 20
 VALUE = b"x" * 1_000_000
@@ -57,12 +58,6 @@ class Member:
         ]
         for stream in range(1, 2 * count, 2):
             socket.send(raw.headers(stream, head), raw.data(stream, raw.message(request.SerializeToString()), flags))
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 @pytest.fixture

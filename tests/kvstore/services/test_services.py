@@ -2,64 +2,20 @@
 
 import asyncio
 import tomllib
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-import grpc.aio
 import pytest
 
 from kvstore import errors
-from kvstore.pb import history_pb2, history_pb2_grpc
+from kvstore.pb import history_pb2
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import FollowRequest
-from kvstore.pb.rpc_pb2_grpc import ClusterStub, KVStub, MaintenanceStub, WatchStub
-from kvstore.rpc import make_channel
 from kvstore.version import VERSION
 from raft.fitness.rule import Condition, Fitness
-from tests.kvstore.services.member import FakeServer, RunningMember
+from tests.kvstore.services.stubs import Peer, header, refused
 
 MALFORMED = b"\x0a\x7fabc"
-
-
-class Peer:
-    """A client's stubs, and the server behind them."""
-
-    def __init__(self, server: FakeServer, channel: grpc.aio.Channel) -> None:
-        self.server = server
-        self.channel = channel
-        self.kv: Any = KVStub(channel)
-        self.maintenance: Any = MaintenanceStub(channel)
-        self.cluster: Any = ClusterStub(channel)
-        self.watch: Any = WatchStub(channel)
-        self.history: Any = history_pb2_grpc.HistoryStub(channel)
-
-    async def put(self, key: bytes, value: bytes = b"v", **options: Any) -> pb.PutResponse:
-        return await self.kv.Put(pb.PutRequest(key=key, value=value, **options))
-
-    async def read(self, call: Any) -> pb.WatchResponse:
-        response = await asyncio.wait_for(asyncio.shield(asyncio.ensure_future(call.read())), 10)
-        assert isinstance(response, pb.WatchResponse), "the stream has ended"
-        return response
-
-
-@pytest.fixture
-async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
-    async with (
-        RunningMember(tmp_path / "state", election_timeout=50, progress_seconds=0.2) as member,
-        make_channel(member.url) as channel,
-    ):
-        yield Peer(member.server, channel)
-
-
-async def refused(call: Any) -> errors.KvError:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call
-    return errors.KvError(errors.Code(caught.value.code().value[0]), caught.value.details() or "")
-
-
-def header(revision: int) -> pb.ResponseHeader:
-    return pb.ResponseHeader(cluster_id=0xC1, member_id=0xA1, revision=revision, raft_term=5)
 
 
 # KV
@@ -231,7 +187,7 @@ async def test_streams_with_hasleader_fail_without_a_leader(peer: Peer) -> None:
         await stream.write(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
         assert (await peer.read(stream)).created
     peer.server.leader_id = 0
-    peer.server.node.judge(Fitness(Condition.LEADERLESS))
+    peer.server.node.set_fitness(Fitness(Condition.LEADERLESS))
     assert await refused(call.read()) == errors.NO_LEADER
     again = peer.watch.Watch(metadata=[("hasleader", "true")])
     assert await refused(again.read()) == errors.NO_LEADER
@@ -240,7 +196,7 @@ async def test_streams_with_hasleader_fail_without_a_leader(peer: Peer) -> None:
 
 
 async def test_recovery_ends_the_refusals_before_the_next_verdict(peer: Peer) -> None:
-    peer.server.node.judge(Fitness(Condition.LEADERLESS))
+    peer.server.node.set_fitness(Fitness(Condition.LEADERLESS))
     metadata = (("hasleader", "true"),)
     assert await refused(peer.kv.Range(pb.RangeRequest(key=b"k"), metadata=metadata)) == errors.NO_LEADER
     peer.server.node._fitness = Fitness()
@@ -255,10 +211,10 @@ async def test_stalled_member_sends_every_kind_of_call_elsewhere(peer: Peer) -> 
     while not (await follow.read()).caught_up:
         pass
     peer.server.config.name = "m1"
-    peer.server.node.judge(Fitness(Condition.STALLED, "it is starting"))
+    peer.server.node.set_fitness(Fitness(Condition.STALLED, "it is starting"))
     await peer.put(b"other")
-    peer.server.node.judge(Fitness())
-    peer.server.node.judge(Fitness(Condition.STALLED, "why"))
+    peer.server.node.set_fitness(Fitness())
+    peer.server.node.set_fitness(Fitness(Condition.STALLED, "why"))
 
     stalled = errors.KvError(errors.Code.UNAVAILABLE, errors.NOT_APPLIED + "member m1 is stalled: why")
     for stream in (watch, follow, peer.watch.Watch(), peer.kv.RangeStream(pb.RangeRequest(key=b"k"))):
@@ -270,7 +226,7 @@ async def test_stalled_member_sends_every_kind_of_call_elsewhere(peer: Peer) -> 
     assert (await peer.kv.Range(stale_read)).count == 0
     await peer.kv.Txn(pb.TxnRequest(success=[pb.RequestOp(request_range=stale_read)]))
     await peer.maintenance.Status(pb.StatusRequest())
-    peer.server.node.judge(Fitness(Condition.SLOW))
+    peer.server.node.set_fitness(Fitness(Condition.SLOW))
     await peer.put(b"k")
 
 
@@ -281,7 +237,7 @@ async def test_caller_that_can_fail_over_is_diverted_in_every_condition(peer: Pe
     await watch.write(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
     await peer.read(watch)
     peer.server.config.name = "m1"
-    peer.server.node.judge(Fitness(condition))
+    peer.server.node.set_fitness(Fitness(condition))
 
     put = peer.kv.Put(pb.PutRequest(key=b"k"), metadata=metadata)
     follow = peer.history.Follow(FollowRequest(key=b"k"), metadata=metadata)
@@ -291,8 +247,8 @@ async def test_caller_that_can_fail_over_is_diverted_in_every_condition(peer: Pe
 
 
 async def test_go_client_gets_the_error_at_which_it_repeats_a_write(peer: Peer) -> None:
-    peer.server.node.judge(Fitness())
-    peer.server.node.judge(Fitness(Condition.STALLED))
+    peer.server.node.set_fitness(Fitness())
+    peer.server.node.set_fitness(Fitness(Condition.STALLED))
     error = await refused(peer.kv.Put(pb.PutRequest(key=b"k"), metadata=(("client-api-version", "3.7"),)))
     assert error == errors.KvError(errors.Code.UNAVAILABLE, "there is no connection available")
 

@@ -1,7 +1,6 @@
 """A topic drops its oldest messages beyond its limits, and pruned data does not count towards the history's size."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from datetime import timedelta
 from itertools import cycle
 from pathlib import Path
@@ -27,27 +26,7 @@ from kvstore.server.space.jobs import SpaceJobs
 from kvstore.server.space.tally import PRECISION, Series
 from kvstore.state import quota_commands
 from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.test_unread_messages import both_kinds, gaps, prune, publish, read
-
-ORDERS = "kvstore/topics/orders/"
-
-
-@pytest.fixture
-async def member(tmp_path: Path) -> AsyncIterator[RunningMember]:
-    async with RunningMember(tmp_path / "state") as member:
-        await member.server.features.require_level("this test", schema.LEVEL_TRANSACTIONS)
-        yield member
-
-
-@pytest.fixture
-async def client(member: RunningMember) -> AsyncIterator[Client]:
-    async with Client(member.url) as client:
-        yield client
-
-
-@pytest.fixture
-def limiter(member: Any) -> SpaceJobs:
-    return SpaceJobs(member.server, member.server.quota, member.server.history)
+from tests.kvstore.services.topics import ORDERS, both_kinds, gaps, prune, publish, read
 
 
 async def kept(client: Client) -> list[int]:

@@ -9,12 +9,10 @@ import pytest
 
 from kvstore.client import Client, Message, MessagesPruned
 from kvstore.server.space.jobs import SpaceJobs
-from tests.kvstore.services import test_topic_limits
 from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.test_unread_messages import both_kinds, prune
+from tests.kvstore.services.topics import both_kinds, prune
 from tests.support.seed import seeds
 
-member, client, limiter = test_topic_limits.member, test_topic_limits.client, test_topic_limits.limiter
 LIMITED = ["shop.clicks", "web.clicks"]
 TOPICS = [*LIMITED, "shop.paid", "web.paid"]
 

@@ -1,80 +1,26 @@
 """Pruning keeps unread messages up to a limit, and reports a gap exactly when a subscription has missed messages."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.client import Client, Message, MessagesPruned, SyncClient
+from kvstore.client import Client, MessagesPruned, SyncClient
 from kvstore.client.errors import RevisionError
 from kvstore.mvcc import schema
 from kvstore.mvcc.live import MARK_BYTES
 from kvstore.pb.command_pb2 import HistoryCommand
-from kvstore.server.space import subscription_holds
-from kvstore.services.topics import dispatch, dispatchers
 from kvstore.state.command import Op
+from tests.kvstore.services import small_windows
 from tests.kvstore.services.member import RunningMember
+from tests.kvstore.services.topics import both_kinds, gaps, prune, publish, read
 from tests.support.waiting import until
 
-QUEUE = "kvstore/subscription/mail"
-both_kinds = pytest.mark.parametrize("kind", ["consume", "subscribe"])
-
-
-@pytest.fixture
-async def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunningMember]:
-    for name, value in {"WINDOW": 4, "FED_MAX": 2}.items():
-        monkeypatch.setattr(dispatch, name, value)
-    for name in ("POLL_SECONDS", "RETRY_SECONDS"):
-        monkeypatch.setattr(dispatchers, name, 0.005)
-    monkeypatch.setattr(subscription_holds, "ITEMS_MAX", 3)
-    async with RunningMember(tmp_path / "state") as member:
-        await member.server.features.require_level("this test", schema.LEVEL_DELIVERY)
-        yield member
-
-
-@pytest.fixture
-async def client(member: RunningMember) -> AsyncIterator[Client]:
-    async with Client(member.url) as client:
-        await client.set_history_retention(0)
-        yield client
-
-
-async def publish(client: Client, numbers: range, key: str = "ann") -> None:
-    for number in numbers:
-        await client.publish("orders", str(number), key=key)
-
-
-async def read(client: Client, kind: str, count: int, **options: Any) -> list[int]:
-    """Open the subscription `mail`, and process this many messages."""
-    found: list[int] = []
-    async with getattr(client, kind)("mail", **{"topic": "orders"} | options) as messages:
-        reader = aiter(messages)
-        for _ in range(count):
-            one = await anext(reader)
-            found.append(int(one.value if isinstance(one, Message) else one.event.kv.value))
-            await messages.done(one)
-    return found
-
-
-async def prune(member: RunningMember, client: Client, *, unchecked: bool = False) -> int:
-    """Change another key, compact, and prune. `unchecked` prunes as earlier versions did. Returns the revision."""
-    revision = (await client.put("other", "x")).header.revision
-    await client.compact(revision)
-    if unchecked:
-        await member.server.propose_one(Op.HISTORY, HistoryCommand(forget=revision).SerializeToString())
-    else:
-        await member.server.space.prune_history()
-    await until(lambda: not member.server.compactor.running)
-    await member.server.compactor.run()
-    return revision
-
-
-def gaps(member: RunningMember) -> int:
-    return member.server.tasks.ledger.sources[QUEUE].gaps
+member = small_windows.member  # a fixture
+client = small_windows.client  # a fixture
 
 
 @both_kinds

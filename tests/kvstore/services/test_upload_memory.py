@@ -16,8 +16,8 @@ from kvstore.rpc import ServerOptions, make_channel, make_server
 from kvstore.rpc.server.http1 import Http1Handover, Http1Listener
 from tests.kvstore.rpc import raw
 from tests.kvstore.services import member as fake
-from tests.kvstore.services.test_response_memory import until
-from tests.kvstore.services.test_services import Peer
+from tests.kvstore.services.stubs import Peer
+from tests.support.waiting import until
 
 SIZE = 100_000
 LIMIT = 250_000  # two uploads fit

@@ -28,12 +28,10 @@ from kvstore.rpc import FRONTS, make_channel
 from kvstore.server.space.jobs import SpaceJobs
 from kvstore.tasks import App
 from kvstore.tasks.change import Change
-from tests.kvstore.services import test_topic_limits
 from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.test_unread_messages import both_kinds, prune, publish, read
+from tests.kvstore.services.topics import both_kinds, prune, publish, read
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning", "error::pytest.PytestUnraisableExceptionWarning")
-member, client, limiter = test_topic_limits.member, test_topic_limits.client, test_topic_limits.limiter
 
 
 async def test_a_lease_ttl_that_is_too_long_is_an_invalid_request(client: Client) -> None:

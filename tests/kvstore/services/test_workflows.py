@@ -10,12 +10,10 @@ from kvstore.mvcc import schema
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
 from kvstore.state.command import Op
-from tests.kvstore.services import test_backlog_quotas
 from tests.kvstore.services.member import RunningMember
-from tests.kvstore.services.test_unread_messages import both_kinds
+from tests.kvstore.services.topics import both_kinds
 from tests.kvstore.state.workflows.support import Kind, increment, run, signal, then
 
-backlog = test_backlog_quotas.backlog
 STEP = {"kind": Kind.STEP, "key": "a"}
 
 

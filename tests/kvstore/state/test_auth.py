@@ -22,16 +22,9 @@ from kvstore.pb.command_pb2 import Authenticate, FeatureLevel, LeaseRevoke, Requ
 from kvstore.state import applier as applier_module
 from kvstore.state import auth
 from kvstore.state.applier import Applier, Result
-from kvstore.state.command import Op, encode_batch, encode_request
+from kvstore.state.command import encode_batch, encode_request
+from tests.kvstore.state.auth_support import HASHED, READWRITE, op_of, permission, setup
 from tests.kvstore.state.support import MEMBER, Entry, State, state_hash
-
-HASHED = b64encode(b"$2b$04$hash").decode()
-READWRITE = Permission.READWRITE
-_OPS = {descriptor.message_type.name: Op(descriptor.number) for descriptor in Request.DESCRIPTOR.oneofs[0].fields}
-
-
-def op_of(message: Message) -> Op:
-    return Op.LEASE_REVOKE if isinstance(message, pb.LeaseRevokeRequest) else _OPS[message.DESCRIPTOR.name]
 
 
 class Members:
@@ -68,29 +61,6 @@ class Members:
     async def refused(self, request: Message, user: str, revision: int | None = None) -> KvError | None:
         [result] = await self.ask(request, user=user, revision=revision)
         return result if isinstance(result, KvError) else None
-
-
-def permission(role: str, key: bytes, range_end: bytes = b"", kind: Any = READWRITE) -> Message:
-    return pb.AuthRoleGrantPermissionRequest(name=role, perm=Permission(permType=kind, key=key, range_end=range_end))
-
-
-def setup() -> list[Message]:
-    """Return requests that create three users and enable auth.
-
-    The users are root; ann, who may read and write [a, n), read r and write w; and bob, who has no roles.
-    """
-    return [
-        pb.AuthUserAddRequest(name="root", hashedPassword=HASHED),
-        pb.AuthUserGrantRoleRequest(user="root", role="root"),
-        pb.AuthRoleAddRequest(name="web"),
-        permission("web", b"a", b"n"),
-        permission("web", b"r", kind=Permission.READ),
-        permission("web", b"w", kind=Permission.WRITE),
-        pb.AuthUserAddRequest(name="ann", hashedPassword=HASHED),
-        pb.AuthUserGrantRoleRequest(user="ann", role="web"),
-        pb.AuthUserAddRequest(name="bob", hashedPassword=HASHED),
-        pb.AuthEnableRequest(),
-    ]
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from kvstore.pb.tasks_pb2 import Subscription, Task, TaskCancelRequest, TaskSetS
 from kvstore.state.applier import Result
 from kvstore.state.tasks.commands import clearing, timers
 from kvstore.state.tasks.reads import list_tasks
-from tests.kvstore.state.test_tasks import MAIL, Cluster
+from tests.kvstore.state.task_support import MAIL, Cluster
 
 STEP = 7
 

@@ -8,7 +8,7 @@ from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.pb.tasks_pb2 import Subscription, Task, TaskSetSubscriptionRequest, TasksFeed
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.rows import TaskRows
-from tests.kvstore.state.test_tasks import MAIL, Cluster, ack, feed_of_two
+from tests.kvstore.state.task_support import MAIL, Cluster, ack, feed_of_two
 
 
 async def test_messages_are_stored_as_protobuf_encodes_them_and_assigned_in_order(tmp_path: Path) -> None:

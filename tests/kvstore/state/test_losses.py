@@ -7,11 +7,11 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task, TaskWorkRequest
 from kvstore.state.tasks.commands.losses import TASK_LOSSES, is_suspect
-from tests.kvstore.state.test_tasks import WORKER, Cluster, cluster  # noqa: F401 -- a fixture
+from tests.kvstore.state.task_support import WORKER, Cluster
 
 
 @pytest.fixture
-async def new(cluster: Cluster) -> Cluster:  # noqa: F811
+async def new(cluster: Cluster) -> Cluster:
     await cluster.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY))
     return cluster
 
@@ -89,7 +89,7 @@ async def test_lost_worker_that_reports_no_starts_uses_up_an_attempt(new: Cluste
     assert new.status("a").state == FAILED
 
 
-async def test_start_reports_and_release_delays_are_ignored_below_their_feature_level(cluster: Cluster) -> None:  # noqa: F811
+async def test_start_reports_and_release_delays_are_ignored_below_their_feature_level(cluster: Cluster) -> None:
     await cluster.submit(Task(id="a", queue="q", retries=0))
     await join(cluster)
     assert await cluster.fail(held(cluster, "a"), is_released=True, delay_ms=5000) == WAITING

@@ -7,25 +7,17 @@ import pytest
 
 from kvstore.client import txn
 from kvstore.mvcc import schema
-from kvstore.mvcc.encoding import field
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.keys_pb2 import KeysOp
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest
-from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCommand, TaskCompleteRequest, TaskFailRequest
+from kvstore.pb.tasks_pb2 import Task, TaskCommand, TaskCompleteRequest, TaskFailRequest
 from kvstore.state.command import Op, encode_batch, encode_request
 from tests.kvstore.state.support import MEMBER, Entry, State, state_hash
+from tests.kvstore.state.workflow_fields import CHECKPOINT, MALFORMED, SIGNAL, encoded
 
 LEASE = 1
 PUT = KeysOp(request_put={"key": b"a"}).SerializeToString()
 INCREMENT = KeysOp(request_increment=txn.increment("b")).SerializeToString()
-SIGNAL = KeysOp(request_signal={"id": "t", "name": "go"}).SerializeToString()
-CHECKPOINT = TaskCompleteRequest(checkpoint={"entry": {"kind": JournalEntry.STEP, "key": "k"}}).SerializeToString()
-MALFORMED = field(b"\x42", b"\xff")  # `request_signal`, `checkpoint` and `suspension` all have the number 8
-
-
-def encoded(number, *parts):
-    """Encode a message field with a number below 16."""
-    return field(bytes([number << 3 | 2]), b"".join(parts))
 
 
 def in_txn(op):

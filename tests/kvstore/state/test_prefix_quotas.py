@@ -21,7 +21,7 @@ from kvstore.state import quota_commands
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.command import Op
 from tests.kvstore.backup.files import save
-from tests.kvstore.backup.test_tasks import load_file
+from tests.kvstore.backup.loading import load_into_folder
 from tests.kvstore.state import support, workload
 from tests.kvstore.state.recount import assert_exact, recount
 from tests.kvstore.state.support import State, entry, state_hash
@@ -192,7 +192,7 @@ async def test_snapshot_file_keeps_quota_limits_and_usage_is_recounted(state: St
     everyone = QuotaCommand(set=SetQuotaRequest(user=UserQuota(user="*", max_watches=3)))
     await state.apply(quota(b"k", max_keys=1), everyone, pb.PutRequest(key=b"k1", value=b"v"))
     await save(state.store, tmp_path / "file")
-    load_file(tmp_path / "file", tmp_path / "restored")
+    load_into_folder(tmp_path / "file", tmp_path / "restored")
     restored = State(tmp_path / "restored")
     _, refused = await restored.apply(QuotaCommand(count=b"k"), pb.PutRequest(key=b"k2"))
     assert is_refused(refused)
@@ -235,7 +235,7 @@ async def test_snapshot_file_keeps_topic_limits_and_their_feature_level(state: S
     await state.apply(pb.CompactionRequest(revision=3))
     await state.apply(HistoryCommand(prune_dropped={"keys": [b"kvstore/topics/a/"], "revisions": [4]}))
     await save(state.store, tmp_path / "file")
-    load_file(tmp_path / "file", tmp_path / "restored")
+    load_into_folder(tmp_path / "file", tmp_path / "restored")
     restored = State(tmp_path / "restored")
     assert (restored.store.horizon.highest(), restored.store.pruned.highest()) == (0, 3)
     assert restored.store.history.topics[0].max_messages == 1

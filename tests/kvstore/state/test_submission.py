@@ -23,7 +23,7 @@ from kvstore.services.tasks.checks import check_early, check_submit
 from kvstore.state.tasks.commands.staging import IDLE_SECONDS, PART_LOST, submit_part
 from kvstore.state.tasks.commands.submission import GROUP_TAKEN
 from kvstore.state.tasks.reads import list_tasks
-from tests.kvstore.state.test_tasks import Cluster, group, put
+from tests.kvstore.state.task_support import Cluster, group, put
 
 GROUP = group("a", "b", "c", "d", "e")
 

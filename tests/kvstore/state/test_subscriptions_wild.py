@@ -20,7 +20,7 @@ from kvstore.services.tasks.checks import check_submit
 from kvstore.state.tasks.commands import clearing
 from kvstore.state.tasks.reads import list_tasks
 from tests.kvstore.state.support import State, entry, state_hash
-from tests.kvstore.state.test_tasks import MAIL, WORKER, Cluster, ack, put
+from tests.kvstore.state.task_support import MAIL, WORKER, Cluster, ack, put
 from tests.support.seed import tiered
 
 IDS = [*"abcdef", "mail/1/2.0"]

@@ -5,13 +5,13 @@ import pytest
 from kvstore.mvcc import schema
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task
-from tests.kvstore.state.test_tasks import Cluster, cluster  # noqa: F401
+from tests.kvstore.state.task_support import Cluster
 
 
 @pytest.mark.parametrize("retries", [0, 1])
 @pytest.mark.parametrize(("level", "counted"), [(schema.LEVEL_DELIVERY, 0), (schema.LEVEL_WRITES, len("oh"))])
 async def test_error_texts_count_towards_the_quota_from_their_feature_level(
-    cluster: Cluster,  # noqa: F811
+    cluster: Cluster,
     level: int,
     counted: int,
     retries: int,

@@ -16,7 +16,7 @@ from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.commands.deletion import NOT_DISMISSIBLE
 from kvstore.state.tasks.commands.submission import REPLACED_MAX
 from kvstore.state.tasks.reads import NO_TASK, list_tasks, read_status
-from tests.kvstore.state.test_tasks import WORKER, Cluster
+from tests.kvstore.state.task_support import WORKER, Cluster
 
 HANDLER = Task(queue="alerts")
 

@@ -16,11 +16,11 @@ from kvstore.state.tasks.rows import PIECE_BYTES, TaskRows
 from kvstore.state.tasks.tables.schedules import list_schedules
 from kvstore.state.tasks.timer_rows import MILLISECOND
 from tests.kvstore.state.support import State, entry
-from tests.kvstore.state.test_tasks import WORKER, Cluster, cluster  # noqa: F401
+from tests.kvstore.state.task_support import WORKER, Cluster
 
 
 @pytest.fixture
-async def isolated(cluster: Cluster) -> Cluster:  # noqa: F811
+async def isolated(cluster: Cluster) -> Cluster:
     await cluster.state.apply(FeatureLevel(level=schema.LEVEL_ISOLATION))
     return cluster
 
@@ -150,14 +150,14 @@ async def test_prefix_with_a_quota_has_a_share_beyond_the_limits(isolated, monke
 
 
 @pytest.mark.parametrize("rate", [1e-300, -1.0, float("nan"), float("inf")])
-async def test_invalid_rate_logged_by_an_earlier_version_does_not_break_apply(cluster, rate) -> None:  # noqa: F811
+async def test_invalid_rate_logged_by_an_earlier_version_does_not_break_apply(cluster, rate) -> None:
     await cluster.ask(set_queue={"name": "q", "rate": rate})
     await cluster.submit(Task(id="a", queue="q"), Task(id="b", queue="q"))
     assert isinstance(await cluster.work(2), AppliedResult)
     assert cluster.assigned[0].item == "a"
 
 
-async def test_skip_count_logged_by_an_earlier_version_does_not_overflow(cluster) -> None:  # noqa: F811
+async def test_skip_count_logged_by_an_earlier_version_does_not_overflow(cluster) -> None:
     schedule = {"name": "s", "next_ms": 1, "skipped": 2**64 - 1, "task": {"queue": "q"}}
     await cluster.ask(set_schedule={"schedule": schedule})
     for _ in range(2):

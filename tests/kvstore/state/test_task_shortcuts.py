@@ -10,7 +10,7 @@ from kvstore.state import shortcuts
 from kvstore.state.applier import AppliedResult
 from kvstore.state.tasks import rows
 from tests.kvstore.state.support import state_hash
-from tests.kvstore.state.test_tasks import Cluster
+from tests.kvstore.state.task_support import Cluster
 
 OPTIONS: list[dict[str, object]] = [
     *({}, {}, {"payload": b"x" * 2 * rows.PIECE_BYTES}, {"priority": 3}, {"retries": 0}, {"unique_key": "u"}),

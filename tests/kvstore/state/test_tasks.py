@@ -1,7 +1,6 @@
 """Tests how tasks are applied: attempts are fenced, tasks and keys change atomically, and time comes from entries."""
 
 import tarfile
-from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
@@ -10,7 +9,6 @@ from google.protobuf.message import Message
 
 from kvstore import errors
 from kvstore.common.task_rules import backoff_ms
-from kvstore.errors import KvError
 from kvstore.mvcc import schema
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.tasks_pb2 import (
@@ -21,26 +19,21 @@ from kvstore.pb.tasks_pb2 import (
     TaskCancelRequest,
     TaskCancelResponse,
     TaskCommand,
-    TaskCompleteManyRequest,
     TaskCompleteRequest,
     TaskCompleteResponse,
     TaskDeleteScheduleRequest,
     TaskFailRequest,
-    TaskFailResponse,
     TaskRetryRequest,
     TaskSchedule,
     TasksDue,
     TaskSetQueueRequest,
     TaskSetScheduleRequest,
     TaskSetSubscriptionRequest,
-    TasksFeed,
     TaskState,
-    TaskStatus,
     TaskSubmitRequest,
-    TaskSubmitResponse,
     TaskWorkRequest,
 )
-from kvstore.state.applier import AppliedResult, Result
+from kvstore.state.applier import AppliedResult
 from kvstore.state.command import UnknownRequest
 from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
 from kvstore.state.tasks.commands.submission import NO_TASK
@@ -50,69 +43,8 @@ from kvstore.state.tasks.tables.groups import NO_GROUP
 from kvstore.state.tasks.tables.schedules import NO_SCHEDULE, list_schedules
 from kvstore.state.tasks.timer_rows import MILLISECOND, SECOND, timers_until
 from tests.kvstore.state.support import State, entry, state_hash
+from tests.kvstore.state.task_support import WORKER, Cluster, ack, feed_of_two, group, put
 from tests.support.seed import tiered
-
-WORKER = 5
-
-
-class Cluster:
-    """A single store with helpers that apply task commands. `wait` fires timers as the leader's clock would."""
-
-    def __init__(self, path: Path) -> None:
-        self.state = State(path)
-        self.state.time = 100 * SECOND
-        self.assigned: list[Delivery] = []
-        self.state.applier.tasks.on_events.append(lambda news: self.assigned.extend(news.assigned))
-
-    async def ask(self, **command: object) -> Result:
-        (result,) = await self.state.apply(TaskCommand(**command))
-        return result
-
-    async def submit(self, *new: Task, txn: pb.TxnRequest | None = None) -> TaskSubmitResponse:
-        result = await self.ask(submit=TaskSubmitRequest(tasks=new, txn=txn))
-        assert isinstance(result, AppliedResult), result
-        return TaskSubmitResponse.FromString(result.body)
-
-    async def work(self, capacity: int = 1, worker: int = WORKER, queues: tuple[str, ...] = ("q",)) -> Result:
-        if not self.state.store.has_lease(worker):
-            await self.state.apply(pb.LeaseGrantRequest(ID=worker, TTL=10))
-        return await self.ask(work=TaskWorkRequest(worker=worker, queues=queues, capacity=capacity))
-
-    async def complete(self, delivery: Delivery, **more: object) -> TaskCompleteResponse | KvError:
-        result = await self.ask(complete=TaskCompleteRequest(id=delivery.item, token=delivery.number, **more))
-        return TaskCompleteResponse.FromString(result.body) if isinstance(result, AppliedResult) else result
-
-    async def fail(self, delivery: Delivery, **more: object) -> "TaskState.ValueType | KvError":
-        result = await self.ask(fail=TaskFailRequest(id=delivery.item, token=delivery.number, error="oh", **more))
-        return TaskFailResponse.FromString(result.body).state if isinstance(result, AppliedResult) else result
-
-    async def wait(self, seconds: float) -> None:
-        self.state.time += int(seconds * SECOND)
-        rows = self.state.store.scan(b"qt", b"q" + timers_until(self.state.time)).rest()
-        ledger = self.state.applier.tasks.ledger
-        due = TasksDue(
-            timers=[row[1:] for row, _ in rows], tokens=ledger.overdue(self.state.time), queues=sorted(ledger.queues)
-        )
-        for _, value in rows:
-            if value[:1] == b"s":
-                due.next[value[1:].decode()] = self.state.time // MILLISECOND + 10_000
-        await self.ask(due=due)
-
-    def status(self, id_: str) -> TaskStatus:
-        found = read_status(self.state.store, id_)
-        assert found is not None
-        return found
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    made = Cluster(tmp_path / "s")
-    yield made
-    made.state.close()
-
-
-def put(key: bytes, value: bytes = b"v") -> pb.TxnRequest:
-    return pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(key=key, value=value))])
 
 
 def put_once(key: bytes) -> pb.TxnRequest:
@@ -298,10 +230,6 @@ async def test_a_queue_can_be_paused_and_limited(cluster: Cluster) -> None:
     assert len(cluster.assigned) == 2
     await cluster.complete(cluster.assigned[0])
     assert len(cluster.assigned) == 3
-
-
-def group(*ids: str) -> list[Task]:
-    return [Task(id="last", queue="q", waits_for=len(ids)), *[Task(id=id_, queue="q", then="last") for id_ in ids]]
 
 
 async def test_final_task_of_a_group_starts_when_all_members_are_done(cluster: Cluster) -> None:
@@ -507,22 +435,6 @@ async def test_tasks_in_a_store_of_an_earlier_version_keep_working(tmp_path: Pat
     )
     assert store.format == schema.FORMAT_SUBSCRIPTIONS
     cluster.state.close()
-
-
-MAIL = "kvstore/subscription/mail"
-
-
-async def feed_of_two(cluster: Cluster) -> TaskCommand:
-    """Create a consumer group with a consumer, and return a command that dispatches two changes with the same key."""
-    await cluster.ask(set_subscription=TaskSetSubscriptionRequest(subscription=Subscription(name="mail", key=b"k")))
-    await cluster.work(5, queues=(MAIL, "q"))
-    source = cluster.state.applier.tasks.ledger.sources[MAIL]
-    changes = [{"place": {"revision": revision}, "order": b"k"} for revision in (2, 3)]
-    return TaskCommand(feed=TasksFeed(queue=MAIL, id=source.id, after=source.place, changes=changes))
-
-
-def ack(*deliveries: Delivery) -> TaskCompleteManyRequest:
-    return TaskCompleteManyRequest(attempts=[{"id": one.item, "token": one.number} for one in deliveries], is_ack=True)
 
 
 async def test_acknowledged_messages_leave_no_rows(cluster: Cluster) -> None:

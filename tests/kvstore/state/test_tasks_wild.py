@@ -17,7 +17,7 @@ from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.totals import count_totals
 from tests.kvstore.state.task_index import assert_index_matches
-from tests.kvstore.state.test_tasks import MAIL, WORKER, Cluster, ack, cluster, feed_of_two  # noqa: F401
+from tests.kvstore.state.task_support import MAIL, WORKER, Cluster, ack, feed_of_two
 from tests.support.seed import tiered
 
 IDS = ["a", "b", "c", "mail/1/2.0", "mail/1/3.0"]
@@ -44,7 +44,7 @@ def some_tasks(rng):
         return tasks
 
 
-def steps(cluster: Cluster, rng):  # noqa: F811
+def steps(cluster: Cluster, rng):
     ledger = cluster.state.applier.tasks.ledger
     changes = [{"place": {"revision": rng.choice([2, 3])}, "order": b"k"}]
     yield lambda: cluster.ask(submit={"tasks": some_tasks(rng)})
@@ -71,7 +71,7 @@ def steps(cluster: Cluster, rng):  # noqa: F811
 
 
 @pytest.mark.parametrize("seed", tiered(range(int(os.environ.get("WILD", "4"))), in_ci=2))
-async def test_queue_counters_match_the_tasks_under_random_requests(cluster: Cluster, seed):  # noqa: F811
+async def test_queue_counters_match_the_tasks_under_random_requests(cluster: Cluster, seed):
     rng = Random(seed)
     await feed_of_two(cluster)
     await cluster.state.apply(FeatureLevel(level=seed % 2 * schema.LEVEL_RUN_STATUS))
@@ -90,7 +90,7 @@ async def test_queue_counters_match_the_tasks_under_random_requests(cluster: Clu
     assert count_totals(TaskRows(cluster.state.store)).bytes == cluster.state.store.task_bytes
 
 
-async def test_a_completed_message_is_not_deleted_early(cluster: Cluster):  # noqa: F811
+async def test_a_completed_message_is_not_deleted_early(cluster: Cluster):
     await cluster.state.apply(FeatureLevel(level=schema.LEVEL_DELIVERY), await feed_of_two(cluster))
     await cluster.complete(cluster.assigned[0])
     await cluster.ask(due={"early": [row[1:] for row, _ in cluster.state.store.scan(b"qt", b"qu").rest()]})

@@ -19,7 +19,7 @@ from kvstore.pb.keys_pb2 import KeysExpiry
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.state.command import Op, encode_batch, encode_request
 from tests.kvstore.state.support import MEMBER, Entry, State
-from tests.kvstore.state.test_ttls import SECOND, op
+from tests.kvstore.state.ttl_support import SECOND, op
 
 
 @pytest.fixture

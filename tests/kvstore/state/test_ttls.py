@@ -15,8 +15,7 @@ from kvstore.mvcc.reads.range_stream import range_stream
 from kvstore.mvcc.store import EXPIRY_GRACE_NS
 from kvstore.pb import keys_pb2, kv_pb2
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.pb.command_pb2 import FeatureLevel
-from kvstore.pb.keys_pb2 import KeysExpiry, KeysOp
+from kvstore.pb.keys_pb2 import KeysExpiry
 from kvstore.server.maintenance.task_hashes import hash_tasks
 from kvstore.state import expiry
 from kvstore.state.applier import AppliedResult
@@ -24,17 +23,12 @@ from kvstore.state.checks import check_txn
 from tests.kvstore.state.model import refused
 from tests.kvstore.state.support import State, entry, live_bytes, state_hash
 from tests.kvstore.state.ttl_model import MILLISECOND, TtlModel
+from tests.kvstore.state.ttl_support import SECOND, SETUP, op
 from tests.support.seed import tiered
 
-SECOND = 1000 * MILLISECOND
 KEYS = [b"a", b"a\0", b"b", b"c", b"d"]
 VALUES = [b"1", b"-7", b"0", b"", b"x", b"01", b"+1", b"1\n", b"-0", b"%d" % (2**63 - 1), b"%d" % 2**63]
-SETUP = [FeatureLevel(level=schema.LEVEL_NEWEST), pb.LeaseGrantRequest(ID=1, TTL=60)]
 EVERYTHING = txn.get("", prefix=True)
-
-
-def op(request) -> KeysOp:
-    return txn.txn(then=[request, txn.ttl("any")]).success[0]
 
 
 @pytest.fixture

@@ -5,11 +5,9 @@ import os
 import re
 import signal
 import subprocess
-import urllib.request
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -17,6 +15,7 @@ from kvstore import embedded
 from kvstore.client import SyncClient, txn
 from kvstore.server.recovery import shipper
 from kvstore.tasks.function import make_task
+from tests.kvstore.ui.support import MARKUP, OVERRIDE, column, command, go, post, texts
 from tests.support.browser import PROGRAM, Browser
 from tests.support.cluster import Member
 from tests.support.programs import kvctl
@@ -25,8 +24,6 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(PROGRAM is None, reason="Chromium is not installed")]
 
 Run = Callable[[str], str]
-MARKUP = "<img src=x onerror=alert(1)>"
-OVERRIDE = "a\u202ecba"  # U+202E would display the rest of the text from right to left
 BINARY = b"bin/\x00\xff\\"
 MANY = 2500
 
@@ -38,19 +35,6 @@ def client(member: Member) -> Iterator[SyncClient]:
             client.put(name, "<script>document.title = 'owned'</script>")
         client.put(BINARY, bytes(range(256)))
         yield client
-
-
-def post(member: Member, path: str, token: str = "", **document: object) -> Any:
-    """Call the JSON API and return the response."""
-    headers = {"authorization": token} if token else {}
-    request = urllib.request.Request(f"{member.client_url}/v3/{path}", json.dumps(document).encode(), headers)
-    with urllib.request.urlopen(request) as answer:
-        return json.load(answer)
-
-
-def command(browser: Browser) -> str:
-    """Return the newest command in the footer."""
-    return str(browser.run("document.querySelector('footer pre').textContent"))
 
 
 @pytest.fixture(scope="module")
@@ -65,18 +49,6 @@ def run() -> Iterator[Run]:
             return done.stdout.decode(errors="backslashreplace")
 
         yield run
-
-
-def go(browser: Browser, fragment: str) -> None:
-    browser.run(f"location.hash = {fragment!r}")
-
-
-def texts(browser: Browser, selector: str) -> list[str]:
-    return list(browser.run(f"[...document.querySelectorAll({selector!r})].map(one => one.textContent.trim())"))
-
-
-def column(browser: Browser, heading: str) -> list[str]:
-    return texts(browser, f"td[data-label='{heading}']")
 
 
 def all_commands(browser: Browser) -> str:

@@ -14,7 +14,7 @@ from kvstore.tasks import App, NonRetryable
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.function import make_task
 from tests.kvstore.tasks.workers import working
-from tests.kvstore.ui.test_views import MARKUP, OVERRIDE, column, command, go, post, texts
+from tests.kvstore.ui.support import MARKUP, OVERRIDE, column, command, go, post, texts
 from tests.support.browser import PROGRAM
 from tests.support.programs import kvctl
 from tests.support.waiting import until, wait_for

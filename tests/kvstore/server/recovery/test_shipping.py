@@ -1,4 +1,4 @@
-"""Tests log shipping to a folder, and restores from it. tests/e2e/test_disaster.py covers several members and S3."""
+"""Tests log shipping to a folder, and restores from it. tests/e2e/backups covers several members and S3."""
 
 import asyncio
 import re

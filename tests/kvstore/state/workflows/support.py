@@ -26,10 +26,10 @@ from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.journals import HEADS, read_entries, read_head
 from kvstore.state.tasks.timer_rows import MILLISECOND
 from kvstore.state.tasks.totals import count_totals
+from tests.kvstore.state.auth_support import op_of
 from tests.kvstore.state.support import MEMBER, Entry, State, state_hash
 from tests.kvstore.state.task_index import assert_index_matches
-from tests.kvstore.state.test_auth import op_of
-from tests.kvstore.state.test_tasks import Cluster
+from tests.kvstore.state.task_support import Cluster
 
 Kind = JournalEntry
 DAY = 24 * 3600

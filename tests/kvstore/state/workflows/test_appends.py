@@ -10,7 +10,7 @@ from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task
 from kvstore.state.tasks.commands import appends
 from kvstore.state.tasks.reads import read_status
 from kvstore.state.tasks.tables import journals
-from tests.kvstore.state.test_tasks import WORKER
+from tests.kvstore.state.task_support import WORKER
 from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, increment, signal, then
 
 

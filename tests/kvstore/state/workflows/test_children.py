@@ -8,7 +8,7 @@ from kvstore.pb.tasks_pb2 import CANCELLED, DELAYED, DONE, FAILED, RUNNING, Task
 from kvstore.state.tasks import lifecycle
 from kvstore.state.tasks.commands import appends
 from kvstore.state.tasks.reads import read_status
-from tests.kvstore.state.test_tasks import ack
+from tests.kvstore.state.task_support import ack
 from tests.kvstore.state.workflows.support import Kind, run
 
 

@@ -6,7 +6,7 @@ from kvstore.pb.tasks_pb2 import RUNNING, TaskCommand, TaskCompleteResponse
 from kvstore.server.maintenance.task_hashes import hash_tasks
 from kvstore.state.tasks.reads import read_status
 from tests.kvstore.backup.files import save
-from tests.kvstore.backup.test_tasks import load_file
+from tests.kvstore.backup.loading import load_into_folder
 from tests.kvstore.server.snapshot_support import Side, transfer
 from tests.kvstore.state.support import State, state_hash
 from tests.kvstore.state.workflows.support import Kind, assert_counters_match, journal_of, run, signal, then
@@ -46,7 +46,7 @@ async def test_runs_continue_after_a_restore_from_a_snapshot_file(runs, tmp_path
     await runs.cancel("gone")
     await runs.cancel("gone", dismiss=True)  # this leaves entries that a timer has yet to delete
     await save(runs.store, tmp_path / "file")
-    load_file(tmp_path / "file", tmp_path / "restored")
+    load_into_folder(tmp_path / "file", tmp_path / "restored")
     restored = State(tmp_path / "restored")
     restored.time, store = runs.state.time, restored.store
     assert (store.format, store.task_bytes) == (schema.FORMATS[-1], runs.store.task_bytes)

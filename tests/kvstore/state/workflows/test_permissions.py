@@ -15,7 +15,7 @@ from kvstore.state.receipts import OPAQUE
 from kvstore.state.tasks import redirects
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.schedules import list_schedules
-from tests.kvstore.state.test_auth import HASHED, permission, setup
+from tests.kvstore.state.auth_support import HASHED, permission, setup
 from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, assert_counters_match, increment, run, signal, then
 
 READ, WRITE, READWRITE = Permission.READ, Permission.WRITE, Permission.READWRITE

@@ -13,7 +13,7 @@ from kvstore.pb.tasks_pb2 import DELAYED, FAILED, RUNNING, WAITING, Task, TaskCo
 from kvstore.services.tasks.checks import fill_in
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.tables import journals
-from tests.kvstore.state.test_tasks import WORKER, ack
+from tests.kvstore.state.task_support import WORKER, ack
 from tests.kvstore.state.workflows.support import DAY, NEVER_TRUE, Kind, increment, run, signal
 from tests.support.seed import tiered
 

@@ -9,7 +9,7 @@ from kvstore.pb.tasks_pb2 import DONE, FAILED, RUNNING, Task, TaskCommand
 from kvstore.state.receipts import OPAQUE
 from kvstore.state.tasks.commands import signals
 from kvstore.state.tasks.reads import read_status
-from tests.kvstore.state.test_tasks import feed_of_two
+from tests.kvstore.state.task_support import feed_of_two
 from tests.kvstore.state.workflows.support import NEVER_TRUE, Kind, increment, run, signal, then
 
 

@@ -14,7 +14,7 @@ from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows import sync
 from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.tasks.workers import working
-from tests.kvstore.tasks.workflows.test_runs import SECONDS, count, counted, kinds, suspended
+from tests.kvstore.tasks.workflows.support import SECONDS, count, counted, kinds, suspended
 from tests.support.waiting import until
 
 

@@ -7,111 +7,28 @@ from itertools import count as numbers
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.tasks import App, Retry, TaskFailed, Worker, current
+from kvstore.tasks import App, TaskFailed, Worker, current
 from kvstore.tasks import workflows as wf
-from kvstore.tasks.workflows.check import check_runs
 from tests.kvstore.tasks.workers import working
-from tests.kvstore.tasks.workflows.test_runs import SECONDS, count, counted, suspended
+from tests.kvstore.tasks.workflows.deploys import (
+    added,
+    added_and_removed_elsewhere,
+    added_and_used,
+    begin,
+    broken,
+    counts,
+    guarded,
+    original,
+    other_arguments,
+    release,
+    removed,
+    renamed,
+    reordered_into_branches,
+    retired,
+    verdicts,
+)
+from tests.kvstore.tasks.workflows.support import SECONDS, count, counted, suspended
 from tests.support.waiting import until
-
-
-def charge(number, currency="EUR") -> dict:
-    count("charge")
-    return {"id": number}
-
-
-def charge_elsewhere(number) -> dict:
-    count("elsewhere")
-    return {"id": number}
-
-
-def note(text) -> str:
-    return count("note")
-
-
-def slow_check() -> bool:
-    if current().number == 1:
-        raise Retry(after=0.01)
-    return bool(count("check"))
-
-
-async def original():
-    payment = await wf.step(charge, 7)
-    await wf.step(note, f"paid with {payment['id']}")
-
-
-async def added():
-    await wf.step(note, "begun")
-    await original()
-
-
-async def added_and_used():
-    if await wf.step(slow_check):
-        await original()
-
-
-async def removed():
-    await wf.step(note, "paid with 7")
-
-
-async def reordered_into_branches():
-    await asyncio.gather(wf.step(note, "paid with 7"), wf.step(charge, 7))
-
-
-async def added_and_removed_elsewhere():
-    await wf.step(count, "check")
-    await wf.step(charge, 7)
-
-
-async def guarded():
-    await (wf.step(charge_elsewhere, 7) if await wf.patched("provider") else original())
-
-
-async def other_arguments():
-    await wf.step(charge, 7, "USD")
-
-
-async def renamed():
-    payment = await wf.step(charge_elsewhere, 7)
-    await wf.step(note, f"paid with {payment['id']}")
-
-
-async def broken():
-    try:
-        raise KeyError("a bug")
-    except KeyError:
-        await wf.step(count, "refund")
-        raise
-
-
-async def retired():
-    await wf.patched("provider", retired=True)
-    await wf.step(charge_elsewhere, 7)
-
-
-def release(member, code, strict=False):
-    app = App(member.address, strict_workflows=strict)
-
-    @app.workflow(name="order")
-    async def order():
-        await code()
-        await wf.wait_for("go")
-
-    return app, order
-
-
-async def begin(member, code, strict=False):
-    app, order = release(member, code, strict)
-    async with app, working(app):
-        await suspended(await app.submit(order.using(id="run")), "go")
-
-
-async def counts(app):
-    return {kv.key.decode(): int(kv.value) for kv in (await app.client.get("", prefix=True)).kvs}
-
-
-async def verdicts(app):
-    return [one.verdict async for one in check_runs(app)]
 
 
 @pytest.mark.parametrize(
@@ -150,7 +67,7 @@ async def test_replay_that_goes_astray_stops_before_any_step_and_resumes_with_fi
         assert await verdicts(new) == ["astray"]
         await handle.signal("go")
         async with working(new):
-            with pytest.raises(TaskFailed, match=rf"astray at .*test_deploys.py:\d+: it calls {text}"):
+            with pytest.raises(TaskFailed, match=rf"astray at .*deploys.py:\d+: it calls {text}"):
                 await handle.result(SECONDS)
     async with release(member, original)[0] as fixed, working(fixed):
         await handle.retry()

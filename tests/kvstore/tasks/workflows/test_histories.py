@@ -2,64 +2,19 @@
 
 import asyncio
 import itertools
-import json
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
-from functools import wraps
 
 import pytest
 from structlog.testing import capture_logs
 
 from kvstore.client.logs import log_once
-from kvstore.tasks import App, NonRetryable, current
+from kvstore.tasks import NonRetryable, current
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows.cache import RunCache
 from kvstore.tasks.workflows.function import WorkflowFunction
-from tests.properties.workflows.worlds import Durable, Kind, run_virtually
-
-
-class History(Durable):
-    """One run, whose code may differ from attempt to attempt. `done` has its effects."""
-
-    def __init__(self):
-        super().__init__(None, {}, 0, lambda _: False)
-        self.loop, self.done = asyncio.get_running_loop(), []
-
-    def deploy(self, function):
-        self.app = App(strict_workflows=self.is_strict)
-        self.function = self.app.workflow(name="workflow")(function)
-
-    async def do(self, what, seconds=0):
-        self.done.append(what)
-        await asyncio.sleep(seconds)
-
-    async def until_waiting(self):
-        """Run attempts until the run waits for the signal "go"."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(1000):
-                raise AssertionError(await self.outcome())
-
-    async def finish(self, function):
-        self.deploy(function)
-        self.append(Kind(kind=Kind.SIGNAL, name="go", data=json.dumps(None).encode()))
-        return await self.outcome()
-
-    async def upgrade(self, version):
-        """Begin with `version(False)`, and return the outcome of `version(True)`."""
-        self.deploy(version(is_new=False))
-        await self.until_waiting()
-        return await self.finish(version(is_new=True))
-
-
-def in_virtual_time(test):
-    @wraps(test)
-    def run(history, **arguments):
-        async def main():
-            await test(History(), **arguments)
-
-        run_virtually(main())
-
-    return run
+from tests.kvstore.tasks.workflows.histories import History, in_virtual_time
+from tests.properties.workflows.worlds import Kind
 
 
 @in_virtual_time

@@ -14,10 +14,8 @@ from kvstore.tasks import NonRetryable, TaskCancelled, TaskFailed, current
 from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows import sync
 from tests.kvstore.tasks.workers import working
+from tests.kvstore.tasks.workflows.support import SECONDS, count, counted, kinds, once, suspended
 from tests.support.waiting import until
-
-SECONDS = 30
-once = wf.step.using(retries=0)
 
 
 class Declined(Exception):
@@ -30,27 +28,6 @@ class Declined(Exception):
 class Approval:
     by: str
     at: datetime
-
-
-async def suspended(handle, reason=""):
-    async def check():
-        info = await handle.info()
-        return info.state == "delayed" and reason in info.progress
-
-    await until(check)
-
-
-async def kinds(handle):
-    return [entry.kind for entry in await handle.journal()]
-
-
-def count(key):
-    current().increment(key)
-    return key
-
-
-async def counted(app, key):
-    return int((await app.client.get(key)).value or 0)
 
 
 async def test_steps_commit_once_although_the_function_is_replayed(app):

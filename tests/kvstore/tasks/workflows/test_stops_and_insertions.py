@@ -14,8 +14,8 @@ from kvstore.tasks import workflows as wf
 from kvstore.tasks.workflows.identity import digest
 from kvstore.tasks.workflows.journal import Kind
 from tests.kvstore.tasks.workers import working
-from tests.kvstore.tasks.workflows.test_histories import in_virtual_time
-from tests.kvstore.tasks.workflows.test_runs import SECONDS, count, counted
+from tests.kvstore.tasks.workflows.histories import in_virtual_time
+from tests.kvstore.tasks.workflows.support import SECONDS, count, counted
 from tests.support.waiting import until
 
 both_modes = pytest.mark.parametrize("strict", [True, False])

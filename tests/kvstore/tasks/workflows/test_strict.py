@@ -14,9 +14,9 @@ from kvstore.tasks.workflows import sync
 from kvstore.tasks.workflows.check import _check
 from kvstore.tasks.workflows.testing import InlineRun
 from tests.kvstore.tasks.workers import working
-from tests.kvstore.tasks.workflows import test_deploys as deploys
-from tests.kvstore.tasks.workflows.test_histories import History, in_virtual_time
-from tests.kvstore.tasks.workflows.test_runs import SECONDS, count, counted, suspended
+from tests.kvstore.tasks.workflows import deploys
+from tests.kvstore.tasks.workflows.histories import History, in_virtual_time
+from tests.kvstore.tasks.workflows.support import SECONDS, count, counted, suspended
 from tests.properties.workflows.worlds import Kind, run_virtually
 
 

@@ -1,0 +1,81 @@
+"""Starts clusters of earlier builds, upgrades their members, and compares their states."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+import pytest
+
+from kvstore.client import SyncClient
+from kvstore.client.errors import UpgradeRequired
+from kvstore.mvcc import schema
+from kvstore.mvcc.store import MvccStore
+from kvstore.pb import rpc_pb2 as pb
+from kvstore.server.maintenance.task_hashes import hash_tasks
+from tests.kvstore.state.task_index import assert_index_matches
+from tests.support.builds import build_of, commit_of
+from tests.support.cluster import Cluster, Member
+from tests.support.waiting import wait_for
+
+# A commit that writes each store format.
+FORMATS = {7: "84b9fa7", 8: "4e29708", 9: "099fef2", 10: "e7436df7", 12: "7d6d4312", 13: "2dfad5a9"}
+MEMORY = ["prlimit", f"--data={2 << 30}"]  # as in the Helm chart
+
+
+def old_cluster(make_cluster: Callable[..., Cluster], commit: str, *flags: str, size: int = 3) -> Cluster:
+    try:
+        build = build_of(commit_of(commit))
+    except OSError as error:
+        pytest.skip(f"machine limit: {error}")
+    cluster = make_cluster(size, flags=list(flags))
+    for member in cluster.members:
+        member.wrapper = [*MEMORY, "env", f"--chdir={build}"]
+    return cluster
+
+
+def stopped_state(member: Member) -> tuple[int, int, int]:
+    """Return the applied index, the hash of the tasks and the store format of a stopped member."""
+    (path,) = member.data_dir.glob("state-*")
+    store = MvccStore.open(path)
+    try:
+        with store.view() as view:
+            assert_index_matches(store)
+            return store.applied_index, asyncio.run(hash_tasks(view)), store.format
+    finally:
+        store.close()
+
+
+def newest_tasks(client: SyncClient) -> object:
+    with suppress(UpgradeRequired):
+        return client.tasks.find(newest_first=True)
+    return None
+
+
+def check_all_alike(cluster: Cluster) -> int:
+    """Write through each member, stop them and compare their states. Return their store format."""
+    with SyncClient(cluster.endpoints, timeout=60) as client:
+        if client.feature_level() >= schema.LEVEL_TASK_INDEX:  # indexing would go on while the members stop
+            wait_for(partial(newest_tasks, client), "the index of tasks")
+    for member in cluster.members:
+        with SyncClient(member.client_url, timeout=60) as client:
+            client.put("through", member.name)
+    for stub in cluster.each_kv():
+        stub.Range(pb.RangeRequest(key=b"through"), timeout=60)  # a linearizable read waits until all is applied
+    with SyncClient(cluster.endpoints, timeout=60) as client:
+        assert len({client.hash_kv(endpoint=member.client_url).hash for member in cluster.members}) == 1
+    for member in cluster.members:
+        assert member.stop() == 0
+    # The members may stop at different indexes, because the feature level can still be raised after the first has
+    # stopped. That also raises the store format.
+    states = {stopped_state(member) for member in cluster.members}
+    assert len({task_hash for _, task_hash, _ in states}) == 1
+    assert len({index for index, _, _ in states}) == len(states)
+    return max(states)[2]
+
+
+def upgrade(member: Member) -> None:
+    assert member.stop() == 0
+    member.wrapper = []
+    member.start()
+    member.wait_ready()

@@ -1,0 +1,36 @@
+"""Navigates and reads the web UI, and writes the data that it shows."""
+
+import json
+import urllib.request
+from typing import Any
+
+from tests.support.browser import Browser
+from tests.support.cluster import Member
+
+MARKUP = "<img src=x onerror=alert(1)>"
+OVERRIDE = "a\u202ecba"  # U+202E would display the rest of the text from right to left
+
+
+def post(member: Member, path: str, token: str = "", **document: object) -> Any:
+    """Call the JSON API and return the response."""
+    headers = {"authorization": token} if token else {}
+    request = urllib.request.Request(f"{member.client_url}/v3/{path}", json.dumps(document).encode(), headers)
+    with urllib.request.urlopen(request) as answer:
+        return json.load(answer)
+
+
+def command(browser: Browser) -> str:
+    """Return the newest command in the footer."""
+    return str(browser.run("document.querySelector('footer pre').textContent"))
+
+
+def go(browser: Browser, fragment: str) -> None:
+    browser.run(f"location.hash = {fragment!r}")
+
+
+def texts(browser: Browser, selector: str) -> list[str]:
+    return list(browser.run(f"[...document.querySelectorAll({selector!r})].map(one => one.textContent.trim())"))
+
+
+def column(browser: Browser, heading: str) -> list[str]:
+    return texts(browser, f"td[data-label='{heading}']")
