@@ -49,11 +49,16 @@ VERSION_CHECKS = re.compile(
     r"|^GRPC_GENERATED_VERSION = .*?^    raise RuntimeError\(\n.*?^    \)\n",
     re.MULTILINE | re.DOTALL,
 )
+# The first statement of each generated function that uses grpc. Stubs do not use it.
+USES_GRPC = re.compile(r"^( +)(?=context\.set_code\(|rpc_method_handlers = |return grpc\.)", re.MULTILINE)
 
 
 def rewrite(text: str, package: str) -> str:
     """Makes generated code import from `package`.pb, use its pool, and take older libraries."""
     text = VERSION_CHECKS.sub("", text)
+    if package == "kvstore" and USES_GRPC.search(text):  # grpc is slow to import, and a client may never need it
+        text = text.replace("\nimport grpc\n", "\n")
+        text = USES_GRPC.sub(r"\1import grpc\n\1", text)
     text = IMPORT.sub(lambda m: f"from {package}.pb import {m['module']}{m['rest']}", text)
     text = text.replace(
         "from google.protobuf import descriptor_pool as _descriptor_pool",

@@ -20,7 +20,7 @@ from typing import Any, Final, Self, cast
 from kvstore.client import types
 from kvstore.client.calls import Calls
 from kvstore.client.calls.attempts import Method
-from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool
+from kvstore.client.calls.endpoints import Endpoint, EndpointPool
 from kvstore.client.calls.resumption import Resumption
 from kvstore.client.errors import ClientError, LeaseNotFound, NotFound, Unavailable, Unimplemented
 from kvstore.client.types import Header
@@ -344,7 +344,7 @@ def _keep_alive_once(endpoint: Endpoint) -> Method[rpc_pb2.LeaseKeepAliveRequest
             response: Any = await call.read()
         finally:
             call.cancel()
-        if response is EOF:
+        if not response:  # EOF
             raise Unavailable(f"{endpoint.url} closed the lease stream")
         return cast(rpc_pb2.LeaseKeepAliveResponse, response)
 

@@ -8,8 +8,6 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from typing import Any, Final
 
-import grpc.aio
-
 from kvstore.client.calls.attempts import (
     Begun,
     Call,
@@ -23,11 +21,11 @@ from kvstore.client.calls.attempts import (
     trace_headers,
 )
 from kvstore.client.calls.diversions import MAY_FAIL_OVER
-from kvstore.client.calls.endpoints import EOF, Endpoint, EndpointPool
+from kvstore.client.calls.endpoints import Endpoint, EndpointPool
 from kvstore.client.calls.idempotency import KeySource, Limits, check_key, takes_key
 from kvstore.client.calls.keyed_write import KeyedWrite
 from kvstore.client.calls.put_batches import PUT_BYTES_MAX, PUT_OVERHEAD_BYTES, PutBatch
-from kvstore.client.calls.statuses import to_client_error
+from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import (
     CLIENT_CLOSED,
     DeadlineExceeded,
@@ -298,7 +296,7 @@ class Stream:
         self._call = call
         self._endpoint = endpoint
         self._pool = pool
-        self.message: Any = None  # the message read ahead, or EOF at the end
+        self.message: Any = None  # the message read ahead, or at the end gRPC's EOF, which is false
 
     async def fetch(self, timeout: float) -> None:
         try:
@@ -316,10 +314,10 @@ class Stream:
     async def messages(self, timeout: float) -> AsyncGenerator[Any, None]:
         """Yield the messages, waiting up to `timeout` seconds for each."""
         try:
-            while self.message is not EOF:
+            while self.message:
                 yield self.message
                 await self.fetch(timeout)
-        except grpc.aio.AioRpcError as failure:
+        except rpc_error() as failure:
             self._pool.failed(self._endpoint)
             raise to_client_error(failure, self._endpoint.url, mutation=False, is_stream=True) from None
         finally:

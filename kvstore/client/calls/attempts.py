@@ -14,18 +14,15 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from math import ceil
-from typing import Final, Generic, Protocol, TypeAlias, TypeVar, cast, final
-
-import grpc.aio
+from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeAlias, TypeVar, cast, final
 
 from kvstore import errors as table
 from kvstore.client.calls import balancer
 from kvstore.client.calls.context import on_rate_limit
-from kvstore.client.calls.credentials import error_of
 from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
 from kvstore.client.calls.endpoints import LOGIN_SECONDS, Endpoint, EndpointPool, with_jitter
 from kvstore.client.calls.hedge import HEDGES_MAX, POLL_SECONDS, Hedge, slow_seconds
-from kvstore.client.calls.statuses import to_client_error
+from kvstore.client.calls.statuses import error_of, rpc_error, to_client_error
 from kvstore.client.errors import (
     CLIENT_CLOSED,
     ClientError,
@@ -37,6 +34,9 @@ from kvstore.client.errors import (
 )
 from kvstore.common.idempotency import KEY_OUT_OF_TIME
 from kvstore.errors import Code, KvError, Reason
+
+if TYPE_CHECKING:
+    from grpc.aio import AioRpcError
 
 Q = TypeVar("Q", contravariant=True)  # noqa: PLC0105
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
@@ -192,7 +192,7 @@ class Call(Generic[Q, R]):
     async def _send(self, endpoint: Endpoint, seconds: float, begun: Begun[R] | None = None) -> R:
         try:
             response = await self._start(endpoint, seconds, begun)
-        except grpc.aio.AioRpcError as failure:
+        except rpc_error() as failure:
             raise self._convert(failure, endpoint) from None
         self._pool.succeeded(endpoint)
         if endpoint.balancer.samples_left:
@@ -269,14 +269,14 @@ class Call(Generic[Q, R]):
         async def receive(response: Awaitable[R]) -> R:
             try:
                 return await response
-            except grpc.aio.AioRpcError as failure:
+            except rpc_error() as failure:
                 statuses.append(error_of(failure))
                 raise
 
         pair = [receive(self._send_once(endpoint, seconds)) for _ in range(2)]
         try:
             return await balancer.first_success(pair)
-        except grpc.aio.AioRpcError as failure:
+        except rpc_error() as failure:
             if statuses != [error_of(failure)] * 2:  # this failure says nothing about the other copy
                 self._abandon(endpoint)
             raise
@@ -295,7 +295,7 @@ class Call(Generic[Q, R]):
         headers = trace_headers()
         return [*(headers or ()), MAY_FAIL_OVER] if self._diversions.are_wanted else headers
 
-    def _convert(self, failure: grpc.aio.AioRpcError, endpoint: Endpoint) -> ClientError:
+    def _convert(self, failure: "AioRpcError", endpoint: Endpoint) -> ClientError:
         return to_client_error(failure, endpoint.url, mutation=False)
 
     def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
@@ -341,7 +341,7 @@ class Write(Call[Q, R]):
     is_idempotent = False
     _doubt: ClientError | None = None  # the error of the last attempt that may have been applied
 
-    def _convert(self, failure: grpc.aio.AioRpcError, endpoint: Endpoint) -> ClientError:
+    def _convert(self, failure: "AioRpcError", endpoint: Endpoint) -> ClientError:
         error = to_client_error(failure, endpoint.url, mutation=True)
         if self.is_idempotent and not isinstance(error, Unavailable | ResponseDropped):
             error.outcome_unknown = False

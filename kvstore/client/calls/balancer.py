@@ -8,9 +8,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar, final
 
-import grpc.aio
-
 from kvstore.client.calls.hangs import PROBE_SECONDS, ROUND_SECONDS, HangDetector, Query
+from kvstore.client.calls.statuses import rpc_error
 from kvstore.errors import Reason, reason_of
 
 T = TypeVar("T")
@@ -94,4 +93,4 @@ async def first_success(responses: Sequence[Awaitable[T]]) -> T:
 
 def _is_diverted(attempt: "asyncio.Future[Any]") -> bool:
     error = attempt.exception()
-    return isinstance(error, grpc.aio.AioRpcError) and reason_of(error.details() or "") == Reason.DIVERTED
+    return isinstance(error, rpc_error()) and reason_of(error.details() or "") == Reason.DIVERTED

@@ -14,8 +14,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final, final
 
-import grpc.aio
-
+from kvstore.client.calls.statuses import error_of, rpc_error
 from kvstore.client.errors import Unauthenticated
 from kvstore.errors import AUTH_NOT_ENABLED, AUTH_OLD_REVISION, INVALID_AUTH_TOKEN, USER_EMPTY, Code, KvError
 from kvstore.pb.rpc_pb2 import AuthenticateRequest
@@ -63,7 +62,7 @@ class Credentials:
         request = AuthenticateRequest(name=self._user, password=self._password)
         try:
             return str((await stub.Authenticate(request, timeout=timeout)).token)
-        except grpc.aio.AioRpcError as failure:
+        except rpc_error() as failure:
             if error_of(failure) != AUTH_NOT_ENABLED:
                 raise
             return ""
@@ -112,10 +111,6 @@ class TokenFile(Credentials):
 
     def refused(self, error: KvError) -> bool:
         return super().refused(INVALID_AUTH_TOKEN if error.code is Code.UNAUTHENTICATED else error)
-
-
-def error_of(failure: grpc.aio.AioRpcError) -> KvError:
-    return KvError(Code(failure.code().value[0]), failure.details() or "")
 
 
 @final

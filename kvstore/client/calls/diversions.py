@@ -8,8 +8,6 @@ import asyncio
 import math
 from typing import Final, final
 
-import grpc
-
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool
 from kvstore.client.errors import ClientError
 from kvstore.common.reserved import FAILOVER
@@ -52,7 +50,7 @@ class Diversions:
             if self._pool.is_closed:
                 break
             for endpoint in sorted(self._pool.in_turn(avoid=[unfit]), key=lambda other: other.failures):
-                if endpoint.channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY:
+                if endpoint.channel.get_state(try_to_connect=True).name == "READY":
                     return endpoint
             await asyncio.sleep(POLL_SECONDS)
         return None

@@ -11,28 +11,25 @@ import random
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import cached_property
-from typing import Any, Final, TypeVar, cast
-
-import grpc
-import grpc.aio
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from kvstore.client.calls.balancer import SAMPLES, Balancer
-from kvstore.client.calls.credentials import Credentials, TokenChannel, error_of
+from kvstore.client.calls.credentials import Credentials, TokenChannel
 from kvstore.client.calls.hangs import HangDetector, Query
-from kvstore.client.calls.statuses import not_connected, to_client_error
+from kvstore.client.calls.statuses import error_of, not_connected, rpc_error, to_client_error
 from kvstore.client.errors import ClientError, NotConnected, Unavailable
 from kvstore.common.client_urls import parse_endpoints
-from kvstore.errors import AUTH_OLD_REVISION, KvError
+from kvstore.errors import AUTH_OLD_REVISION, Code, KvError
 from kvstore.pb import history_pb2_grpc, keys_pb2_grpc, peer_pb2_grpc, quota_pb2_grpc, rpc_pb2_grpc, tasks_pb2_grpc
 from kvstore.pb.peer_pb2 import FeaturesRequest, FeaturesResponse
 from kvstore.pb.rpc_pb2 import StatusRequest
 from kvstore.rpc.wire.deadlines import Deadlines
 
+if TYPE_CHECKING:
+    from grpc.aio import Channel
+
 T = TypeVar("T")
 
-EOF: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # missing from the stubs
-
-_READY: Final = grpc.ChannelConnectivity.READY
 
 LOGIN_SECONDS: Final = 5.0  # password hashing is slow on purpose, and the token goes through the Raft log
 BACKOFF_SECONDS_MIN: Final = 0.05
@@ -68,9 +65,16 @@ class Endpoint:
         return await self.peers.Features(FeaturesRequest(linearizable=True))
 
     @cached_property
-    def channel(self) -> grpc.aio.Channel:
+    def channel(self) -> "Channel":
         channel = self._make_channel(self.url)
-        return cast(grpc.aio.Channel, TokenChannel(channel, self._credentials) if self._credentials else channel)
+        if self._credentials is not None:
+            channel = TokenChannel(channel, self._credentials)
+        return cast("Channel", channel)
+
+    @cached_property
+    def _native_channel(self) -> Any:
+        """The channel if it is native, and so can report its state without importing grpc, or else None."""
+        return self.channel if hasattr(self.channel, "try_to_connect") else None
 
     @cached_property
     def kv(self) -> "rpc_pb2_grpc.KVAsyncStub":
@@ -119,11 +123,15 @@ class Endpoint:
     @property
     def is_ready(self) -> bool:
         """Whether the channel is connected and any required login is done, so that `connect` can be skipped."""
-        return (self._credentials is None or self._credentials.is_done) and self.channel.get_state() is _READY
+        if self._credentials is not None and not self._credentials.is_done:
+            return False
+        return self.is_connected
 
     @property
     def is_connected(self) -> bool:
-        return self.channel.get_state() is _READY
+        native = self._native_channel
+        state = self.channel.get_state() if native is None else native.state
+        return state.name == "READY"
 
     @property
     def is_open(self) -> bool:
@@ -146,18 +154,16 @@ class Endpoint:
                 await self._credentials.log_in(self.channel, login_timeout, self.balancer.send_query)
             except TimeoutError:
                 raise NotConnected(f"cannot log in at {self.url} within {login_timeout:.1f} s") from None
-            except grpc.aio.AioRpcError as failure:
+            except rpc_error() as failure:
                 error = to_client_error(failure, self.url, mutation=False)
                 if isinstance(error, Unavailable):  # only the login was sent, so another member may be tried
                     raise NotConnected(f"cannot log in at {self.url}: {error.message}") from None
                 raise error from None
 
-    def wants_login(self, error: ClientError | grpc.aio.AioRpcError) -> bool:
+    def wants_login(self, error: ClientError | KvError) -> bool:
         """Return whether the token was rejected. If so, the next `connect` fetches a new one."""
         if self._credentials is None:
             return False
-        if isinstance(error, grpc.aio.AioRpcError):
-            return self._credentials.refused(error_of(error))
         return self._credentials.refused(KvError(error.code, error.message))
 
     async def call_with_login(
@@ -168,42 +174,55 @@ class Endpoint:
         Any change to a user or role invalidates all JWTs. If that is why the token was rejected, keep logging in and
         retrying until the timeout.
         """
-        loop = asyncio.get_running_loop()
-        end = loop.time() + timeout
-        is_repeated = False
+        deadline = _now() + timeout
+        is_retry = False
         while True:
             try:
-                return await (call() if begun is None or is_repeated else begun)
-            except grpc.aio.AioRpcError as failure:
-                may_repeat = not is_repeated or (error_of(failure) == AUTH_OLD_REVISION and loop.time() < end)
-                if not (self.wants_login(failure) and may_repeat):
+                return await (call() if begun is None else begun)
+            except rpc_error() as failure:
+                error = error_of(failure)
+                if not self.wants_login(error):
                     raise
-            is_repeated = True
+                may_retry_again = error == AUTH_OLD_REVISION and _now() < deadline
+                if is_retry and not may_retry_again:
+                    raise
+            begun = None
+            is_retry = True
             await self.connect(timeout, timeout)
 
     async def _connect(self, timeout: float) -> None:
-        state = self.channel.get_state(try_to_connect=True)
-        if state is grpc.ChannelConnectivity.READY:
+        if self.is_connected:
             return
+
         self.balancer.reconnecting()
         try:
             async with asyncio.timeout(timeout):
-                while state not in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
-                    await self.channel.wait_for_state_change(state)
-                    state = self.channel.get_state(try_to_connect=True)
-                    if state is grpc.ChannelConnectivity.READY:
-                        return
+                state = await self._dial()
         except TimeoutError:
             raise NotConnected(f"no connection to {self.url} within {timeout:.1f} s") from None
-        raise await self._refusal(state)
+        if state != "READY":
+            raise await self._refusal(state)
 
-    async def _refusal(self, state: grpc.ChannelConnectivity) -> NotConnected:
+    async def _dial(self) -> str:
+        """Try to connect, and return the channel's state: "READY", "TRANSIENT_FAILURE" or "SHUTDOWN"."""
+        if self._native_channel is not None:
+            await self._native_channel.try_to_connect()
+            if self.is_connected:
+                return "READY"
+
+        while True:
+            state = self.channel.get_state(try_to_connect=True)
+            if state.name not in ("IDLE", "CONNECTING"):
+                return state.name
+            await self.channel.wait_for_state_change(state)
+
+    async def _refusal(self, state: str) -> NotConnected:
         """A channel reports why it is failing only in the error of a call, which it does not send."""
-        if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+        if state == "TRANSIENT_FAILURE":
             try:
                 await self.maintenance.Status(StatusRequest(), timeout=BACKOFF_SECONDS_MIN)
-            except grpc.aio.AioRpcError as failure:
-                if failure.code() is grpc.StatusCode.UNAVAILABLE:
+            except rpc_error() as failure:
+                if error_of(failure).code is Code.UNAVAILABLE:
                     return not_connected(self.url, failure.details() or "")
         return NotConnected(f"cannot connect to {self.url}")
 

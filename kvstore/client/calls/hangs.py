@@ -10,8 +10,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, final
 
-import grpc.aio
-
 PROBE_SECONDS: Final = 0.4  # a response within this time is quick
 FACTOR: Final = 5  # a member hangs if it is not quick, and takes this many times as long as the first response
 ROUND_SECONDS: Final = 2.0  # the mean time between rounds of queries, which must not add to an overload
@@ -72,7 +70,9 @@ class HangDetector:
 
 
 async def _send(query: Query, has_response: asyncio.Event) -> None:
-    with suppress(grpc.aio.AioRpcError, grpc.aio.UsageError):
+    from grpc.aio import AioRpcError, UsageError
+
+    with suppress(AioRpcError, UsageError):
         await query()
         has_response.set()
 

@@ -10,10 +10,8 @@ import sys
 import time
 from typing import Any, Final, NamedTuple, final
 
-import grpc.aio
-
 from kvstore.client.calls.endpoints import Endpoint
-from kvstore.client.calls.statuses import has_no_route, to_client_error
+from kvstore.client.calls.statuses import has_no_route, rpc_error, to_client_error
 from kvstore.client.errors import Overloaded, Unavailable
 from kvstore.common.idempotency import KEY_LENGTH_MAX, KEYED_METHODS, timed_key
 from kvstore.pb.peer_pb2 import FeaturesRequest
@@ -81,7 +79,7 @@ class KeySource:
         query = functools.partial(endpoint.peers.Features, FeaturesRequest(), timeout=timeout)
         try:
             features = await endpoint.balancer.send_query(query)
-        except grpc.aio.AioRpcError as failure:
+        except rpc_error() as failure:
             error = to_client_error(failure, endpoint.url, mutation=False)
             is_never_routed = has_no_route(failure) and not self.is_supported
             if isinstance(error, Unavailable | Overloaded) and not is_never_routed:

@@ -10,10 +10,8 @@ import weakref
 from contextlib import suppress
 from typing import Final, final
 
-import grpc.aio
-
 from kvstore.client.calls.endpoints import Endpoint, EndpointPool, with_jitter
-from kvstore.client.calls.statuses import to_client_error
+from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import ClientError, Overloaded, QuotaExceeded, Unavailable, Unimplemented
 from kvstore.common.urls import is_secure
 from kvstore.pb.rpc_pb2 import MemberListRequest, MemberListResponse
@@ -109,6 +107,6 @@ async def _members(endpoint: Endpoint) -> MemberListResponse:
         found: MemberListResponse = await endpoint.call_with_login(
             lambda: endpoint.cluster.MemberList(MemberListRequest(), timeout=TIMEOUT_SECONDS), TIMEOUT_SECONDS
         )
-    except grpc.aio.AioRpcError as failure:
+    except rpc_error() as failure:
         raise to_client_error(failure, endpoint.url, mutation=False) from None
     return found

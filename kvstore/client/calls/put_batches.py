@@ -7,8 +7,6 @@ continues alone as a `KeyedWrite`.
 import asyncio
 from typing import Any, Final, final
 
-import grpc.aio
-
 from kvstore.client.calls.attempts import Headers
 from kvstore.client.calls.endpoints import Endpoint
 from kvstore.client.calls.idempotency import REFRESH_SECONDS
@@ -21,8 +19,6 @@ from kvstore.pb.rpc_pb2 import PutRequest, PutResponse, ResponseHeader
 
 PUT_BYTES_MAX: Final = 4096  # a larger put is sent alone
 PUT_OVERHEAD_BYTES: Final = 64  # an upper bound on the size of a put's idempotency key and protobuf tags
-
-_CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 
 
 @final
@@ -88,6 +84,12 @@ class PutBatch:
             raise stream.error()
         for failure in stream.response.failures:
             if failure.position == at:
-                no_metadata = grpc.aio.Metadata()
-                raise grpc.aio.AioRpcError(_CODES[failure.code], no_metadata, no_metadata, failure.error, None)
+                raise _as_rpc_error(failure.code, failure.error)
         return PutResponse(header=ResponseHeader(revision=self.revision(at)))
+
+
+def _as_rpc_error(code: int, message: str) -> Exception:
+    from kvstore.rpc.client import grpc_types
+
+    no_metadata = grpc_types.metadata_of(None)
+    return grpc_types.AioRpcError(grpc_types.STATUS[code], no_metadata, no_metadata, message, None)

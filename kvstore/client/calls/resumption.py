@@ -5,14 +5,12 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, TypeVar, final
 
-import grpc.aio
-
 from kvstore.client.calls.attempts import is_wrong_member
 from kvstore.client.calls.credentials import TokenFile
 from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
-from kvstore.client.calls.endpoints import EOF, LOGIN_SECONDS, Endpoint, EndpointPool, wait_for_quota, with_jitter
+from kvstore.client.calls.endpoints import LOGIN_SECONDS, Endpoint, EndpointPool, wait_for_quota, with_jitter
 from kvstore.client.calls.silence import POLLS_PER_HEARTBEAT, Silence
-from kvstore.client.calls.statuses import to_client_error
+from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import (
     ClientError,
     NoSpace,
@@ -99,7 +97,7 @@ class Resumption:
                 async with asyncio.timeout(None) as wait:
                     message = await call.read()
                 wait = None
-                if message is EOF:
+                if not message:  # EOF
                     return
                 is_heartbeat = self._silence.heard(message)
                 if not is_heartbeat:
@@ -107,7 +105,7 @@ class Resumption:
         except TimeoutError:
             self.avoid(endpoint)
             raise Unavailable(f"the member at {endpoint.url} has stopped responding on its stream") from None
-        except grpc.aio.AioRpcError as failure:
+        except rpc_error() as failure:
             raise to_client_error(failure, endpoint.url, mutation=False, is_stream=True) from None
         finally:
             timer.cancel()

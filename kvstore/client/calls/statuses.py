@@ -6,13 +6,15 @@ Any other unknown or internal error interrupts a stream. A single call has a cal
 """
 
 import re
+import sys
 from http import HTTPStatus
-from typing import Any, Final
-
-import grpc.aio
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from kvstore.client.errors import ClientError, NotConnected, Unavailable, from_status
-from kvstore.errors import REASON, Code
+from kvstore.errors import REASON, Code, KvError
+
+if TYPE_CHECKING:
+    from grpc.aio import AioRpcError
 
 # How the texts of etcd and of older members begin, and those of a channel that cannot encode or decode a message.
 _KNOWN: Final = (
@@ -34,7 +36,21 @@ _CAUSE: Final = re.compile(r"(?:last error: )(?:[A-Z_]+: )?(?:\S+: )?(.*)", re.D
 _TEMPORARY_STATUSES: Final = (HTTPStatus.NOT_FOUND, HTTPStatus.REQUEST_TIMEOUT, 499)
 
 
-def to_client_error(error: grpc.aio.AioRpcError, url: str, *, mutation: bool, is_stream: bool = False) -> ClientError:
+def rpc_error() -> "type[AioRpcError]":
+    """Return `AioRpcError` for an `except` clause, without importing grpc, which takes longer than most calls.
+
+    Until a channel has imported grpc, there can be no such error, and the result matches nothing.
+    """
+    error_class: Any = getattr(sys.modules.get("grpc.aio"), "AioRpcError", ())
+    return cast("type[AioRpcError]", error_class)
+
+
+def error_of(failure: "AioRpcError") -> KvError:
+    number, _name = failure.code().value
+    return KvError(Code(number), failure.details() or "")
+
+
+def to_client_error(error: "AioRpcError", url: str, *, mutation: bool, is_stream: bool = False) -> ClientError:
     """Convert the failure of a call that was passed to the channel for `url`."""
     details = error.details() or ""
     code = Code(error.code().value[0])
@@ -50,9 +66,9 @@ def to_client_error(error: grpc.aio.AioRpcError, url: str, *, mutation: bool, is
     return from_status(code, details, mutation=mutation, reason=reason)
 
 
-def has_no_route(error: grpc.aio.AioRpcError) -> bool:
+def has_no_route(error: "AioRpcError") -> bool:
     """Return whether this is a proxy's 404 in gRPC's form, as Envoy sends it. kvstore and etcd always give a text."""
-    return error.code() is grpc.StatusCode.UNIMPLEMENTED and not error.details()
+    return error_of(error) == KvError(Code.UNIMPLEMENTED, "")
 
 
 def not_connected(url: str, details: str) -> NotConnected:

@@ -1,5 +1,6 @@
 """The client loads only what a program uses, and its packages still look complete."""
 
+import asyncio
 import importlib
 import pickle
 import subprocess
@@ -8,21 +9,31 @@ import sys
 import pytest
 
 from kvstore.client import types
+from tests.kvstore.client.fake import FakeMember
 
 PROGRAM = """
+import asyncio
 import sys
 import kvstore.client
 
-kvstore.client.Client("127.0.0.1:1")
+async def main():
+    async with kvstore.client.Client(sys.argv[1], timeout=60, dial_timeout=60) as client:
+        await client.get("key")
+
+asyncio.run(main())
 print(*sys.modules)
 assert kvstore.client.tasks.TaskCalls
 """
 
 
-def test_new_client_has_not_loaded_what_only_some_calls_need() -> None:
-    output = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True)
+async def test_get_loads_nothing_that_only_other_calls_need(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVSTORE_RPC", "native")
+    async with FakeMember() as member:
+        command = [sys.executable, "-c", PROGRAM, member.url]
+        output = await asyncio.to_thread(subprocess.check_output, command, text=True)
     loaded = {name.removeprefix("kvstore.client.") for name in output.split()}
     assert "kv" in loaded
+    assert not loaded & {"grpc", "structlog"}
     assert not loaded & {"auth", "blocking", "consumer", "subscription", "tasks", "types.leases", "types.members"}
 
 
