@@ -20,7 +20,7 @@ from kvstore import errors as table
 from kvstore.client.calls import balancer
 from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
-from kvstore.client.calls.endpoints import LOGIN_SECONDS, Endpoint, EndpointPool, with_jitter
+from kvstore.client.calls.endpoints import LOGIN_SECONDS, Endpoint, EndpointPool, LoginTimeout, with_jitter
 from kvstore.client.calls.hedge import HEDGES_MAX, POLL_SECONDS, Hedge, slow_seconds
 from kvstore.client.calls.statuses import error_of, rpc_error, to_client_error
 from kvstore.client.errors import (
@@ -311,6 +311,8 @@ class Call(Generic[Q, R]):
         return None
 
     def _may_retry(self, error: ClientError) -> bool:
+        if isinstance(error, LoginTimeout):  # the login had only a part of the call's time
+            return True
         if isinstance(error, NotConnected):
             return self._loop.time() < self._connected_at + self._dial_timeout
         return isinstance(error, Unavailable) or is_wrong_member(error, self._pool)

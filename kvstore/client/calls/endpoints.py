@@ -39,6 +39,10 @@ BACKOFF_SHARE: Final = 0.1  # a backoff prolongs an outage by at most this share
 STAY_SECONDS: Final = 10.0  # how long the client remembers that it reaches no fit member
 
 
+class LoginTimeout(NotConnected):
+    """A member has not responded to a login in time."""
+
+
 class Endpoint:
     """One member: its channel, which is made on first use, and its recent failures."""
 
@@ -153,7 +157,7 @@ class Endpoint:
             try:
                 await self._credentials.log_in(self.channel, login_timeout, self.balancer.send_query)
             except TimeoutError:
-                raise NotConnected(f"cannot log in at {self.url} within {login_timeout:.1f} s") from None
+                raise LoginTimeout(f"cannot log in at {self.url} within {login_timeout:.1f} s") from None
             except rpc_error() as failure:
                 error = to_client_error(failure, self.url, mutation=False)
                 if isinstance(error, Unavailable):  # only the login was sent, so another member may be tried

@@ -158,6 +158,19 @@ async def test_call_with_a_long_timeout_does_not_wait_for_half_of_it_at_a_hung_m
         assert len(second.arrived) == 1
 
 
+async def test_streamed_read_leaves_a_member_whose_login_hangs_for_longer_than_the_dial_timeout(monkeypatch):
+    async def stream(member, request, context):
+        yield rpc_pb2.RangeStreamResponse()
+
+    monkeypatch.setattr(Balancer, "RangeStream", stream)
+    monkeypatch.setattr("kvstore.client.calls.attempts.LOGIN_SECONDS", 0.2)
+    options = {"user": "root", "password": "secret", "timeout": 3600, "dial_timeout": 0.05}
+    async with Balancer(HUNG) as first, Balancer(1) as second, Client([first.url, second.url], **options) as client:
+        for endpoint in client._pool.endpoints:
+            await endpoint.channel.channel_ready()
+        assert [kv async for kv in client.get_stream("key")] == []
+
+
 def seconds_until_given_up(silence, heartbeat=None):
     silence.begin()
     if heartbeat is not None:
