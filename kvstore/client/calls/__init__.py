@@ -236,7 +236,7 @@ class Calls:
             hedge_seconds = kind.hedge_after(pool, timeout) if key or is_idempotent else None
             is_hedged = hedge_seconds is not None
             seconds = timeout
-            if is_idempotent and not kind.is_prompt and len(pool.endpoints) > 1:
+            if is_idempotent and kind.shares_time and len(pool.endpoints) > 1:
                 seconds /= 2
             stream = rpc.begin(request, seconds, hedge_seconds or seconds, self._first_headers(), key)
             since = stream.deadline - seconds

@@ -99,6 +99,7 @@ class Call(Generic[Q, R]):
     # If True, a failed login (as during an election) is retried until the deadline, not just for `dial_timeout`.
     waits_for_login = True
     is_prompt = False  # a healthy member responds at once, so a slow member is probably faulty
+    shares_time = True  # an attempt that is safe to repeat leaves half of the remaining time for the next member
     poll_seconds = POLL_SECONDS  # how often a slow attempt checks whether it can be hedged
     probe_seconds = 0.0  # the least time between the probes for a hang meanwhile
 
@@ -202,7 +203,7 @@ class Call(Generic[Q, R]):
     async def _send_hedged(self, endpoint: Endpoint, begun: Begun[R] | None = None) -> R:
         """Like `_send`, but if the member is slow, continue with the other members in a second task."""
         seconds = self.hedge_after(self._pool, self._timeout, self._hedges)
-        allowed = self._left if self.is_prompt else self._share(self._left)
+        allowed = self._share(self._left) if self.shares_time else self._left
         if seconds is None:
             return await self._send(endpoint, allowed, begun)
         since = self._loop.time() if begun is None else begun.since
@@ -327,6 +328,7 @@ class SmallRead(Call[Q, R]):
     """A read that is cheap to serve."""
 
     is_prompt = True
+    shares_time = False
 
 
 @final
@@ -335,6 +337,7 @@ class LongPoll(Call[Q, R]):
 
     poll_seconds = 0.5
     probe_seconds = 2.5
+    shares_time = False
 
 
 class Write(Call[Q, R]):

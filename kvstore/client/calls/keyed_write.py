@@ -41,6 +41,7 @@ NOT_SUPPORTED: Final = (
 @final
 class KeyedWrite(Write[Q, R]):
     is_prompt = True
+    shares_time = False
     _query_timeouts = 0
 
     def __init__(

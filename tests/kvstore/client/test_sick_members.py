@@ -18,7 +18,7 @@ from kvstore.common.reserved import FREQUENT_HEARTBEAT
 from kvstore.errors import DIVERTED, NOT_SUPPORTED_FOR_LEARNER, REASON
 from kvstore.pb import peer_pb2_grpc, rpc_pb2, rpc_pb2_grpc
 from kvstore.pb.peer_pb2 import FeaturesResponse
-from kvstore.pb.tasks_pb2 import Task
+from kvstore.pb.tasks_pb2 import Task, TaskGetResponse
 from tests.kvstore.client.fake import FakeMember, answer, hang, refuse
 from tests.support.ports import free_ports
 from tests.support.waiting import until
@@ -169,6 +169,20 @@ async def test_streamed_read_leaves_a_member_whose_login_hangs_for_longer_than_t
         for endpoint in client._pool.endpoints:
             await endpoint.channel.channel_ready()
         assert [kv async for kv in client.get_stream("key")] == []
+
+
+async def test_wait_for_a_task_may_use_its_whole_timeout_at_a_healthy_member(monkeypatch):
+    deadlines = []
+
+    async def get(member, request, context):
+        deadlines.append(context.time_remaining())
+        return TaskGetResponse()
+
+    monkeypatch.setattr(FakeMember, "Get", get)
+    async with FakeMember() as first, FakeMember() as second, Client([first.url, second.url], **PATIENT) as client:
+        for _ in range(2):  # the second call takes the fast path
+            await client.tasks.get("id", wait=True)
+    assert min(deadlines) > 0.75 * PATIENT["timeout"]
 
 
 def seconds_until_given_up(silence, heartbeat=None):
