@@ -66,9 +66,13 @@ class AuthChanges:
         self.tokens.append(TokenChange(user))
 
     def _with_users(self, users: list[User]) -> Mapping[str, User]:
+        """Write the rows of these users, and return all users with these replaced."""
+        all_users = dict(self.table.users)
         for user in users:
-            self.rows[user_row(user.name.decode())] = user.SerializeToString(deterministic=True)
-        return {**self.table.users, **{user.name.decode(): user for user in users}}
+            name = user.name.decode()
+            self.rows[user_row(name)] = user.SerializeToString(deterministic=True)
+            all_users[name] = user
+        return all_users
 
     def _replace_table(
         self,
@@ -78,12 +82,13 @@ class AuthChanges:
         new_revision: bool = True,
         workers_need_write: bool | None = None,
     ) -> None:
+        """Replace the table with a copy in which the arguments that are not None have changed."""
         before = self.table
         self.table = AuthTable(
-            before.enabled if enabled is None else enabled,
-            before.revision + new_revision,
-            before.users if users is None else users,
-            before.roles if roles is None else roles,
-            before.workers_need_write if workers_need_write is None else workers_need_write,
+            enabled=before.enabled if enabled is None else enabled,
+            revision=before.revision + 1 if new_revision else before.revision,
+            users=before.users if users is None else users,
+            roles=before.roles if roles is None else roles,
+            workers_need_write=before.workers_need_write if workers_need_write is None else workers_need_write,
         )
         self.rows[STATE_ROW] = self.table.state_row()

@@ -29,7 +29,7 @@ _SIGNED: Final = jwt.PyJWS()
 _PUBLIC_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PUBLIC KEY-----.*?-----END [A-Z ]*-----", re.DOTALL)
 
 
-class _Known(NamedTuple):
+class _Verified(NamedTuple):
     who: Identity
     begins: int  # the token is valid from `begins` until `ends`, both in seconds since 1970
     ends: int
@@ -44,7 +44,7 @@ class JwtTokens:
         self._ttl = options.ttl
         self.files = read_key_files(options)
         self._sign_key, self._check_keys = _keys(options, self.files)
-        self._known: dict[str, _Known] = {}  # the cache of verified tokens, keyed by the token
+        self._cache: dict[str, _Verified] = {}  # by token
         if self._sign_key is not None:
             self._try_keys()
 
@@ -60,31 +60,44 @@ class JwtTokens:
 
     def check(self, token: str, now: float) -> Identity | None:
         """Return the identity that the token proves, or None if the token is not valid."""
-        known = self._known.get(token)
-        if known is None:
-            known = self._verify(token)
-            if known is None:
+        verified = self._cache.get(token)
+        if verified is None:
+            verified = self._verify(token)
+            if verified is None:
                 return None
-            if len(self._known) >= KNOWN_MAX:
-                self._known.clear()
-            self._known[token] = known
-        return known.who if known.begins <= now < known.ends else None
+            if len(self._cache) >= KNOWN_MAX:
+                self._cache.clear()
+            self._cache[token] = verified
 
-    def _verify(self, token: str) -> _Known | None:
-        claims = None
+        if verified.begins <= now < verified.ends:
+            return verified.who
+        return None
+
+    def _verify(self, token: str) -> _Verified | None:
+        """Check the token's signature and the form of its claims, but not its times."""
+        claims = self._signed_claims(token)
+        if not isinstance(claims, dict):
+            return None
+
+        username = claims.get("username")
+        if not isinstance(username, str):
+            return None
+        revision = integer_claim(claims.get("revision"))
+        if revision is None or revision <= 0:
+            return None
+        begins = integer_claim(claims.get("nbf", 0))
+        ends = integer_claim(claims.get("exp"))
+        if begins is None or ends is None:
+            return None
+        return _Verified(Identity(username, revision), begins, ends)
+
+    def _signed_claims(self, token: str) -> Any:
+        """Return the token's parsed payload, or None if none of the keys has signed it."""
         for key in self._check_keys:
             with suppress(jwt.PyJWTError, TypeError, ValueError, RecursionError):
                 # jwt.decode is not used, because it would also check claims that kvstore ignores.
-                claims = json.loads(_SIGNED.decode(token, key, algorithms=[self._method]))
-                break
-        if not isinstance(claims, dict) or not isinstance(claims.get("username"), str):
-            return None
-        revision = integer_claim(claims.get("revision"))
-        begins = integer_claim(claims.get("nbf", 0))
-        ends = integer_claim(claims.get("exp"))
-        if not revision or revision < 0 or begins is None or ends is None:
-            return None
-        return _Known(Identity(claims["username"], revision), begins, ends)
+                return json.loads(_SIGNED.decode(token, key, algorithms=[self._method]))
+        return None
 
     def _try_keys(self) -> None:
         """Sign and verify a token, so that wrong keys are detected at startup and not at the first login."""
@@ -98,16 +111,19 @@ class JwtTokens:
 
 def integer_claim(claim: object) -> int | None:
     """Return the claim as an integer, or None if it is not a 64-bit number. Some libraries write 1 as 1.0."""
-    if isinstance(claim, bool) or not isinstance(claim, int | float) or not abs(claim) < 2**64:
+    if isinstance(claim, bool) or not isinstance(claim, int | float):
         return None
-    return int(claim)
+    if abs(claim) < 2**64:  # false for NaN too
+        return int(claim)
+    return None
 
 
 def _public_keys(pem: bytes) -> list[PublicKeyTypes]:
     """Parse public keys. As in etcd, the file may instead hold a certificate, such as the server's own."""
     if b"-----BEGIN CERTIFICATE-----" in pem:  # only the first one counts, since the others are those of its CAs
         return [load_pem_x509_certificate(pem).public_key()]
-    return [load_pem_public_key(one) for one in _PUBLIC_KEY.findall(pem) or [pem]]
+    blocks = _PUBLIC_KEY.findall(pem) or [pem]  # without a block, the parser reports what is wrong with the file
+    return [load_pem_public_key(block) for block in blocks]
 
 
 def read_key_files(options: JwtOptions) -> list[bytes | None]:
@@ -116,16 +132,20 @@ def read_key_files(options: JwtOptions) -> list[bytes | None]:
 
 def _keys(options: JwtOptions, files: list[bytes | None]) -> tuple[Any, list[Any]]:
     """Return the signing key, which may be None, and the verification keys."""
-    pub, priv = files
+    public_pem, private_pem = files
     if options.sign_method.startswith("HS"):
-        if not priv:
+        if not private_pem:
             raise ValueError(f"{options.sign_method} needs priv-key, a file with the secret")
-        return priv, [priv]
-    if priv is None and pub is None:
+        return private_pem, [private_pem]
+    if private_pem is None and public_pem is None:
         raise ValueError(f"{options.sign_method} needs priv-key, or pub-key to check tokens only")
+
+    sign_key: Any = None
     try:
-        sign_key = load_pem_private_key(priv, None) if priv is not None else None
-        check_keys = _public_keys(pub) if pub is not None else [sign_key.public_key()]  # type: ignore[union-attr]
+        if private_pem is not None:
+            sign_key = load_pem_private_key(private_pem, password=None)
+        if public_pem is None:
+            return sign_key, [sign_key.public_key()]
+        return sign_key, _public_keys(public_pem)
     except (ValueError, TypeError) as error:
         raise ValueError(f"not a key in PEM: {error}") from None
-    return sign_key, check_keys

@@ -6,6 +6,7 @@ refused request changes nothing. The caller's permissions are checked elsewhere 
 
 import binascii
 from base64 import b64decode
+from operator import attrgetter
 from typing import Final
 
 from kvstore import errors
@@ -37,7 +38,7 @@ def disable(changes: AuthChanges) -> KvError | None:
     return None
 
 
-# -- users -------------------------------------------------------------------------------------------
+# Users
 
 
 def user_add(changes: AuthChanges, request: pb.AuthUserAddRequest) -> KvError | None:
@@ -47,6 +48,7 @@ def user_add(changes: AuthChanges, request: pb.AuthUserAddRequest) -> KvError | 
         return errors.REQUEST_TOO_LARGE
     if request.name in changes.table.users:
         return errors.USER_EXISTS
+
     no_password = request.options.no_password
     password = b"" if no_password else _password(request.hashedPassword)
     if password is None:
@@ -102,7 +104,7 @@ def user_revoke_role(changes: AuthChanges, request: pb.AuthUserRevokeRoleRequest
     return None
 
 
-# -- roles -------------------------------------------------------------------------------------------
+# Roles
 
 
 def role_add(changes: AuthChanges, request: pb.AuthRoleAddRequest) -> KvError | None:
@@ -122,6 +124,7 @@ def role_delete(changes: AuthChanges, request: pb.AuthRoleDeleteRequest) -> KvEr
         return errors.INVALID_AUTH_MANAGEMENT
     if request.role not in table.roles:
         return errors.ROLE_NOT_FOUND
+
     holders = [user for user in table.users.values() if request.role in user.roles]
     changes.delete_role(request.role, [_without_role(user, request.role) for user in holders])
     return None
@@ -130,14 +133,17 @@ def role_delete(changes: AuthChanges, request: pb.AuthRoleDeleteRequest) -> KvEr
 def role_grant_permission(changes: AuthChanges, request: pb.AuthRoleGrantPermissionRequest) -> KvError | None:
     if not request.HasField("perm"):
         return errors.PERMISSION_NOT_GIVEN
-    wanted = request.perm
-    if not is_valid_range(wanted.key, wanted.range_end):
+    permission = request.perm
+    if not is_valid_range(permission.key, permission.range_end):
         return errors.INVALID_AUTH_MANAGEMENT
     role = changes.table.roles.get(request.name)
     if role is None:
         return errors.ROLE_NOT_FOUND
-    others = [one for one in role.keyPermission if not _has_range(one, wanted.key, wanted.range_end)]
-    changes.put_role(Role(name=role.name, keyPermission=sorted([*others, wanted], key=lambda one: one.key)))
+
+    permissions = _permissions_except(role, permission.key, permission.range_end)
+    permissions.append(permission)
+    permissions.sort(key=attrgetter("key"))
+    changes.put_role(Role(name=role.name, keyPermission=permissions))
     return None
 
 
@@ -145,19 +151,23 @@ def role_revoke_permission(changes: AuthChanges, request: pb.AuthRoleRevokePermi
     role = changes.table.roles.get(request.role)
     if role is None:
         return errors.ROLE_NOT_FOUND
-    left = [one for one in role.keyPermission if not _has_range(one, request.key, request.range_end)]
-    if len(left) == len(role.keyPermission):
+
+    remaining = _permissions_except(role, request.key, request.range_end)
+    if len(remaining) == len(role.keyPermission):
         return errors.PERMISSION_NOT_GRANTED
-    changes.put_role(Role(name=role.name, keyPermission=left))
+    changes.put_role(Role(name=role.name, keyPermission=remaining))
     return None
 
 
 def is_valid_range(key: bytes, range_end: bytes) -> bool:
-    return bool(key) and (not range_end or range_end == OPEN_END or key < range_end)
+    if not key:
+        return False
+    return range_end in (b"", OPEN_END) or key < range_end
 
 
-def _has_range(permission: Permission, key: bytes, range_end: bytes) -> bool:
-    return permission.key == key and permission.range_end == range_end
+def _permissions_except(role: Role, key: bytes, range_end: bytes) -> list[Permission]:
+    """Return the role's permissions without the one for exactly this range."""
+    return [other for other in role.keyPermission if (other.key, other.range_end) != (key, range_end)]
 
 
 def _with_roles(user: User, roles: list[str]) -> User:

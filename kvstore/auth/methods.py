@@ -62,8 +62,9 @@ def backup(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
 
 def _alarm(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
     """Every user may see alarms."""
-    is_get = AlarmRequest.FromString(request).action == AlarmRequest.GET
-    return table.refuse_user(who) if is_get else table.refuse_root(who)
+    if AlarmRequest.FromString(request).action == AlarmRequest.GET:
+        return table.refuse_user(who)
+    return table.refuse_root(who)
 
 
 def _user_get(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
@@ -89,9 +90,11 @@ def _role_get(table: AuthTable, who: Identity, request: bytes) -> KvError | None
 
 
 def _budget(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
-    wanted = HistoryBudgetRequest.FromString(request)
-    changes = wanted.HasField("budget") or wanted.HasField("unread_bytes")
-    return table.refuse_root(who) if changes else table.refuse_user(who)
+    """Every user may see the retention policy, but only root may change it."""
+    parsed = HistoryBudgetRequest.FromString(request)
+    if parsed.HasField("budget") or parsed.HasField("unread_bytes"):
+        return table.refuse_root(who)
+    return table.refuse_user(who)
 
 
 def _every_key(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
@@ -104,10 +107,10 @@ def _reads(
     """Return the rule for a request that streams a range: the caller must currently be allowed to read its keys."""
 
     def rule(table: AuthTable, who: Identity, request: bytes) -> KvError | None:
-        wanted = message.FromString(request)
-        if not isinstance(wanted, RangeRequest) and wanted.only_readable:
+        parsed = message.FromString(request)
+        if not isinstance(parsed, RangeRequest) and parsed.only_readable:
             return table.refuse_stale(who)
-        return table.refuse_read(who, wanted.key, wanted.range_end)
+        return table.refuse_read(who, parsed.key, parsed.range_end)
 
     return rule
 
@@ -228,8 +231,16 @@ WITHOUT_TOKEN: Final = frozenset((anybody, by_message, inside))
 
 # The methods that also work without a quorum, and whose rule is therefore the final decision.
 DECIDED_BY_RULE: Final = frozenset(
-    [f"/etcdserverpb.Maintenance/{name}" for name in ("Status", "Defragment", "Hash", "HashKV", "MoveLeader")]
-    + ["/etcdserverpb.Cluster/MemberList", "/kvstore.v1.Peers/List", "/kvstore.v1.Peers/Time"]
+    [
+        "/etcdserverpb.Maintenance/Status",
+        "/etcdserverpb.Maintenance/Defragment",
+        "/etcdserverpb.Maintenance/Hash",
+        "/etcdserverpb.Maintenance/HashKV",
+        "/etcdserverpb.Maintenance/MoveLeader",
+        "/etcdserverpb.Cluster/MemberList",
+        "/kvstore.v1.Peers/List",
+        "/kvstore.v1.Peers/Time",
+    ]
 )
 
 

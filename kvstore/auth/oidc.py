@@ -49,10 +49,11 @@ class OidcTokens:
 
     def use_keys(self, key_set: Any) -> None:
         """Replace the keys with those of a parsed JSON Web Key Set. Raises ValueError if none is usable."""
-        listed = key_set.get("keys") if isinstance(key_set, dict) else None
-        if not isinstance(listed, list) or len(listed) > KEYS_MAX:
+        jwks = key_set.get("keys") if isinstance(key_set, dict) else None
+        if not isinstance(jwks, list) or len(jwks) > KEYS_MAX:
             raise ValueError(f"the key set is not a list of at most {KEYS_MAX} keys")
-        keys = {key.text: key for key in map(_signing_key, listed) if key is not None}
+
+        keys = {key.text: key for key in map(_signing_key, jwks) if key is not None}
         if not keys:
             raise ValueError(f"the key set has no public signing key: EC, OKP, or RSA of {RSA_BITS_MIN} bits or more")
         if keys.keys() != self._keys.keys():
@@ -62,19 +63,24 @@ class OidcTokens:
 
     def verdict(self, token: str) -> Verified | KvError | None:
         """Verify all but the token's times. Return None for another kind of token, such as a member's own."""
-        found: Verified | KvError | None = self._verified.get(token)
-        if found is not None or token.count(".") != 2:
-            return found
+        verified = self._verified.get(token)
+        if verified is not None:
+            return verified
+        if token.count(".") != 2:  # a JWT has three parts
+            return None
         if len(token) > TOKEN_BYTES_MAX:
             return token_refused(f"it is larger than {TOKEN_BYTES_MAX} bytes")
         if token in self._refused:
             return self._refused[token]
-        found = self._verify(token)
-        cache: dict[str, Any] = self._verified if isinstance(found, Verified) else self._refused
-        if len(cache) >= (KNOWN_MAX if cache is self._verified else REFUSED_MAX):
-            del cache[next(iter(cache))]
-        cache[token] = found
-        return found
+
+        verdict = self._verify(token)
+        if isinstance(verdict, Verified):
+            _make_room(self._verified, KNOWN_MAX)
+            self._verified[token] = verdict
+        else:
+            _make_room(self._refused, REFUSED_MAX)
+            self._refused[token] = verdict
+        return verdict
 
     def refusal(self, token: Verified, now: float) -> KvError | None:
         """Return why a token that was verified earlier is not valid at `now`, or None."""
@@ -82,37 +88,57 @@ class OidcTokens:
             return TOKEN_EXPIRED
         if now < token.begins:
             return token_refused("it is not valid yet; compare the clocks of the issuer and the members")
-        return None if token.key in self._keys else UNKNOWN_KEY
+        if token.key not in self._keys:
+            return UNKNOWN_KEY
+        return None
 
-    def _verify(self, token: str) -> Verified | KvError | None:  # one for each reason
+    def _verify(self, token: str) -> Verified | KvError | None:
         try:
             parts = _SIGNED.decode_complete(token, options={"verify_signature": False})
             claims = {**json.loads(parts["payload"])}
         except _MALFORMED:
             return token_refused("it is not a well-formed JWT")
         if claims.get("iss") != self._options.issuer:
-            return None if "revision" in claims else token_refused("its issuer is not that of --oidc-issuer-url")
-        algorithm = parts["header"].get("alg")
-        key_id = parts["header"].get("kid")
+            if "revision" in claims:  # only a member's own tokens have this claim
+                return None
+            return token_refused("its issuer is not that of --oidc-issuer-url")
+
+        return self._verify_signature(token, parts["header"], claims)
+
+    def _verify_signature(self, token: str, header: dict[str, Any], claims: dict[str, Any]) -> Verified | KvError:
+        algorithm: Any = header.get("alg")
         if algorithm not in ALGORITHMS:
             return token_refused(f"it is not signed with one of {', '.join(ALGORITHMS)}")
-        keys = [key for key in self._keys.values() if key.id == key_id or (key_id is None and len(self._keys) == 1)]
+        keys = self._keys_with_id(header.get("kid"))
+        if not keys:
+            return UNKNOWN_KEY
+
         for key in keys:
-            with suppress(*_MALFORMED):
-                if key.algorithm in (None, algorithm):
+            if key.algorithm in (None, algorithm):
+                with suppress(*_MALFORMED):
                     _SIGNED.decode(token, key.public, algorithms=[algorithm])
                     return self._read_claims(claims, key)
-        return token_refused("its signature is invalid") if keys else UNKNOWN_KEY
+        return token_refused("its signature is invalid")
+
+    def _keys_with_id(self, key_id: object) -> list[_Key]:
+        keys = list(self._keys.values())
+        if key_id is None and len(keys) == 1:  # a token need not name the issuer's only key
+            return keys
+        return [key for key in keys if key.id == key_id]
 
     def _read_claims(self, claims: dict[str, Any], key: _Key) -> Verified | KvError:
         options = self._options
-        audience = claims.get("aud")
-        if not any(one in options.audiences for one in (audience if isinstance(audience, list) else [audience])):
+        audiences = claims.get("aud")
+        if not isinstance(audiences, list):
+            audiences = [audiences]
+        if not any(audience in options.audiences for audience in audiences):
             return token_refused(f"its audience is not {' or '.join(options.audiences)}")
+
         begins = integer_claim(claims.get("nbf", 0))
         ends = integer_claim(claims.get("exp"))
         if begins is None or ends is None:
             return token_refused("it has no numeric claim exp, or an invalid claim nbf")
+
         name = claims.get(options.claim)
         if not isinstance(name, str) or not name or not name.isprintable():
             return token_refused(f"its claim {options.claim} is missing, or is not printable text")
@@ -122,11 +148,24 @@ class OidcTokens:
         return Verified(options.prefix + name, begins - options.skew, ends + options.skew, key.text)
 
 
+def _make_room(cache: dict[str, Any], size_max: int) -> None:
+    if len(cache) >= size_max:
+        oldest = next(iter(cache))
+        del cache[oldest]
+
+
 def _signing_key(jwk: Any) -> _Key | None:
     """Parse a public signing key. Return None for anything else, since issuers also publish encryption keys."""
-    with suppress(*_MALFORMED):
-        if jwk["kty"] in ("RSA", "EC", "OKP") and jwk.get("use", "sig") == "sig" and "d" not in jwk:
-            public = jwt.PyJWK(jwk).key
-            if jwk["kty"] != "RSA" or public.key_size >= RSA_BITS_MIN:
-                return _Key(json.dumps(jwk, sort_keys=True), jwk.get("kid"), jwk.get("alg"), public)
-    return None
+    try:
+        if jwk["kty"] not in ("RSA", "EC", "OKP"):
+            return None
+        is_private = "d" in jwk
+        if is_private or jwk.get("use", "sig") != "sig":
+            return None
+
+        public = jwt.PyJWK(jwk).key
+        if jwk["kty"] == "RSA" and public.key_size < RSA_BITS_MIN:
+            return None
+        return _Key(json.dumps(jwk, sort_keys=True), jwk.get("kid"), jwk.get("alg"), public)
+    except _MALFORMED:
+        return None

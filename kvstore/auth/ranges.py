@@ -12,41 +12,51 @@ class Ranges:
     __slots__ = ("_highs", "_lows")
 
     def __init__(self, intervals: Iterable[Interval]) -> None:
-        lows: list[bytes] = []
-        highs: list[bytes | None] = []
+        self._lows: list[bytes] = []
+        self._highs: list[bytes | None] = []
         for low, high in sorted(intervals, key=lambda interval: interval[0]):
-            if high is not None and high <= low:
-                continue
-            if lows and (highs[-1] is None or low <= highs[-1]):
-                # Adjacent intervals are joined: two permissions together may cover a range that neither covers alone.
-                top = highs[-1]
-                highs[-1] = None if top is None or high is None else max(top, high)
-            else:
-                lows.append(low)
-                highs.append(high)
-        self._lows = lows
-        self._highs = highs
+            if _is_below(low, high):
+                self._append(low, high)
+
+    def _append(self, low: bytes, high: bytes | None) -> None:
+        """Add an interval that begins no earlier than the last one, and join the two if they touch.
+
+        Two permissions together may cover a range that neither covers alone.
+        """
+        if self._highs:
+            last_high = self._highs[-1]
+            if last_high is None:
+                return
+            if low <= last_high:
+                if _is_below(last_high, high):
+                    self._highs[-1] = high
+                return
+        self._lows.append(low)
+        self._highs.append(high)
 
     def covers(self, low: bytes, high: bytes | None) -> bool:
         """Whether the set covers [low, high). As in etcd, an empty range is treated as the single key `low`."""
-        at = bisect_right(self._lows, low) - 1
-        if at < 0:
+        index = bisect_right(self._lows, low) - 1
+        if index < 0:
             return False
-        top = self._highs[at]
+        end = self._highs[index]
+        if end is None:
+            return True
         if high is None:
-            return top is None
-        return top is None or (low < top and high <= top)
+            return False
+        return low < end and high <= end
 
     def within(self, low: bytes, high: bytes | None) -> list[Interval]:
         """Return the parts of [low, high) that are in the set, in order."""
         parts: list[Interval] = []
-        for at in range(max(bisect_right(self._lows, low) - 1, 0), len(self._lows)):
-            start = max(low, self._lows[at])
-            top = self._highs[at]
-            if high is not None and start >= high:
+        first = max(bisect_right(self._lows, low) - 1, 0)
+        for index in range(first, len(self._lows)):
+            start = max(low, self._lows[index])
+            if not _is_below(start, high):
                 break
-            if top is None or start < top:
-                parts.append((start, min([end for end in (top, high) if end is not None], default=None)))
+            end = _lower_end(self._highs[index], high)
+            if _is_below(start, end):
+                parts.append((start, end))
         return parts
 
     def end_of(self, key: bytes) -> bytes | None:
@@ -56,3 +66,15 @@ class Ranges:
     @property
     def is_everything(self) -> bool:
         return self.covers(b"\0", None)
+
+
+def _is_below(key: bytes, end: bytes | None) -> bool:
+    return end is None or key < end
+
+
+def _lower_end(first: bytes | None, second: bytes | None) -> bytes | None:
+    if first is None:
+        return second
+    if second is None:
+        return first
+    return min(first, second)

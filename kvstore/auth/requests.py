@@ -32,13 +32,16 @@ def refuse_delete_range(table: AuthTable, who: Identity, request: DeleteRangeReq
 
 
 def refuse_txn(table: AuthTable, who: Identity, request: AnyTxn) -> KvError | None:
-    refused = table.refuse_stale(who)  # a stale identity is refused even if the txn touches no key
+    if refused := table.refuse_stale(who):  # a stale identity is refused even if the txn touches no key
+        return refused
     for compare in request.compare:
-        refused = refused or table.refuse_read(who, compare.key, compare.range_end)
+        if refused := table.refuse_read(who, compare.key, compare.range_end):
+            return refused
     for branch in (request.success, request.failure):
         for op in branch:
-            refused = refused or refuse_op(table, who, op)
-    return refused
+            if refused := refuse_op(table, who, op):
+                return refused
+    return None
 
 
 def refuse_op(table: AuthTable, who: Identity, op: AnyOp) -> KvError | None:
@@ -51,7 +54,9 @@ def refuse_op(table: AuthTable, who: Identity, op: AnyOp) -> KvError | None:
         return refuse_delete_range(table, who, op.request_delete_range)
     if kind == "request_txn":
         return refuse_txn(table, who, op.request_txn)
-    return _refuse_keys_op(table, who, op) if isinstance(op, KeysOp) else None
+    if isinstance(op, KeysOp):
+        return _refuse_keys_op(table, who, op)
+    return None
 
 
 def _refuse_keys_op(table: AuthTable, who: Identity, op: KeysOp) -> KvError | None:

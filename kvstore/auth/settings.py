@@ -52,17 +52,22 @@ def parse_auth_token(text: str) -> JwtOptions | None:
         if not equals or name not in _NAMES or name in options:
             raise ValueError(f"{pair!r}: expected each of {', '.join(_NAMES)} at most once, as name=value")
         options[name] = value
+
     if kind in ("simple", ""):
         if options:
             raise ValueError("simple takes no options")
         return None
+
     if kind != "jwt":
         raise ValueError(f"{kind!r} is neither simple nor jwt")
     method = options.get("sign-method", "")
     if method not in SIGN_METHODS:
         raise ValueError(f"sign-method={method}: one of {', '.join(SIGN_METHODS)} is needed")
     return JwtOptions(
-        method, _path(options.get("pub-key")), _path(options.get("priv-key")), _seconds(options.get("ttl"))
+        sign_method=method,
+        pub_key=_path(options.get("pub-key")),
+        priv_key=_path(options.get("priv-key")),
+        ttl=_seconds(options.get("ttl")),
     )
 
 
@@ -74,6 +79,7 @@ def _seconds(text: str | None) -> float:
     if text is None:
         return TTL_SECONDS
     with suppress(ValueError):
-        if (seconds := parse_duration(text)) > 0:
+        seconds = parse_duration(text)
+        if seconds > 0:
             return seconds
     raise ValueError(f"ttl={text}: a duration such as 5m is needed")

@@ -61,6 +61,8 @@ MEMBER: Final = Identity(ROOT, 2**62)
 
 
 class _Allowed(NamedTuple):
+    """The keys that a user's roles together allow."""
+
     is_root: bool
     read: Ranges
     write: Ranges
@@ -123,7 +125,9 @@ class AuthTable:
             return None
         if not who.user:
             return USER_EMPTY
-        return None if who.user in self.users else PERMISSION_DENIED
+        if who.user not in self.users:
+            return PERMISSION_DENIED
+        return None
 
     def refuse_root(self, who: Identity) -> KvError | None:
         """Refuse every caller who lacks the root role.
@@ -131,20 +135,25 @@ class AuthTable:
         As in etcd, a stale auth revision is accepted here. Admin commands raise the auth revision, so otherwise each
         command could invalidate the administrator's identity for the next command.
         """
-        refused = self.refuse_user(who)
-        if refused is not None or not self.enabled:
-            return refused
-        return None if self.is_root(who.user) else PERMISSION_DENIED
+        if not self.enabled:
+            return None
+        if not who.user:
+            return USER_EMPTY
+        if not self.is_root(who.user):
+            return PERMISSION_DENIED
+        return None
 
     def refuse_backup(self, who: Identity) -> KvError | None:
         user = self.users.get(who.user)
-        return None if user is not None and BACKUP_ROLE in user.roles else self.refuse_root(who)
+        if user is not None and BACKUP_ROLE in user.roles:
+            return None
+        return self.refuse_root(who)
 
     def refuse_read(self, who: Identity, key: bytes, range_end: bytes = b"") -> KvError | None:
-        return self._refuse_keys(who, key, range_end, False)
+        return self._refuse_keys(who, key, range_end, write=False)
 
     def refuse_write(self, who: Identity, key: bytes, range_end: bytes = b"") -> KvError | None:
-        return self._refuse_keys(who, key, range_end, True)
+        return self._refuse_keys(who, key, range_end, write=True)
 
     def refuse_stale(self, who: Identity) -> KvError | None:
         """Refuse a caller who is unknown or whose auth revision is stale. This is the first check of a KV request."""
@@ -154,14 +163,19 @@ class AuthTable:
             return USER_EMPTY
         if who.revision < self.revision:
             return AUTH_OLD_REVISION
-        return None if who.user in self.users else PERMISSION_DENIED
+        if who.user not in self.users:
+            return PERMISSION_DENIED
+        return None
 
     def readable(self, name: str, low: bytes, high: bytes | None, *, or_writable: bool = False) -> list[Interval]:
         """Return the parts of [low, high) that the user may read, in order."""
         if not self.enabled or self.is_root(name):
             return [(low, high)]
         allowed = self._allowed_of(name)
-        return [] if allowed is None else (allowed.either if or_writable else allowed.read).within(low, high)
+        if allowed is None:
+            return []
+        ranges = allowed.either if or_writable else allowed.read
+        return ranges.within(low, high)
 
     def may_only_read_some(self, name: str, low: bytes, high: bytes) -> bool:
         """Whether the user may read a key of [low, high) without being allowed to write it."""
@@ -172,23 +186,33 @@ class AuthTable:
 
     def may_write_everything(self, name: str) -> bool:
         allowed = self._allowed_of(name)
-        return allowed is not None and (allowed.is_root or allowed.write.is_everything)
+        if allowed is None:
+            return False
+        return allowed.is_root or allowed.write.is_everything
 
     def writable_until(self, name: str, key: bytes) -> bytes | None:
         """Return the first key after `key` that the user may not write, or None. `key` itself must be writable."""
         allowed = self._allowed_of(name)
-        return None if allowed is None or allowed.is_root else allowed.write.end_of(key)
+        if allowed is None or allowed.is_root:
+            return None
+        return allowed.write.end_of(key)
 
     def _refuse_keys(self, who: Identity, key: bytes, range_end: bytes, write: bool) -> KvError | None:
+        if not self.enabled:
+            return None
         refused = self.refuse_stale(who)
-        if refused is not None or not self.enabled:
+        if refused is not None:
             return refused
+
         allowed = self._allowed_of(who.user)
         assert allowed is not None, "refuse_stale lets only known users pass"
         if allowed.is_root:
             return None
         ranges = allowed.write if write else allowed.read
-        return None if ranges.covers(*range_bounds(key, range_end)) else PERMISSION_DENIED
+        low, high = range_bounds(key, range_end)
+        if not ranges.covers(low, high):
+            return PERMISSION_DENIED
+        return None
 
     def _allowed_of(self, name: str) -> _Allowed | None:
         allowed = self._allowed.get(name)
@@ -196,18 +220,27 @@ class AuthTable:
             user = self.users.get(name)
             if user is None:
                 return None
-            granted = [
-                permission for role in user.roles if role in self.roles for permission in self.roles[role].keyPermission
-            ]
-            allowed = _Allowed(
-                ROOT in user.roles,
-                Ranges([_interval(one) for one in granted if one.permType in READS]),
-                Ranges([_interval(one) for one in granted if one.permType in WRITES]),
-                Ranges([_interval(one) for one in granted if one.permType in READS | WRITES]),
-            )
+            allowed = self._combine_roles(user)
             self._allowed[name] = allowed
         return allowed
 
+    def _combine_roles(self, user: User) -> _Allowed:
+        readable: list[Interval] = []
+        writable: list[Interval] = []
+        for name in user.roles:
+            role = self.roles.get(name)
+            if role is None:  # the root role need not exist
+                continue
+            for permission in role.keyPermission:
+                interval = range_bounds(permission.key, permission.range_end)
+                if permission.permType in READS:
+                    readable.append(interval)
+                if permission.permType in WRITES:
+                    writable.append(interval)
 
-def _interval(permission: Permission) -> Interval:
-    return range_bounds(permission.key, permission.range_end)
+        return _Allowed(
+            is_root=ROOT in user.roles,
+            read=Ranges(readable),
+            write=Ranges(writable),
+            either=Ranges(readable + writable),
+        )

@@ -21,6 +21,7 @@ from kvstore.auth.changes import TokenChange
 from kvstore.auth.table import Identity
 
 RANDOM_BYTES: Final = 18  # 144 bits, 24 characters
+_INDEX_DIGITS_MAX: Final = 20  # a log index has 64 bits
 
 
 def draw() -> str:
@@ -34,8 +35,10 @@ def digest(random_part: str) -> bytes:
 
 def split(token: str) -> tuple[str, int] | None:
     """Split a token into its random part and its log index. Return None if it is not a simple token."""
-    random_part, dot, index = token.partition(".")
-    if not (random_part and dot and index.isascii() and index.isdigit() and len(index) <= len(str(2**64))):
+    random_part, _, index = token.partition(".")
+    if not random_part or len(index) > _INDEX_DIGITS_MAX:
+        return None
+    if not index.isascii() or not index.isdigit():
         return None
     return random_part, int(index)
 
@@ -90,16 +93,26 @@ class SimpleTokens:
     def recall(self, text: str, now: float, log_time: int, revision: int) -> Identity | None:
         """Like `user_of` for the whole text of a token. Also returns None if the token is not remembered."""
         key = self.remembered.get(text)
-        token = None if key is None else self._use(key, now, log_time)
-        if token is not None and token.who.revision != revision:
+        if key is None:
+            return None
+        token = self._use(key, now, log_time)
+        if token is None:
+            return None
+
+        if token.who.revision != revision:
             token.who = Identity(token.who.user, revision)
-        return None if token is None else token.who
+        return token.who
 
     def _use(self, key: bytes, now: float, log_time: int) -> _Token | None:
+        """Return the token with this digest and restart its TTL. An expired token is removed."""
         token = self._tokens.pop(key, None)
-        if token is None or token.expires <= now or token.log_expires <= log_time:
+        if token is None:
             return None
-        token.expires, token.log_expires = now + self._ttl, log_time + self._ttl_ns
+        if token.expires <= now or token.log_expires <= log_time:
+            return None
+
+        token.expires = now + self._ttl
+        token.log_expires = log_time + self._ttl_ns
         self._tokens[key] = token
         return token
 

@@ -13,7 +13,7 @@ Same-origin requests are always allowed, as are requests without an Origin heade
 
 from typing import Any, Final, final
 
-from kvstore.gateway.json.rpc import refuse
+from kvstore.gateway.json.responses import refuse
 
 V3: Final = "/v3/"
 OLD_V3: Final = "/v3beta/"
@@ -48,45 +48,79 @@ class Access:
         if scope["path"].startswith(OLD_V3):
             scope = {**scope, "path": V3 + scope["path"].removeprefix(OLD_V3)}
         headers = dict(scope["headers"])
-        # A proxy may also send Basic credentials, which mean nothing to a member.
-        if self._token_header in headers and headers.get(b"authorization", b"basic ")[:6].lower() == b"basic ":
-            scope = {**scope, "headers": [*scope["headers"], (b"authorization", headers[self._token_header])]}
+        if self._token_header in headers and not _has_token(headers):
+            authorization = (b"authorization", headers[self._token_header])
+            scope = {**scope, "headers": [*scope["headers"], authorization]}
+
         host = headers.get(b"host", b"").decode("latin-1")
-        origin = headers.get(b"origin", b"").decode("latin-1")
-        if scope["scheme"] in ("http", "ws") and not self._is_known(hostname(host)):
+        is_plaintext = scope["scheme"] in ("http", "ws")
+        if is_plaintext and not self._allows_host(hostname(host)):
             await refuse(scope, send, 421, f"the host {hostname(host)[:100]!r} is not in --host-whitelist")
             return
-        allowed = EVERY if EVERY in self._origins else origin if origin in self._origins else ""
-        if allowed:
-            send = _with_headers(send, (*CORS_HEADERS, (b"access-control-allow-origin", allowed.encode("latin-1"))))
-        is_v3 = self._gateway is not None and scope["path"].startswith(V3)
+
+        origin = headers.get(b"origin", b"").decode("latin-1")
+        allowed_origin = self._allowed_origin(origin)
+        if allowed_origin:
+            allow_header = (b"access-control-allow-origin", allowed_origin.encode("latin-1"))
+            send = _with_headers(send, (*CORS_HEADERS, allow_header))
+
         if scope["type"] == "http" and scope["method"] == "OPTIONS":
             await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"0")]})
             await send({"type": "http.response.body", "body": b""})
-        elif is_v3 and origin and not allowed and origin.partition("://")[2] != host:
-            await refuse(scope, send, 403, f"the origin {origin[:100]!r} is not in --cors")
-        elif is_v3:
-            await self._gateway(scope, receive, send)
+        elif self._gateway is not None and scope["path"].startswith(V3):
+            if allowed_origin or not _is_cross_origin(origin, host):
+                await self._gateway(scope, receive, send)
+            else:
+                await refuse(scope, send, 403, f"the origin {origin[:100]!r} is not in --cors")
         elif scope["type"] == "websocket":
             await refuse(scope, send, 404, "404 page not found")
         else:
             await self._endpoints(scope, receive, send)
 
-    def _is_known(self, host: str) -> bool:
-        return not self._hosts or EVERY in self._hosts or host in self._hosts
+    def _allows_host(self, host: str) -> bool:
+        if not self._hosts or EVERY in self._hosts:
+            return True
+        return host in self._hosts
+
+    def _allowed_origin(self, origin: str) -> str:
+        """Return the value for Access-Control-Allow-Origin, or "" if --cors does not allow the origin."""
+        if EVERY in self._origins:
+            return EVERY
+        if origin in self._origins:
+            return origin
+        return ""
+
+
+def _has_token(headers: dict[bytes, bytes]) -> bool:
+    """Return whether Authorization holds a token. A proxy's Basic credentials mean nothing to a member."""
+    authorization = headers.get(b"authorization")
+    if authorization is None:
+        return False
+    return not authorization.lower().startswith(b"basic ")
+
+
+def _is_cross_origin(origin: str, host: str) -> bool:
+    if not origin:
+        return False
+    _, _, origin_host = origin.partition("://")
+    return origin_host != host
 
 
 def hostname(host: str) -> str:
     """Return the value of a Host header without its port."""
     if host.startswith("["):
         return host[1:].partition("]")[0]
-    return host.partition(":")[0] if host.count(":") == 1 else host
+    if host.count(":") == 1:
+        return host.partition(":")[0]
+    return host
 
 
 def _with_headers(send: Any, headers: tuple[tuple[bytes, bytes], ...]) -> Any:
-    async def sent(message: Any) -> None:
+    """Wrap an ASGI `send`, so that it adds the headers to the response."""
+
+    async def send_with_headers(message: Any) -> None:
         if message["type"].endswith(("http.response.start", "websocket.accept")):
             message = {**message, "headers": [*message.get("headers", ()), *headers]}
         await send(message)
 
-    return sent
+    return send_with_headers

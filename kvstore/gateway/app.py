@@ -3,7 +3,7 @@
     /v3/                        the JSON gateway (kvstore/gateway/json/rpc.py)
     /health /livez /readyz      kvstore/gateway/health.py
     /version                    some clients use it to select an API version
-    /metrics                    for Prometheus (kvstore/gateway/metrics/__init__.py)
+    /metrics                    for Prometheus (kvstore/gateway/metrics/)
     /debug/vars                 for debugging (kvstore/gateway/variables.py)
     /ui/                        the web UI (kvstore/gateway/ui.py)
 
@@ -47,6 +47,8 @@ if TYPE_CHECKING:
 
 @final
 class Handovers:
+    """A member's two HTTP/1.1 servers: `clients` serves everything, and `metrics` only metrics and health."""
+
     def __init__(self, config: "ServerConfig", server: "KvServer", local: "LocalMethods") -> None:
         """Call this on the event loop. local: the RPC methods, for the JSON gateway."""
         pages = Pages(server, local.counts)
@@ -102,6 +104,7 @@ def make_app(pages: Pages, *, metrics_only: bool = False, with_ui: bool = False)
         if route.path != "/metrics":
             assert route.methods is not None
             route.methods.discard("HEAD")  # as in etcd, these endpoints accept only GET
+
     if with_ui:
         routes += ui.routes()
     app = Starlette(routes=routes, exception_handlers={404: _not_found, 405: _not_allowed})

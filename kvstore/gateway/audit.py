@@ -2,7 +2,8 @@
 
 from typing import Any
 
-from kvstore.gateway.json.rpc import JSON
+from kvstore.gateway.json.origin import peer_of
+from kvstore.gateway.json.responses import JSON
 from kvstore.server.audit.describe import TEXT_MAX
 from kvstore.server.audit.record import address_of
 from kvstore.server.audit.stream import AuditStream, timestamp
@@ -14,32 +15,45 @@ def audited(app: Any, stream: AuditStream | None) -> Any:
         return app
 
     async def serve(scope: Any, receive: Any, send: Any) -> None:
-        async def sent(message: Any) -> None:
-            # The gateway's responses are JSON, and the RPC behind them has its own event.
-            if message["type"].endswith("http.response.start") and not (
-                scope["path"].startswith("/v3") and JSON in message["headers"]
-            ):
-                _add(stream, scope, message["status"])
+        async def send_audited(message: Any) -> None:
+            if message["type"].endswith("http.response.start") and not _is_rpc_response(scope, message):
+                _record(stream, scope, message["status"])
             await send(message)
 
-        await app(scope, receive, sent)
+        await app(scope, receive, send_audited)
 
     return serve
 
 
-def _add(stream: AuditStream, scope: Any, status: int) -> None:
-    outcome = "denied" if status in (403, 421) else "failed" if status >= 400 else "ok"
-    if stream.settings.wants("status") or (outcome == "denied" and stream.settings.wants("denied")):
-        host, port = scope.get("client") or ("", "")
-        forwarded = dict(scope["headers"]).get(b"x-forwarded-for", b"").decode("latin-1")[-TEXT_MAX:]
-        event = {
-            "kind": "status",
-            "action": "HTTP",
-            "user": "",
-            "address": address_of(f"{'ipv6' if ':' in host else 'ipv4'}:{host}:{port}") if host else "",
-            **({"forwarded_for": forwarded} if forwarded else {}),
-            "request": {"method": scope.get("method", "GET")[:TEXT_MAX], "path": scope["path"][:TEXT_MAX]},
-            "outcome": outcome,
-            "code": str(status),
-        }
-        stream.add([stream.line(timestamp(), event)])
+def _is_rpc_response(scope: Any, message: Any) -> bool:
+    """Return whether the JSON gateway has responded, in which case the RPC has its own event."""
+    return scope["path"].startswith("/v3") and JSON in message["headers"]
+
+
+def _outcome(status: int) -> str:
+    if status in (403, 421):
+        return "denied"
+    if status >= 400:
+        return "failed"
+    return "ok"
+
+
+def _record(stream: AuditStream, scope: Any, status: int) -> None:
+    outcome = _outcome(status)
+    is_audited_denial = outcome == "denied" and stream.settings.wants("denied")
+    if not is_audited_denial and not stream.settings.wants("status"):
+        return
+
+    peer = peer_of(scope)
+    event: dict[str, Any] = {
+        "kind": "status",
+        "action": "HTTP",
+        "user": "",
+        "address": address_of(peer) if peer else "",
+    }
+    if forwarded_for := dict(scope["headers"]).get(b"x-forwarded-for"):
+        event["forwarded_for"] = forwarded_for.decode("latin-1")[-TEXT_MAX:]
+    event["request"] = {"method": scope.get("method", "GET")[:TEXT_MAX], "path": scope["path"][:TEXT_MAX]}
+    event["outcome"] = outcome
+    event["code"] = str(status)
+    stream.add([stream.line(timestamp(), event)])

@@ -14,6 +14,7 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Final, final
 
 from starlette.requests import Request
@@ -64,55 +65,66 @@ class Health:
     def routes(self) -> Iterable[Route]:
         yield Route("/health", self.health)
         for kind, checks in self._checks.items():
-            for name in (*checks, ""):
-                path = f"/{kind}/{name}" if name else f"/{kind}"
-                yield Route(path, self._handler(kind, name))
+            for name in checks:
+                yield Route(f"/{kind}/{name}", partial(self._run_checks, kind, [name]))
+            yield Route(f"/{kind}", partial(self._run_all_checks, kind))
 
     async def health(self, request: Request) -> Response:
-        parameters = request.query_params
-        reason = await self._reason(parameters.get("serializable") == "true", set(parameters.getlist("exclude")))
+        serializable = request.query_params.get("serializable") == "true"
+        excluded = set(request.query_params.getlist("exclude"))
+        reason = await self._reason(serializable, excluded)
+
         healthy = not reason
         self.responses[healthy] += 1
         body = json.dumps({"health": "true" if healthy else "false", "reason": reason}, separators=(",", ":"))
         return PlainTextResponse(body) if healthy else failure(503, body)
 
     async def _reason(self, serializable: bool, excluded: set[str]) -> str:
+        """Return why /health fails, or "" if the member is healthy."""
         for alarm in alarms(self._server):
             if alarm not in excluded:
                 return f"ALARM {alarm}"
-        if not serializable and not self._server.has_leader:
+
+        if serializable:
+            error = await self._serializable_read()
+        elif self._server.has_leader:
+            error = await self._linearizable_read()
+        else:
             return NO_LEADER
-        found = await (self._serializable_read() if serializable else self._linearizable_read())
-        return f"RANGE ERROR:{found}" if found else ""
+        return f"RANGE ERROR:{error}" if error else ""
 
-    def _handler(self, kind: str, only: str) -> Callable[[Request], Awaitable[Response]]:
-        """Return a handler that runs the check named `only`. If `only` is empty, it runs all non-excluded checks."""
+    async def _run_all_checks(self, kind: str, request: Request) -> Response:
+        excluded = request.query_params.getlist("exclude")
+        names = [name for name in self._checks[kind] if name not in excluded]
+        return await self._run_checks(kind, names, request)
 
-        async def handle(request: Request) -> Response:
-            excluded = request.query_params.getlist("exclude")
-            names = [only] if only else [name for name in self._checks[kind] if name not in excluded]
-            lines = []
-            is_healthy = True
-            for name in names:
-                reason = await self._checks[kind][name]()
-                if reason:
-                    lines.append(f"[-]{name} failed: {reason}\n")
-                elif name != "fitness":  # etcd lacks this check, and a healthy member's body is the same as etcd's
-                    lines.append(f"[+]{name} ok\n")
-                is_healthy = is_healthy and not reason
-                self.last_results[kind, name] = not reason
-                self.checks[kind, name, not reason] += 1
-            if not is_healthy:
-                return failure(503, "".join(lines))
-            details = "".join(lines) if "verbose" in request.query_params else ""
-            return PlainTextResponse(f"{details}ok\n", headers=NOSNIFF)
+    async def _run_checks(self, kind: str, names: list[str], request: Request) -> Response:
+        """Run the named checks of /livez or /readyz, and record their results for /metrics."""
+        report = ""
+        is_healthy = True
+        for name in names:
+            check = self._checks[kind][name]
+            reason = await check()
+            has_passed = not reason
+            self.last_results[kind, name] = has_passed
+            self.checks[kind, name, has_passed] += 1
+            if not has_passed:
+                is_healthy = False
+                report += f"[-]{name} failed: {reason}\n"
+            elif name != "fitness":  # etcd lacks this check, and a healthy member's body is the same as etcd's
+                report += f"[+]{name} ok\n"
 
-        return handle
+        if not is_healthy:
+            return failure(503, report)
+        details = report if "verbose" in request.query_params else ""
+        return PlainTextResponse(f"{details}ok\n", headers=NOSNIFF)
 
     # The checks
 
     async def _data_corruption(self) -> str:
-        return f"alarm activated: {CORRUPT}" if CORRUPT in alarms(self._server) else ""
+        if CORRUPT in alarms(self._server):
+            return f"alarm activated: {CORRUPT}"
+        return ""
 
     async def _serializable_read(self) -> str:
         try:
@@ -137,15 +149,19 @@ class Health:
     async def _fitness(self) -> str:
         """A slow member passes: it serves its clients, and must not hold up a rolling update."""
         fitness = self._server.node.fitness
-        return (
-            f"member {self._server.config.name} is {fitness.problem}" if fitness.condition is Condition.STALLED else ""
-        )
+        if fitness.condition is Condition.STALLED:
+            return f"member {self._server.config.name} is {fitness.problem}"
+        return ""
 
     async def _audit_log(self) -> str:
-        return "the audit log cannot be written" if self._audit is not None and self._audit.is_failing else ""
+        if self._audit is not None and self._audit.is_failing:
+            return "the audit log cannot be written"
+        return ""
 
     async def _non_learner(self) -> str:
-        return "not supported for learner" if self._server.is_learner else ""
+        if self._server.is_learner:
+            return "not supported for learner"
+        return ""
 
 
 def failure(status: int, text: str) -> Response:

@@ -41,22 +41,28 @@ class HttpPorts:
         self._tls = tls
         self._local = local
         self._loading: asyncio.Task[Handovers] | None = None
-        self._made: Handovers | None = None
+        self._handovers: Handovers | None = None
         self._listeners: list[Http1Listener] = []
         # Serves HTTP/1.1 on the gRPC port; None if HTTP/1.1 has its own ports.
         self.shared = None if config.listen_client_http_urls else Shared(self)
 
     async def start_metrics(self) -> list[str]:
         urls = list(self._config.listen_metrics_urls)
+        if not urls:
+            return []
         tls = self._tls
         if tls is not None and tls.client_auth:
             # As in etcd, the metrics port (unlike the client port) checks the certificate against the caller's IP.
             tls = replace(tls, of_its_address=True)
-        return await self._listen(urls, (await self.handovers()).metrics, tls, Callers.METRICS) if urls else []
+        handovers = await self.handovers()
+        return await self._listen(urls, handovers.metrics, tls, Callers.METRICS)
 
     async def start_clients(self) -> list[str]:
         urls = list(self._config.listen_client_http_urls)
-        return await self._listen(urls, (await self.handovers()).clients, self._tls, Callers.CLIENTS) if urls else []
+        if not urls:
+            return []
+        handovers = await self.handovers()
+        return await self._listen(urls, handovers.clients, self._tls, Callers.CLIENTS)
 
     async def _listen(
         self, urls: list[str], handover: "Http1Handover", tls: "ServerTls | None", callers: Callers
@@ -75,16 +81,16 @@ class HttpPorts:
     async def _load(self) -> "Handovers":
         """Import app.py in a thread, because that takes 80 ms or more."""
         loaded = await asyncio.to_thread(importlib.import_module, "kvstore.gateway.app")
-        self._made = loaded.Handovers(self._config, self._server, self._local)
-        return self._made
+        self._handovers = loaded.Handovers(self._config, self._server, self._local)
+        return self._handovers
 
     async def stop(self, grace: float) -> None:
         for listener in self._listeners:
             listener.close()
         if self._loading is not None:
             await asyncio.wait([self._loading])
-        if self._made is not None:
-            await asyncio.gather(self._made.clients.stop(grace), self._made.metrics.stop(grace))
+        if self._handovers is not None:
+            await asyncio.gather(self._handovers.clients.stop(grace), self._handovers.metrics.stop(grace))
 
 
 @final
@@ -99,23 +105,30 @@ class Shared:
 
     async def app(self, scope: Any, receive: Any, send: Any) -> None:
         """The ASGI application, for HTTP/2 requests that are not gRPC."""
-        await (await self._ports.handovers()).clients.app(scope, receive, send)
+        handovers = await self._ports.handovers()
+        await handovers.clients.app(scope, receive, send)
 
     def take(self, transport: asyncio.Transport, received: bytes) -> None:
         if self._handover is not None:
             self._handover.take(transport, received)
-        elif len(self._waiting) >= WAITING_MAX or (self._loading is not None and self._loading.done()):
-            transport.abort()  # too many connections are waiting, or loading has failed
-        else:
-            transport.pause_reading()
-            self._waiting.append((transport, received))
-            self._loading = self._loading or asyncio.create_task(self._load())
+            return
+
+        has_failed_to_load = self._loading is not None and self._loading.done()
+        if has_failed_to_load or len(self._waiting) >= WAITING_MAX:
+            transport.abort()
+            return
+
+        transport.pause_reading()
+        self._waiting.append((transport, received))
+        if self._loading is None:
+            self._loading = asyncio.create_task(self._load())
 
     async def _load(self) -> None:
         try:
             self._handover = (await self._ports.handovers()).clients
         except Exception:  # for example, the installation changed after the start; gRPC still works
             log.exception("could not load the HTTP/1.1 server")
+
         waiting = self._waiting
         self._waiting = []
         for transport, received in waiting:

@@ -55,7 +55,12 @@ HEADERS: Final = {
 
 
 def routes() -> list[Route]:
-    return [Route("/ui", _to_folder), *(Route(path, _file) for path in ("/ui/", "/ui/{name}", "/ui/{folder}/{name}"))]
+    return [
+        Route("/ui", _to_folder),
+        Route("/ui/", _file),
+        Route("/ui/{name}", _file),
+        Route("/ui/{folder}/{name}", _file),
+    ]
 
 
 async def _to_folder(request: Request) -> Response:
@@ -65,14 +70,16 @@ async def _to_folder(request: Request) -> Response:
 
 async def _file(request: Request) -> Response:
     name = "/".join(request.path_params.values()) or "index.html"
-    found = NAME.fullmatch(name)
-    if found is None:
+    match = NAME.fullmatch(name)
+    if match is None:
         return failure(404, "404 page not found")
     try:
         content = await asyncio.to_thread((FOLDER / name).read_bytes)
     except FileNotFoundError:
         return failure(404, "404 page not found")
+
     headers = {**HEADERS, "etag": f'"{hashlib.sha256(content).hexdigest()[:32]}"'}
     if request.headers.get("if-none-match") == headers["etag"]:
         return Response(status_code=304, headers=headers)
-    return Response(content, headers={**headers, "content-type": TYPES[found[1]]})
+    extension = match[1]
+    return Response(content, headers={**headers, "content-type": TYPES[extension]})

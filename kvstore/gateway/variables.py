@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 def variables(server: "KvServer") -> str:
     """Return the body of /debug/vars, with one variable per line. The variable `kvstore` replaces Go's `memstats`."""
-    found = {
+    values = {
         "cmdline": redact_arguments(sys.orig_argv),
         "file_descriptor_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         "kvstore": {
@@ -30,7 +30,7 @@ def variables(server: "KvServer") -> str:
         },
         "raft.status": _raft(server),
     }
-    lines = [f"{json.dumps(name)}: {json.dumps(value)}" for name, value in found.items()]
+    lines = [f"{json.dumps(name)}: {json.dumps(value)}" for name, value in values.items()]
     return "{\n" + ",\n".join(lines) + "\n}\n"
 
 

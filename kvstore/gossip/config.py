@@ -27,11 +27,11 @@ class Config:
         suspicion.
         """
         shortest = self.suspicion_factor * max(1.0, log10(members)) * self.probe_interval
-        wanted = self.confirmations
-        if wanted > members - 2:
+        if self.confirmations > members - 2:
             return shortest  # the cluster is too small for that many confirmations
         longest = shortest * self.suspicion_stretch
-        return max(shortest, longest - (longest - shortest) * log(confirmed + 1) / log(wanted + 1))
+        reduction = (longest - shortest) * log(confirmed + 1) / log(self.confirmations + 1)
+        return max(shortest, longest - reduction)
 
     def helpers_among(self, members: int) -> int:
         """Return how many members to ask for an indirect ping.

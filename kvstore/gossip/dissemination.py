@@ -23,15 +23,19 @@ class Broadcasts:
 
     def drop(self, member: int) -> None:
         if member in self._round_of:
-            del self._rounds[self._round_of.pop(member)][member]
+            times_sent = self._round_of.pop(member)
+            del self._rounds[times_sent][member]
 
     def take(self, count: int, times: int) -> list[Update]:
         """Return up to `count` updates for one message. An update is dropped after it was returned `times` times."""
         if not self._round_of:
             return []
+
         chosen: list[Update] = []
         for updates in self._rounds:
-            chosen += list(updates.values())[: count - len(chosen)]
+            room = count - len(chosen)
+            chosen += list(updates.values())[:room]
+
         for update in chosen:
             taken = self._round_of[update.member] + 1
             self.drop(update.member)

@@ -80,37 +80,39 @@ class Gossip:
 
     def set_members(self, now: float, members: Iterable[int]) -> None:
         """Set the members of the cluster. Messages from any other sender are ignored."""
-        wanted = set(members) - {self.own}
-        for gone in self.records.keys() - wanted:
-            del self.records[gone]
-            self._suspicions.pop(gone, None)
-            self._broadcasts.drop(gone)
-        for new in sorted(wanted - self.records.keys()):
-            self.records[new] = Record(now)
-            self._turn.insert(self._below(len(self._turn) + 1), new)
-        self._everybody = sorted(wanted)
+        others = set(members) - {self.own}
+        for member in self.records.keys() - others:
+            del self.records[member]
+            self._suspicions.pop(member, None)
+            self._broadcasts.drop(member)
+        for member in sorted(others - self.records.keys()):
+            self.records[member] = Record(now)
+            self._turn.insert(self._below(len(self._turn) + 1), member)
+        self._everybody = sorted(others)
 
     # Time
 
     def tick(self, now: float) -> list[Message]:
         """Advance the timers, and return the messages to send. Call it about ten times a second."""
-        out = self._expire_indirect_pings(now) if self._indirect_pings else []
+        messages = self._expire_indirect_pings(now) if self._indirect_pings else []
         if self._suspicions:
             self._expire_suspicions(now)
+
         probe = self._probe
         if probe is not None and not probe.answered and not probe.helpers:
-            self._ask_helpers(now, probe, out)
+            self._ask_helpers(now, probe, messages)
         if now >= self._next_probe:
             self._finish_probe(now)
-            self._begin_probe(now, out)
+            self._begin_probe(now, messages)
+
         if self._broadcasts and now >= self._next_spread:
             self._next_spread = now + self.config.spread_interval
             for member in self._choose(self.config.spread_members, self._is_reachable):
                 if self._broadcasts:
-                    out.append(self._message(member, Kind.NEWS))
-        return out
+                    messages.append(self._message(member, Kind.NEWS))
+        return messages
 
-    def _begin_probe(self, now: float, out: list[Message]) -> None:
+    def _begin_probe(self, now: float, messages: list[Message]) -> None:
         self._next_probe = now + self.config.probe_interval * (1 + self.health_score)
         self._probe = None
         while self.records:
@@ -119,43 +121,57 @@ class Gossip:
             member = self._turn.pop()
             if member in self.records:
                 self._probe = _Probe(member, self._next_number(), now)
-                out.append(self._message(member, Kind.PING, self._probe.number))
+                messages.append(self._message(member, Kind.PING, self._probe.number))
                 return
 
-    def _ask_helpers(self, now: float, probe: _Probe, out: list[Message]) -> None:
+    def _ask_helpers(self, now: float, probe: _Probe, messages: list[Message]) -> None:
         if now < probe.began + self.config.probe_timeout * (1 + self.health_score):
             return
         if probe.member not in self.records or self.records[probe.member].state is State.DEAD:
             return  # skip indirect pings: a dead member announces its own return
+
         count = self.config.helpers_among(len(self.records) + 1)
-        helpers = self._choose(count, lambda one: one != probe.member and self._is_reachable(one))
+        helpers = self._choose(count, lambda member: member != probe.member and self._is_reachable(member))
         probe.helpers = len(helpers)
-        out += [self._message(helper, Kind.ASK, probe.number, probe.member) for helper in helpers]
+        messages += [self._message(helper, Kind.ASK, probe.number, probe.member) for helper in helpers]
 
     def _finish_probe(self, now: float) -> None:
         """Evaluate the last probe, whose interval has ended."""
         probe = self._probe
-        record = None if probe is None else self.records.get(probe.member)
-        if probe is None or record is None:
+        if probe is None:
+            return
+        record = self.records.get(probe.member)
+        if record is None:
             return
         if probe.answered:
             self._change_health_score(-1)
         elif record.state is not State.DEAD:
             # A helper that sent no NACK suggests that the fault is local, so add one penalty point for each.
-            self._change_health_score(probe.helpers - probe.nacks if probe.helpers else 1)
+            penalty = probe.helpers - probe.nacks if probe.helpers else 1
+            self._change_health_score(penalty)
             self._merge(now, Update(probe.member, State.SUSPECT, record.incarnation, self.own))
 
     def _change_health_score(self, change: int) -> None:
         self.health_score = min(max(self.health_score + change, 0), self.config.health_max)
 
     def _expire_suspicions(self, now: float) -> None:
-        for member in [member for member, one in self._suspicions.items() if now >= one.ends]:
+        expired = [member for member, suspicion in self._suspicions.items() if now >= suspicion.ends]
+        for member in expired:
             self._merge(now, Update(member, State.DEAD, self.records[member].incarnation, self.own))
 
     def _expire_indirect_pings(self, now: float) -> list[Message]:
-        over = [number for number, indirect in self._indirect_pings.items() if now >= indirect.until]
-        expired = [self._indirect_pings.pop(number) for number in over]
-        return [self._message(one.requester, Kind.NACK, one.number) for one in expired if one.requester in self.records]
+        expired = [number for number, indirect in self._indirect_pings.items() if now >= indirect.until]
+        messages = []
+        for number in expired:
+            messages += self._finish_indirect_ping(number, Kind.NACK)
+        return messages
+
+    def _finish_indirect_ping(self, number: int, outcome: Kind) -> list[Message]:
+        """Report the outcome to the requester, unless that has left the cluster."""
+        indirect = self._indirect_pings.pop(number)
+        if indirect.requester not in self.records:
+            return []
+        return [self._message(indirect.requester, outcome, indirect.number)]
 
     # Messages
 
@@ -163,9 +179,11 @@ class Gossip:
         sender = message.sender
         if sender not in self.records or message.to != self.own:
             return []
+
         self._merge(now, Update(sender, State.ALIVE, message.incarnation, sender))
         for update in message.updates:
             self._merge(now, update)
+
         kind = message.kind
         number = message.number
         probe = self._probe
@@ -174,12 +192,7 @@ class Gossip:
         if kind is Kind.ASK:
             return self._ping_for(now, message)
         if kind is Kind.ACK and number in self._indirect_pings:
-            indirect = self._indirect_pings.pop(number)
-            return (
-                [self._message(indirect.requester, Kind.ACK, indirect.number)]
-                if indirect.requester in self.records
-                else []
-            )
+            return self._finish_indirect_ping(number, Kind.ACK)
         if probe is not None and number == probe.number:
             if kind is Kind.ACK:
                 probe.answered = True
@@ -192,9 +205,8 @@ class Gossip:
             return [self._message(message.sender, Kind.NACK, message.number)]
         number = self._next_number()
         # The timeout is short, so that the NACK reaches the requester before the requester's probe ends.
-        self._indirect_pings[number] = _IndirectPing(
-            message.sender, message.number, now + 0.6 * self.config.probe_timeout
-        )
+        until = now + 0.6 * self.config.probe_timeout
+        self._indirect_pings[number] = _IndirectPing(message.sender, message.number, until)
         return [self._message(message.about, Kind.PING, number)]
 
     def _message(self, to: int, kind: Kind, number: int = 0, about: int = 0) -> Message:
@@ -210,18 +222,20 @@ class Gossip:
         """Apply an update if it is newer than what this member knows, and pass it on."""
         member, state, incarnation, by = update
         if member == self.own:
-            if state is not State.ALIVE and incarnation >= self.incarnation:
+            if state is not State.ALIVE and incarnation >= self.incarnation:  # refute it with a new incarnation
                 self.incarnation = incarnation + 1
                 self._change_health_score(1)
                 self._broadcasts.add(Update(self.own, State.ALIVE, self.incarnation, self.own))
             return
+
         record = self.records.get(member)
         if record is None or incarnation < record.incarnation:
             return
         if incarnation == record.incarnation and state <= record.state:
-            if state is State.SUSPECT is record.state:
+            if state is State.SUSPECT and record.state is State.SUSPECT:
                 self._confirm(update)
             return
+
         before = record.state
         is_first = not record.incarnation
         record.state = state
@@ -231,6 +245,7 @@ class Gossip:
             self._suspicions[member] = _Suspicion(now, now + self._suspicion_seconds(0), {by})
         if (state is State.DEAD) != (before is State.DEAD):
             record.since = now
+
         # If the first update about a member changes no state, do not forward it. It is new to us only because we have
         # just started, and the other members already have it.
         if state is not before or not is_first:
@@ -239,6 +254,7 @@ class Gossip:
             self.on_change(member, before, state)
 
     def _confirm(self, update: Update) -> None:
+        """Shorten a suspicion that one more member shares, and pass that on."""
         suspicion = self._suspicions[update.member]
         accusers = suspicion.accusers
         if update.by not in accusers and len(accusers) <= self.config.confirmations:
@@ -258,13 +274,14 @@ class Gossip:
         """Return up to `count` distinct random members that satisfy `fits`."""
         chosen: list[int] = []
         everybody = self._everybody
-        for place in range(len(everybody)):
+        # A Fisher-Yates shuffle that stops as soon as it has enough members.
+        for position in range(len(everybody)):
             if len(chosen) == count:
                 break
-            other = place + self._below(len(everybody) - place)
-            everybody[place], everybody[other] = everybody[other], everybody[place]
-            if fits(everybody[place]):
-                chosen.append(everybody[place])
+            other = position + self._below(len(everybody) - position)
+            everybody[position], everybody[other] = everybody[other], everybody[position]
+            if fits(everybody[position]):
+                chosen.append(everybody[position])
         return chosen
 
     def _next_number(self) -> int:

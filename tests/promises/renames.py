@@ -4,6 +4,10 @@
 RENAMES = {
     "kvstore/mvcc/reads/search.py": {'setattr(log, "_CHUNK",': 'setattr("kvstore.mvcc.reads.search.ROWS_MAX",'},
     "kvstore/rpc/client/grpc_types.py": {"rpc.client.status import STATUS": "rpc.client.grpc_types import STATUS"},
+    "kvstore/rpc/server/http1/slots.py": {"handover._open": "handover.slots.open"},
+    "kvstore/gateway/metrics/certificates.py": {
+        "metrics import _valid_until": "metrics.certificates import valid_until as _valid_until",
+    },
     "kvstore/server/space/jobs.py": {
         "server.topics import retention": "server.space import subscription_holds as retention",
         "server.topics import message_keys as": "server.space import topic_keys as",

@@ -1,1 +1,9 @@
-"""The JSON gateway under /v3/, compatible with etcd's."""
+"""The JSON gateway under /v3/, compatible with etcd's.
+
+rpc.py         the ASGI application, which serves POST requests; websocket.py serves WebSockets
+routes.py      the RPC of each path
+origin.py      a request's headers as gRPC metadata
+body.py        reads a request's body; documents.py splits it into JSON documents
+calls.py       calls the RPCs; mapping.py converts their messages, within the budgets of memory.py
+responses.py   statuses, headers and error bodies
+"""

@@ -9,7 +9,7 @@ from typing import Final, final
 from kvstore.rpc.wire.framing import too_large
 
 _MARKS: Final = re.compile(rb'["{}\[\]]')
-_IN_TEXT: Final = re.compile(rb'["\\]')
+_STRING_MARKS: Final = re.compile(rb'["\\]')
 _SPACE: Final = b" \t\r\n"
 
 
@@ -18,60 +18,63 @@ class Documents:
     def __init__(self, bytes_max: int) -> None:
         """bytes_max: the size limit for an incomplete document."""
         self._bytes_max = bytes_max
-        self._held = bytearray()
-        self._at = 0  # the offset in _held up to which it has been scanned
+        self._buffer = bytearray()
+        self._offset = 0  # the offset in _buffer up to which it has been scanned
         self._depth = 0
-        self._in_text = False
+        self._in_string = False
 
     def feed(self, piece: bytes) -> list[bytes]:
         """Add bytes and return the documents that they complete. Raises KvError if a document is too long.
 
         Text that is neither an object nor an array has no detectable end. Only `rest` returns such text.
         """
-        self._held += piece
-        found: list[bytes] = []
+        self._buffer += piece
+        documents: list[bytes] = []
         while (end := self._next_end()) is not None:
-            found.append(bytes(self._held[:end]))
-            del self._held[:end]
-            self._at = 0
-        if len(self._held) > self._bytes_max:
-            raise too_large(len(self._held), self._bytes_max)
-        return found
+            documents.append(bytes(self._buffer[:end]))
+            del self._buffer[:end]
+            self._offset = 0
+        if len(self._buffer) > self._bytes_max:
+            raise too_large(len(self._buffer), self._bytes_max)
+        return documents
 
     @property
     def held_bytes(self) -> int:
-        return len(self._held)
+        return len(self._buffer)
 
     def discard(self) -> None:
         """Free the incomplete document. Do not call `feed` afterwards."""
-        self._held.clear()
+        self._buffer.clear()
 
     def rest(self) -> bytes:
         """Return the text after the last complete document, or b"" if it is only whitespace."""
-        return bytes(self._held).strip(_SPACE)
+        return bytes(self._buffer).strip(_SPACE)
 
     def _next_end(self) -> int | None:
-        held = self._held
+        """Scan on, and return the offset after the first document, or None if that is still incomplete."""
+        buffer = self._buffer
         while True:
-            mark = (_IN_TEXT if self._in_text else _MARKS).search(held, self._at)
+            pattern = _STRING_MARKS if self._in_string else _MARKS
+            mark = pattern.search(buffer, self._offset)
             if mark is None:
-                self._at = len(held)
+                self._offset = len(buffer)
                 return None
-            self._at = mark.end()
+
+            self._offset = mark.end()
             byte = mark.group()
-            if self._in_text:
+            if self._in_string:
                 if byte == b'"':
-                    self._in_text = False
-                elif self._at < len(held):
-                    self._at += 1  # skip the escaped character
+                    self._in_string = False
+                elif self._offset < len(buffer):
+                    self._offset += 1  # skip the escaped character
                 else:
-                    self._at -= 1  # the escaped character has not arrived yet
+                    self._offset -= 1  # the escaped character has not arrived yet
                     return None
             elif byte == b'"':
-                self._in_text = True
+                self._in_string = True
             elif byte in b"{[":
                 self._depth += 1
             else:
                 self._depth = max(0, self._depth - 1)
                 if not self._depth:
-                    return self._at
+                    return self._offset

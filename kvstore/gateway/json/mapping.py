@@ -64,7 +64,9 @@ def parse(kind: type[M], document: bytes) -> M:
     try:
         text = document.decode("utf-8")
         start = len(text) - len(text.lstrip(" \t\n\r"))
-        value = _DECODER.raw_decode(text, start)[0] if start < len(text) else None  # as in etcd, the rest is ignored
+        if start == len(text):
+            return message
+        value, _ = _DECODER.raw_decode(text, start)  # as in etcd, the rest is ignored
         if value is None:
             return message
         if not isinstance(value, dict):
@@ -73,7 +75,8 @@ def parse(kind: type[M], document: bytes) -> M:
     except MappingError:
         raise
     except (ParseError, ValueError) as error:
-        raise MappingError(f"json: {' '.join(str(error).split())[:300]}") from None
+        reason = " ".join(str(error).split())
+        raise MappingError(f"json: {reason[:300]}") from None
     except (RecursionError, MemoryError):
         raise MappingError("json: the document is nested too deeply") from None
     return message
@@ -102,51 +105,61 @@ def _known(kind: Any, value: dict[str, Any]) -> dict[str, Any]:
     known: dict[str, Any] = {}
     fields = _fields(kind)
     for name, content in value.items():
-        found = fields.get(name)
-        if found is None and content:
-            field = f"{kind.name}.{name[:40]!a}"
-            if advice := _ELSEWHERE.get(name.replace("_", "").lower()):
-                raise MappingError(f"json: {kind.name} cannot have {name[:40]}; {advice}")
-            if not (headers := response_headers.get({})):
-                headers[b"warning"] = b"299 - " + json.dumps(f"ignored the unknown field {field}").encode()
-            if field not in _warned and len(_warned) < WARNINGS_MAX:
-                _warned.add(field)
-                log.warning("ignoring an unknown field in JSON requests", field=field)
-        if found is None or content is None:
-            continue
-        if found.is_repeated and isinstance(content, list):
-            known[name] = [_content(found, one) for one in content]
-        else:
-            known[name] = _content(found, content)
+        field = fields.get(name)
+        if field is None:
+            if content:
+                _report_unknown(kind.name, name)
+        elif field.is_repeated and isinstance(content, list):
+            known[name] = [_content(field, item) for item in content]
+        elif content is not None:
+            known[name] = _content(field, content)
     return known
+
+
+def _report_unknown(message_name: str, field_name: str) -> None:
+    """Warn the client and the log of a field that is ignored. Raises MappingError if it belongs to another route."""
+    if advice := _ELSEWHERE.get(field_name.replace("_", "").lower()):
+        raise MappingError(f"json: {message_name} cannot have {field_name[:40]}; {advice}")
+
+    field = f"{message_name}.{field_name[:40]!a}"
+    headers = response_headers.get({})
+    if not headers:
+        headers[b"warning"] = b"299 - " + json.dumps(f"ignored the unknown field {field}").encode()
+    if field not in _warned and len(_warned) < WARNINGS_MAX:
+        _warned.add(field)
+        log.warning("ignoring an unknown field in JSON requests", field=field)
 
 
 @cache
 def _fields(kind: Any) -> dict[str, Any]:
     """Map .proto and JSON field names to fields. protobuf's own lookup fails on a name with a lone surrogate."""
-    return {name: found for found in kind.fields for name in (found.name, found.json_name)}
+    return {name: field for field in kind.fields for name in (field.name, field.json_name)}
 
 
 @cache
 def _values(enum: Any) -> frozenset[str]:
-    return frozenset(one.name for one in enum.values)
+    return frozenset(value.name for value in enum.values)
 
 
-def _content(found: Any, content: Any) -> Any:
-    """Check and normalize the JSON value of a field. found: the field's descriptor."""
-    if found.type == FieldDescriptor.TYPE_BYTES:
+def _content(field: Any, content: Any) -> Any:
+    """Check and normalize the JSON value of a field, which is given by its descriptor."""
+    if field.type == FieldDescriptor.TYPE_BYTES:
         if not isinstance(content, str):
-            raise MappingError(f"json: {found.name} must be a base64 string")
+            raise MappingError(f"json: {field.name} must be a base64 string")
         return _plain_base64(content)
-    if found.message_type is not None:
+    if field.message_type is not None:
         if not isinstance(content, dict):
-            raise MappingError(f"json: {found.name} must be an object")
-        return _known(found.message_type, content)
-    if found.enum_type is not None:
-        is_known = content in _values(found.enum_type) if isinstance(content, str) else type(content) is int
-        if not is_known:
-            raise MappingError(f"json: unknown value {str(content)[:40]!r} for enum {found.enum_type.full_name}")
+            raise MappingError(f"json: {field.name} must be an object")
+        return _known(field.message_type, content)
+    if field.enum_type is not None and not _is_enum_value(field.enum_type, content):
+        raise MappingError(f"json: unknown value {str(content)[:40]!r} for enum {field.enum_type.full_name}")
     return content
+
+
+def _is_enum_value(enum: Any, content: Any) -> bool:
+    if isinstance(content, str):
+        return content in _values(enum)
+    return type(content) is int  # `isinstance` would accept true and false
 
 
 def _plain_base64(text: str) -> str:
@@ -176,20 +189,20 @@ def json_of(message: Any, envelope: str = "") -> bytes:
 
 
 def _key_value(kv: KeyValue) -> dict[str, str]:
-    found = {}
+    fields = {}
     if kv.key:
-        found["key"] = _base64(kv.key)
+        fields["key"] = _base64(kv.key)
     if kv.create_revision:
-        found["create_revision"] = str(kv.create_revision)
+        fields["create_revision"] = str(kv.create_revision)
     if kv.mod_revision:
-        found["mod_revision"] = str(kv.mod_revision)
+        fields["mod_revision"] = str(kv.mod_revision)
     if kv.version:
-        found["version"] = str(kv.version)
+        fields["version"] = str(kv.version)
     if kv.value:
-        found["value"] = _base64(kv.value)
+        fields["value"] = _base64(kv.value)
     if kv.lease:
-        found["lease"] = str(kv.lease)
-    return found
+        fields["lease"] = str(kv.lease)
+    return fields
 
 
 def _base64(content: bytes) -> str:

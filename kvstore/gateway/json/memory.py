@@ -12,7 +12,7 @@ from kvstore.common.memory_budget import SMALL_BYTES, Backlog, Reservation, Resp
 from kvstore.errors import RESPONSE_DROPPED, UPLOAD_DROPPED, KvError
 from kvstore.gateway.json.mapping import IN_PLACE_BYTES, json_of
 from kvstore.mvcc.slices import in_thread
-from kvstore.rpc.server.http1 import PIECE_BYTES
+from kvstore.rpc.server.http1.writing import PIECE_BYTES
 
 _COPIES: Final = 6  # peak memory as a multiple of response size: parsed message, base64, JSON text and bytes
 _ITEM_BYTES: Final = 1024  # memory for the dictionary and the strings of one key or event
@@ -29,6 +29,8 @@ class Dropped(Exception):
 
 @final
 class Converter:
+    """Converts responses to JSON. Large ones are converted in a thread, one at a time."""
+
     def __init__(self, budget: ResponseBudget) -> None:
         self._budget = budget
         self._turn = asyncio.Lock()
@@ -37,6 +39,7 @@ class Converter:
         """Return the JSON of an encoded message, inside {envelope: ...} if one is named. Raises KvError."""
         if len(encoded) < IN_PLACE_BYTES:
             return json_of(kind.FromString(encoded), envelope)
+
         memory = Reservation(self._budget)
         try:
             if not envelope:  # unary response; a stream has already reserved memory for its message
@@ -65,7 +68,9 @@ def _count_items(message: Message) -> int:
         if isinstance(value, Message):
             count += _count_items(value)
         elif not isinstance(value, bytes | str | int | float):
-            count += len(value) + (sum(map(_count_items, value)) if field.name == "responses" else 0)
+            count += len(value)
+            if field.name == "responses":
+                count += sum(map(_count_items, value))
     return count
 
 
@@ -81,6 +86,7 @@ async def send_counted(
     if size <= SMALL_BYTES:
         await send(message)
         return
+
     try:
         async with asyncio.timeout(None) as timeout:
             backlog = Backlog(budget, lambda: timeout.reschedule(0))
@@ -89,16 +95,25 @@ async def send_counted(
                 budget.enforce_ceiling()
                 if write_chunk is not None and message.get("more_body"):
                     await write_chunk(body)
-                    return
-                at = 0
-                while len(body) - at > PIECE_BYTES:
-                    await send(message | {"body": body[at : at + PIECE_BYTES], "more_body": True})
-                    at += PIECE_BYTES
-                await send(message | {"body": body[at:]} if at else message)
+                else:
+                    await _send_in_pieces(send, message)
             finally:
                 backlog.close()
     except TimeoutError:
         raise Dropped from None
+
+
+async def _send_in_pieces(send: Send, message: dict[str, Any]) -> None:
+    body = message.get("body", b"")
+    if len(body) <= PIECE_BYTES:
+        await send(message)
+        return
+
+    offset = 0
+    while len(body) - offset > PIECE_BYTES:
+        await send(message | {"body": body[offset : offset + PIECE_BYTES], "more_body": True})
+        offset += PIECE_BYTES
+    await send(message | {"body": body[offset:]})
 
 
 async def next_chunk(
@@ -110,6 +125,7 @@ async def next_chunk(
     """
     if not held_bytes:
         return await anext(chunks, None)
+
     with suppress(TimeoutError):
         async with asyncio.timeout(None) as timeout:
 

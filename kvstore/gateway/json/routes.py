@@ -12,6 +12,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from kvstore.pb import history_pb2, keys_pb2, peer_pb2, quota_pb2, rpc_pb2, tasks_pb2, v3election_pb2, v3lock_pb2
 
+# By service and method. A method that has several paths lists them with spaces between.
 _PATHS: Final = {
     "etcdserverpb.KV": {
         "Range": "/v3/kv/range",
@@ -151,17 +152,18 @@ def _route(method: MethodDescriptor) -> Route:
 
 
 def _routes() -> dict[str, Route]:
-    services = {
-        service.full_name: service
-        for module in (rpc_pb2, v3lock_pb2, v3election_pb2, history_pb2, keys_pb2, peer_pb2, quota_pb2, tasks_pb2)
-        for service in module.DESCRIPTOR.services_by_name.values()
-    }
-    return {
-        path: _route(services[service].methods_by_name[name])
-        for service, methods in _PATHS.items()
-        for name, paths in methods.items()
-        for path in paths.split()
-    }
+    services = {}
+    for module in (rpc_pb2, v3lock_pb2, v3election_pb2, history_pb2, keys_pb2, peer_pb2, quota_pb2, tasks_pb2):
+        for service in module.DESCRIPTOR.services_by_name.values():
+            services[service.full_name] = service
+
+    routes = {}
+    for service_name, methods in _PATHS.items():
+        for method_name, paths in methods.items():
+            method = services[service_name].methods_by_name[method_name]
+            for path in paths.split():
+                routes[path] = _route(method)
+    return routes
 
 
 ROUTES: Final = _routes()

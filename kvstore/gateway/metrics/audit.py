@@ -9,9 +9,15 @@ from kvstore.server.audit.stream import AuditStream
 
 
 def audit_metrics(stream: AuditStream | None) -> Iterable[Metric]:
-    written, dropped, refused = (0, 0, 0) if stream is None else (stream.written, stream.dropped, stream.refused)
+    written = dropped = refused = 0
+    is_failing = False
+    if stream is not None:
+        written = stream.written
+        dropped = stream.dropped
+        refused = stream.refused
+        is_failing = stream.is_failing
+
     yield counter("kvstore_audit_events_written_total", "Events written to --audit-log.", written)
     yield counter("kvstore_audit_events_dropped_total", "Events that could not be written to --audit-log.", dropped)
     yield counter("kvstore_audit_requests_refused_total", "Requests refused while --audit-log failed.", refused)
-    is_failing = stream is not None and stream.is_failing
     yield gauge("kvstore_audit_failing", "Whether --audit-log cannot be written, or is read too slowly.", is_failing)

@@ -58,8 +58,8 @@ def histogram(name: str, text: str, measured: Histogram, unit: int = 1) -> Metri
 
 def histograms(name: str, text: str, labels: Sequence[str], measured: Mapping[Labels, Histogram]) -> Metric:
     family = HistogramMetricFamily(name, text, labels=labels)
-    for values, one in sorted(measured.items()):
-        family.add_metric(values, _buckets(one), one.total)
+    for values, series in sorted(measured.items()):
+        family.add_metric(values, _buckets(series), series.total)
     return family
 
 

@@ -32,13 +32,17 @@ def _prefix_quota_metrics(table: QuotaTable, ledger: Ledger) -> Iterable[Metric]
     limits: dict[tuple[str, str], float] = {}
     for prefix, quota in table.prefixes.items():
         name = _label(prefix)
-        used[name, "bytes"], used[name, "keys"] = quota.used_bytes, quota.used_keys
-        limits[name, "bytes"], limits[name, "keys"] = quota.max_bytes, quota.max_keys
+        used[name, "bytes"] = quota.used_bytes
+        limits[name, "bytes"] = quota.max_bytes
+        used[name, "keys"] = quota.used_keys
+        limits[name, "keys"] = quota.max_keys
         if quota.backlog_bytes:
-            used[name, "backlog"], limits[name, "backlog"] = quota.backlog_bytes, quota.max_bytes
+            used[name, "backlog"] = quota.backlog_bytes
+            limits[name, "backlog"] = quota.max_bytes
         if quota.max_finished_bytes:
             used[name, "kept_tasks"] = max(kept_bytes(ledger, quota), 0)
             limits[name, "kept_tasks"] = quota.max_finished_bytes
+
     labels = ("prefix", "resource")
     yield gauges(
         "kvstore_prefix_quota_used",
@@ -57,8 +61,6 @@ def _prefix_quota_metrics(table: QuotaTable, ledger: Ledger) -> Iterable[Metric]
 
 def user_quota_metrics(quotas: UserQuotas) -> Iterable[Metric]:
     usage = quotas.usage()
-    # Each user's series starts at 0, so that Prometheus's rate() sees the first refusals.
-    unrefused = {"" if quota.user == EVERYONE else quota.user: 0 for quota in usage}
     limits: dict[tuple[str, str], float] = {}
     for quota in usage:
         limits[quota.user, "requests_per_second"] = quota.max_requests_per_second
@@ -75,11 +77,16 @@ def user_quota_metrics(quotas: UserQuotas) -> Iterable[Metric]:
         ("user",),
         {(quota.user,): quota.watches for quota in usage},
     )
+
+    refusals = dict(quotas.rate_limited)
+    for quota in usage:
+        user = "" if quota.user == EVERYONE else quota.user
+        refusals.setdefault(user, 0)  # a series must start at 0, or Prometheus's rate() misses the first refusals
     yield counters(
         "kvstore_rate_limited_requests_total",
         "Requests refused because of the user's rate. The label is empty for callers without a user.",
         ("user",),
-        {(user,): count for user, count in (unrefused | dict(quotas.rate_limited)).items()},
+        {(user,): count for user, count in refusals.items()},
     )
 
 

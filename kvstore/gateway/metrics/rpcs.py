@@ -12,10 +12,7 @@ from kvstore.gateway.metrics.families import counter, counters, gauge, histogram
 from kvstore.rpc.server.counts import Counts, MethodCounts
 
 METHOD: Final = ("grpc_type", "grpc_service", "grpc_method")
-CODE_NAMES: Final = {code: "".join(part.capitalize() for part in code.name.split("_")) for code in Code} | {
-    Code.OK: "OK",
-    Code.CANCELLED: "Canceled",
-}
+CODE_NAMES: Final = {code: code.go_name for code in Code} | {Code.OK: "OK", Code.CANCELLED: "Canceled"}
 
 
 def rpc_metrics(counts: Counts) -> Iterable[Metric]:
@@ -34,21 +31,26 @@ def _responses(budget: ResponseBudget) -> Iterable[Metric]:
 
 
 def _methods(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
-    methods = {_method(one.kind, one.path): one for one in served}
+    methods = {_method(total.kind, total.path): total for total in served}
     for name, text, count in (
         ("started", "Total number of RPCs started on the server.", attrgetter("started")),
         ("msg_received", "Total number of RPC stream messages received on the server.", attrgetter("received")),
         ("msg_sent", "Total number of gRPC stream messages sent by the server.", attrgetter("sent")),
     ):
         yield counters(
-            f"grpc_server_{name}_total", text, METHOD, {method: count(one) for method, one in methods.items()}
+            f"grpc_server_{name}_total", text, METHOD, {method: count(total) for method, total in methods.items()}
         )
+
+    # Include codes that never occurred, because rate() misses the first increase of a counter that appears late.
+    handled = {}
+    for method, total in methods.items():
+        for code in Code:
+            handled[(*method, CODE_NAMES[code])] = total.codes[code]
     yield counters(
         "grpc_server_handled_total",
         "Total number of RPCs completed on the server, regardless of success or failure.",
         (*METHOD, "grpc_code"),
-        # Include codes that never occurred, because rate() misses the first increase of a counter that appears late.
-        {(*method, CODE_NAMES[code]): one.codes[code] for method, one in methods.items() for code in Code},
+        handled,
     )
     if counts.seconds:
         yield histograms(
@@ -62,9 +64,10 @@ def _methods(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
 def _clients(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
     versions = counts.versions()
     # Requests that came through the JSON gateway have no version.
-    for kind in ("unary", "stream"):
-        started = sum(one.started for one in served if (one.kind == "unary") is (kind == "unary"))
-        with_version = sum(calls for key, calls in versions.items() if key[0] == kind)
+    unary_calls = sum(total.started for total in served if total.kind == "unary")
+    streams = sum(total.started for total in served if total.kind != "unary")
+    for kind, started in (("unary", unary_calls), ("stream", streams)):
+        with_version = sum(calls for (call_kind, _), calls in versions.items() if call_kind == kind)
         versions[kind, "unknown"] += max(0, started - with_version)
     yield counters(
         "etcd_server_client_requests_total",
@@ -72,11 +75,13 @@ def _clients(counts: Counts, served: list[MethodCounts]) -> Iterable[Metric]:
         ("type", "client_api_version"),
         versions,
     )
+
     for name, text, value in (
         ("received", "The total number of bytes received from grpc clients.", counts.received_bytes()),
         ("sent", "The total number of bytes sent to grpc clients.", counts.sent_bytes()),
     ):
         yield counter(f"etcd_network_client_grpc_{name}_bytes_total", text, value)
+
     # etcd counts ranges inside its store. Here the count is of the Range requests that this member has served.
     for prefix in ("etcd", "etcd_debugging"):
         yield counter(
@@ -96,4 +101,4 @@ def _method(kind: str, path: str) -> tuple[str, str, str]:
 
 def _succeeded(served: list[MethodCounts], method: str) -> int:
     """Return the number of successful calls of an etcd method."""
-    return sum(one.codes[Code.OK] for one in served if one.path == f"/etcdserverpb.{method}")
+    return sum(total.codes[Code.OK] for total in served if total.path == f"/etcdserverpb.{method}")

@@ -19,8 +19,9 @@ async def render(families: Iterable[Metric], budget: Budget) -> bytes:
     for family in families:
         head = _head(family)
         parts = texts.setdefault(head, [head.encode()])
-        for at in range(0, len(family.samples), _STEP_SAMPLES):
-            parts.append("".join(map(_line, family.samples[at : at + _STEP_SAMPLES])).encode())
+        for start in range(0, len(family.samples), _STEP_SAMPLES):
+            samples = family.samples[start : start + _STEP_SAMPLES]
+            parts.append("".join(map(_line, samples)).encode())
             await budget.pause_if_spent()
     return b"".join([part for parts in texts.values() for part in parts])
 

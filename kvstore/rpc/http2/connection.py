@@ -38,7 +38,7 @@ from kvstore.rpc.http2.frames import (
     number,
     unpadded,
 )
-from kvstore.rpc.http2.headers import ANY_LENGTH, Head, Heads
+from kvstore.rpc.http2.headers import ANY_LENGTH, Fields, Head, Heads
 from kvstore.rpc.http2.outbox import Outbox
 from kvstore.rpc.options import ServerOptions
 
@@ -54,7 +54,8 @@ PROBE: Final = bytes([2, 4, 16, 16, 9, 14, 7, 7])  # payload of grpc-go's bandwi
 
 _ANY: Final = -1
 _USUAL_BYTES: Final = 8 * 1024  # headers up to this size are never charged against WASTE_MAX
-_SIZES: Final = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
+_SIZES: Final = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}  # of the payloads that have a fixed size
+_GOAWAY_BYTES_MIN: Final = 8
 _SETTING: Final = Struct(">HI")
 _head_at: Final[Callable[[bytes, int], tuple[int, int, int]]] = HEAD.unpack_from
 
@@ -71,6 +72,14 @@ class Receiver(Protocol):
 def _check_priority(stream_id: int, payload: bytes) -> None:
     if not stream_id or stream_id == int.from_bytes(payload[:4], "big") & NUMBER_MAX:
         raise Violation(f"an invalid priority for stream {stream_id}")
+
+
+def _is_valid_setting(key: int, value: int) -> bool:
+    if key == Setting.ENABLE_PUSH:
+        return value <= 1
+    if key == Setting.MAX_FRAME_SIZE:
+        return PAYLOAD_BYTES_MAX <= value < 2**24
+    return True
 
 
 @final
@@ -92,7 +101,8 @@ class Connection:
         self._rest = b""  # an incomplete frame
         self._expected = SETTINGS  # the only frame type that may come next, or _ANY
         self._fragments: list[bytes] = []  # the fragments of an incomplete header block
-        self._begun = (0, 0)  # the stream ID and the flags of the incomplete header block
+        self._block_stream_id = 0  # the stream of the incomplete header block
+        self._block_flags = 0  # the flags of its HEADERS frame
         self._last_id = 0
         self._last_served = NUMBER_MAX  # the last stream ID in our GOAWAY
         self._last_reset = 0  # the highest stream ID that we have reset
@@ -104,6 +114,7 @@ class Connection:
         self._missing: dict[int, int] = {}  # bytes still expected on streams with a content-length
         self._waste = 0.0
         self._wasted_at = now()
+
         settings = [
             _SETTING.pack(Setting.MAX_CONCURRENT_STREAMS, options.max_concurrent_streams),
             _SETTING.pack(Setting.INITIAL_WINDOW_SIZE, options.stream_window_bytes),
@@ -117,41 +128,45 @@ class Connection:
         """Process received bytes. Raises Violation, after which it must not be called again."""
         if self.outbox.framed_bytes > UNREAD_BYTES_MAX:
             raise Violation("the client is not reading its responses", Reason.ENHANCE_YOUR_CALM)
-        at = 0
+
+        offset = 0
         if len(self._rest) >= HEAD_BYTES:  # complete the partial frame separately, to avoid copying all of `data`
-            at = HEAD_BYTES + (_head_at(self._rest, 0)[0] >> 8) - len(self._rest)
-            self._frames(self._rest + data[:at], 0, receiver)
+            size_and_kind, _, _ = _head_at(self._rest, 0)
+            offset = HEAD_BYTES + (size_and_kind >> 8) - len(self._rest)
+            self._frames(self._rest + data[:offset], 0, receiver)
         elif self._rest:
             data = self._rest + data
-        if at < len(data):
-            self._frames(data, at, receiver)
+        if offset < len(data):
+            self._frames(data, offset, receiver)
 
-    def _frames(self, data: bytes, at: int, receiver: Receiver) -> None:
-        """Process the frames in data[at:], and keep an incomplete last one."""
+    def _frames(self, data: bytes, offset: int, receiver: Receiver) -> None:
+        """Process the frames in data[offset:], and keep an incomplete last one."""
         end = len(data)
-        while end - at >= HEAD_BYTES:
-            first, flags, stream_id = _head_at(data, at)
-            size = first >> 8
-            kind = first & 0xFF
+        while end - offset >= HEAD_BYTES:
+            size_and_kind, flags, stream_id = _head_at(data, offset)
+            size = size_and_kind >> 8
+            kind = size_and_kind & 0xFF
             if size > PAYLOAD_BYTES_MAX:
                 raise Violation(f"a frame of {size} bytes", Reason.FRAME_SIZE_ERROR)
-            start = at + HEAD_BYTES
+
+            start = offset + HEAD_BYTES
             if start + size > end:
                 break
-            at = start + size
+            offset = start + size
             if stream_id > NUMBER_MAX:
-                stream_id &= NUMBER_MAX
+                stream_id &= NUMBER_MAX  # the reserved bit must be ignored
             if self._expected != _ANY and kind != self._expected:  # noqa: PLR1714  # faster
                 raise Violation(f"a frame of type {kind} where one of type {self._expected} must come")
+
             if kind == DATA:
-                self._data(stream_id, flags, data[start:at], receiver)
+                self._data(stream_id, flags, data[start:offset], receiver)
             elif kind == HEADERS and flags == END_HEADERS:
-                self._block(stream_id, flags, data[start:at], receiver)
+                self._block(stream_id, flags, data[start:offset], receiver)
             elif kind in (HEADERS, CONTINUATION):
-                self._fragment(kind, stream_id, flags, data[start:at], receiver)
+                self._fragment(kind, stream_id, flags, data[start:offset], receiver)
             else:
-                self._control(kind, stream_id, flags, data[start:at], receiver)
-        self._rest = data[at:] if at < end else b""
+                self._control(kind, stream_id, flags, data[start:offset], receiver)
+        self._rest = data[offset:] if offset < end else b""
 
     def take(self) -> bytes:
         """Return the next bytes to write to the socket. Call this repeatedly while `outbox.has_more` is true."""
@@ -209,29 +224,35 @@ class Connection:
     # Streams
 
     def _fragment(self, kind: int, stream_id: int, flags: int, payload: bytes, receiver: Receiver) -> None:
+        """Collect a part of a header block, and process the block when it is complete."""
         if kind == HEADERS:
-            payload = unpadded(payload) if flags & PADDED else payload
+            if flags & PADDED:
+                payload = unpadded(payload)
             if flags & HAS_PRIORITY:
                 if len(payload) < _SIZES[PRIORITY]:
                     raise Violation("a priority is cut off", Reason.FRAME_SIZE_ERROR)
                 _check_priority(stream_id, payload)
                 payload = payload[_SIZES[PRIORITY] :]
-            self._begun = (stream_id, flags)
-        elif not self._fragments or stream_id != self._begun[0]:
+            self._block_stream_id = stream_id
+            self._block_flags = flags
+        elif not self._fragments or stream_id != self._block_stream_id:
             raise Violation("CONTINUATION without its HEADERS")
         elif len(self._fragments) > CONTINUATIONS_MAX:
             raise Violation(f"more than {CONTINUATIONS_MAX} CONTINUATION frames", Reason.ENHANCE_YOUR_CALM)
+
         self._fragments.append(payload)
         self._expected = CONTINUATION
         if flags & END_HEADERS:
             block = b"".join(self._fragments)
             self._fragments = []
             self._expected = _ANY
-            self._block(stream_id, self._begun[1], block, receiver)
+            self._block(stream_id, self._block_flags, block, receiver)
 
     def _block(self, stream_id: int, flags: int, block: bytes, receiver: Receiver) -> None:
-        if not stream_id & 1:
+        """Process a complete header block, which normally opens a stream."""
+        if not stream_id & 1:  # a client's streams have odd IDs
             raise Violation(f"HEADERS on stream {stream_id}")
+
         head = self._heads.read(block)  # always decode, since the block may change the HPACK table
         fields = head.fields
         outbox = self.outbox
@@ -240,20 +261,16 @@ class Connection:
             # repeating an HPACK table entry.
             self._wasted(fields.size // 128)
         if stream_id <= self._last_id:
-            if fields.is_trailer and flags & END_STREAM:
-                self._data(stream_id, END_STREAM, b"", receiver)
-            elif stream_id in self._receiving:
-                self._refuse(stream_id, Reason.PROTOCOL_ERROR)
-            elif fields.is_request and stream_id not in outbox.windows:
-                raise Violation(f"a request on stream {stream_id}, although stream {self._last_id} has begun")
-            else:
-                self._refuse(stream_id, Reason.STREAM_CLOSED)
+            self._later_block(stream_id, flags, fields, receiver)
             return
+
         self._last_id = stream_id
-        if not fields.is_request or len(outbox.windows) >= self._streams_max or stream_id > self._last_served:
+        has_room = len(outbox.windows) < self._streams_max and stream_id <= self._last_served
+        if not fields.is_request or not has_room:
             self._wasted(1)
             self._send_reset(stream_id, Reason.REFUSED_STREAM if fields.is_request else Reason.PROTOCOL_ERROR)
             return
+
         outbox.windows[stream_id] = outbox.first_window
         self._receiving[stream_id] = 0
         if fields.length != ANY_LENGTH:
@@ -262,6 +279,17 @@ class Connection:
         if flags & END_STREAM:
             self._data(stream_id, END_STREAM, b"", receiver)
 
+    def _later_block(self, stream_id: int, flags: int, fields: Fields, receiver: Receiver) -> None:
+        """Process a header block on a stream that has already begun, where only trailers are valid."""
+        if fields.is_trailer and flags & END_STREAM:
+            self._data(stream_id, END_STREAM, b"", receiver)
+        elif stream_id in self._receiving:
+            self._refuse(stream_id, Reason.PROTOCOL_ERROR)
+        elif fields.is_request and stream_id not in self.outbox.windows:
+            raise Violation(f"a request on stream {stream_id}, although stream {self._last_id} has begun")
+        else:
+            self._refuse(stream_id, Reason.STREAM_CLOSED)
+
     def _data(self, stream_id: int, flags: int, payload: bytes, receiver: Receiver) -> None:
         size = len(payload)
         is_last = flags & END_STREAM != 0
@@ -269,18 +297,11 @@ class Connection:
         if self._received > self._step:
             self.outbox.send(WINDOW_UPDATE, 0, 0, number(self._received))
             self._received = 0
+
         if flags & PADDED:
             payload = unpadded(payload)
         if stream_id not in self._receiving:
-            self._check_begun(stream_id)
-            if stream_id in self.outbox.windows:
-                self._refuse(stream_id, Reason.STREAM_CLOSED)
-            # Data on a closed stream is an error. It is tolerated if we may have reset the stream, because the client
-            # may have sent it before seeing the reset.
-            elif stream_id > self._last_reset or stream_id == self._cancelled:
-                self._cancelled = 0
-                self._wasted(1)
-                self._send_reset(stream_id, Reason.STREAM_CLOSED)
+            self._unexpected_data(stream_id)
         elif self._missing and not self._keeps_length(stream_id, len(payload), is_last):
             self._refuse(stream_id, Reason.PROTOCOL_ERROR)
         elif is_last:
@@ -297,7 +318,21 @@ class Connection:
             else:
                 self._wasted(1)
 
+    def _unexpected_data(self, stream_id: int) -> None:
+        """Reset a stream on which the client may no longer send.
+
+        The data is tolerated if we may have reset the stream, because the client may not have seen the reset yet.
+        """
+        self._check_begun(stream_id)
+        if stream_id in self.outbox.windows:
+            self._refuse(stream_id, Reason.STREAM_CLOSED)
+        elif stream_id > self._last_reset or stream_id == self._cancelled:
+            self._cancelled = 0
+            self._wasted(1)
+            self._send_reset(stream_id, Reason.STREAM_CLOSED)
+
     def _keeps_length(self, stream_id: int, size: int, is_last: bool) -> bool:
+        """Count received bytes, and return whether they agree with the stream's content-length."""
         missing = self._missing.pop(stream_id, None)
         if missing is None:
             return True
@@ -327,10 +362,14 @@ class Connection:
     # Other frames
 
     def _control(self, kind: int, stream_id: int, flags: int, payload: bytes, receiver: Receiver) -> None:
-        if kind == PUSH_PROMISE or (stream_id and kind in (SETTINGS, PING, GOAWAY)):
+        is_misplaced = stream_id != 0 and kind in (SETTINGS, PING, GOAWAY)
+        if is_misplaced or kind == PUSH_PROMISE:
             raise Violation(f"a frame of type {kind} on stream {stream_id}")
-        if len(payload) != _SIZES.get(kind, len(payload)) or (kind == GOAWAY and len(payload) < 8):
-            raise Violation(f"a frame of type {kind} with {len(payload)} bytes", Reason.FRAME_SIZE_ERROR)
+        size = len(payload)
+        has_valid_size = size >= _GOAWAY_BYTES_MIN if kind == GOAWAY else size == _SIZES.get(kind, size)
+        if not has_valid_size:
+            raise Violation(f"a frame of type {kind} with {size} bytes", Reason.FRAME_SIZE_ERROR)
+
         if kind == WINDOW_UPDATE:
             self._window_update(stream_id, int.from_bytes(payload, "big") & NUMBER_MAX)
             return
@@ -341,6 +380,7 @@ class Connection:
                 self.outbox.send(PING, ACK, 0, payload)
             receiver.on_ping()
             return
+
         self._wasted(1)
         if kind == PING:
             receiver.on_pong(payload)
@@ -366,12 +406,14 @@ class Connection:
             self.outbox.widen(stream_id, size)
 
     def _settings(self, flags: int, payload: bytes) -> None:
-        if len(payload) % _SETTING.size or (flags & ACK and payload):
+        is_ack_with_payload = flags & ACK != 0 and len(payload) > 0
+        if is_ack_with_payload or len(payload) % _SETTING.size:
             raise Violation(f"SETTINGS of {len(payload)} bytes", Reason.FRAME_SIZE_ERROR)
         if len(payload) > SETTINGS_MAX * _SETTING.size:
             raise Violation(f"more than {SETTINGS_MAX} settings", Reason.ENHANCE_YOUR_CALM)
         if flags & ACK:
             return
+
         for key, value in _SETTING.iter_unpack(payload):
             if key == Setting.HEADER_TABLE_SIZE:
                 self.outbox.owes_table_size = True
@@ -380,9 +422,7 @@ class Connection:
                     raise Violation("a window is too large", Reason.FLOW_CONTROL_ERROR)
                 self._wasted(len(self.outbox.windows) // 64)
                 self.outbox.set_first_window(value)
-            elif (key == Setting.ENABLE_PUSH and value > 1) or (
-                key == Setting.MAX_FRAME_SIZE and not PAYLOAD_BYTES_MAX <= value < 1 << 24
-            ):
+            elif not _is_valid_setting(key, value):
                 raise Violation(f"setting {key} cannot be {value}")
         self._expected = _ANY
         self.outbox.send(SETTINGS, ACK, 0, b"")
@@ -390,7 +430,8 @@ class Connection:
     def _wasted(self, frames: int) -> None:
         """Count useless frames against the client's rate limit. Raises Violation if that limit is exceeded."""
         now = self._now()
-        self._waste = max(0.0, self._waste - (now - self._wasted_at) * WASTE_PER_SECOND) + frames
+        forgiven = (now - self._wasted_at) * WASTE_PER_SECOND
+        self._waste = max(0.0, self._waste - forgiven) + frames
         self._wasted_at = now
         if self._waste > WASTE_MAX:
             raise Violation("too many resets or useless frames", Reason.ENHANCE_YOUR_CALM)

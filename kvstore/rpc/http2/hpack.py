@@ -21,7 +21,7 @@ _LONG_BYTES: Final = 32
 _STATIC: Final[list[Header]] = [(b"", b""), *HeaderTable.STATIC_TABLE]  # indexed from 1
 _NEWEST: Final = len(_STATIC)
 _INDEXES: Final = {header: index for index, header in enumerate(_STATIC)}
-_NAMES: Final = {header[0]: index for index, header in enumerate(_STATIC)}
+_NAMES: Final = {name: index for index, (name, _) in enumerate(_STATIC)}
 _STEPS: Final[dict[int, tuple[int, bytes, bool]]] = {}  # caches the results of _step; there are at most 65,536
 
 
@@ -39,8 +39,10 @@ def encode(headers: Headers) -> bytes:
 
 
 def _integer(value: int, mask: int) -> bytes:
+    """Encode an integer whose first byte has only the bits of `mask` available (RFC 7541 section 5.1)."""
     if value < mask:
         return bytes([value])
+
     parts = [mask]
     value = value - mask
     while value >= 0x80:
@@ -91,60 +93,67 @@ class Decoder:
         self._table = list(_STATIC)  # the static table, followed by the dynamic table
         self._bytes = 0
         self._bytes_max = TABLE_BYTES_MAX
-        self._at = 0  # the position in the block that is being read
-        # The last long string, as (encoded, decoded). It is cached because some clients resend their token in every
-        # call.
-        self._long = (b"", b"")
+        self._offset = 0  # the position in the block that is being read
+        # The last long string is cached, because some clients resend their token in every call.
+        self._long_encoded = b""
+        self._long_decoded = b""
 
     def decode(self, block: bytes) -> list[Header]:
         """Decode a header block. Raises Violation."""
         headers: list[Header] = []
         table = self._table
-        at = 0
+        offset = 0
         end = len(block)
+
         try:
-            while at < end:
-                first = block[at]
-                if 0x80 < first < 0xFF:
+            while offset < end:
+                first = block[offset]
+                if 0x80 < first < 0xFF:  # an index that fits into one byte
                     headers.append(table[first - 0x80])
-                    at += 1
+                    offset += 1
                 elif len(headers) > HEADERS_MAX:
                     break
-                elif 0x40 < first < 0x7F and 0x80 < block[at + 1] < 0x90:  # a short literal, such as a timeout
-                    start = at + 2
-                    at = start + block[at + 1] - 0x80
-                    self._insert((table[first - 0x40][0], decode_huffman(block[start:at])), headers)
+                elif 0x40 < first < 0x7F and 0x80 < block[offset + 1] < 0x90:
+                    # An indexed name with a short Huffman-coded value, such as a timeout.
+                    start = offset + 2
+                    offset = start + block[offset + 1] - 0x80
+                    name, _ = table[first - 0x40]
+                    self._insert((name, decode_huffman(block[start:offset])), headers)
                 else:
-                    self._at = at
+                    self._offset = offset
                     self._instruction(block, first, headers)
-                    at = self._at
+                    offset = self._offset
         except IndexError:
             raise _invalid("no end, or an index beyond the table") from None
-        if at > end:
+
+        if offset > end:
             raise _invalid("no end")
         if len(headers) > HEADERS_MAX:
             raise Violation(f"more than {HEADERS_MAX} headers", Reason.ENHANCE_YOUR_CALM)
         return headers
 
     def _instruction(self, block: bytes, first: int, headers: list[Header]) -> None:
+        """Decode one instruction, whose kind is in the high bits of its first byte (RFC 7541 section 6)."""
         if first == 0x80:
             raise _invalid("the index 0")
-        if first & 0x80:
+        if first & 0x80:  # a header from the table
             headers.append(self._table[self._integer(block, 0x7F)])
-        elif first & 0x40:
+        elif first & 0x40:  # a literal that is added to the table
             self._insert(self._literal(block, 0x3F), headers)
-        elif first & 0x20:
+        elif first & 0x20:  # a new size of the table
             self._bytes_max = self._integer(block, 0x1F)
-            if headers or self._bytes_max > TABLE_BYTES_MAX or self._at > _LONG_BYTES:
+            is_late = len(headers) > 0 or self._offset > _LONG_BYTES
+            if is_late or self._bytes_max > TABLE_BYTES_MAX:
                 raise _invalid("a size of the table that is too large or comes too late")
             self._evict()
-        else:
+        else:  # a literal that is not added to the table
             headers.append(self._literal(block, 0x0F))
 
     def _insert(self, header: Header, headers: list[Header]) -> None:
         headers.append(header)
         self._table.insert(_NEWEST, header)
-        self._bytes += len(header[0]) + len(header[1]) + ENTRY_BYTES
+        name, value = header
+        self._bytes += len(name) + len(value) + ENTRY_BYTES
         self._evict()
 
     def _evict(self) -> None:
@@ -159,26 +168,27 @@ class Decoder:
         return name, self._string(block)
 
     def _string(self, block: bytes) -> bytes:
-        is_coded = block[self._at] & 0x80
+        is_coded = block[self._offset] & 0x80
         size = self._integer(block, 0x7F)
-        raw = block[self._at : self._at + size]
-        self._at += size
+        raw = block[self._offset : self._offset + size]
+        self._offset += size
         if not is_coded:
             return raw
         if not _LONG_BYTES <= size <= TABLE_BYTES_MAX:
             return decode_huffman(raw)
-        if raw != self._long[0]:
-            self._long = (raw, decode_huffman(raw))
-        return self._long[1]
+        if raw != self._long_encoded:
+            self._long_decoded = decode_huffman(raw)
+            self._long_encoded = raw
+        return self._long_decoded
 
     def _integer(self, block: bytes, mask: int) -> int:
-        value = block[self._at] & mask
-        self._at += 1
+        value = block[self._offset] & mask
+        self._offset += 1
         if value < mask:
             return value
         for shift in range(0, 35, 7):
-            byte = block[self._at]
-            self._at += 1
+            byte = block[self._offset]
+            self._offset += 1
             value += (byte & 0x7F) << shift
             if byte < 0x80:
                 return value

@@ -53,12 +53,14 @@ def _ignore(stream_id: int) -> None:
 
 @final
 class _Queue:
-    __slots__ = ("at", "backlog", "bodies", "is_whole", "size", "trailers")
+    """The data of one stream that waits for a flow-control window."""
+
+    __slots__ = ("backlog", "bodies", "is_whole", "offset", "size", "trailers")
 
     def __init__(self, backlog: Backlog) -> None:
         self.backlog = backlog  # the memory in use; a body counts in full until its last byte is sent
         self.bodies: deque[bytes] = deque()
-        self.at = 0  # bytes of the first body that have been sent
+        self.offset = 0  # bytes of the first body that have been sent
         self.size = 0
         self.is_whole = False  # the stream ends after the queued data
         self.trailers: Headers = ()
@@ -68,14 +70,17 @@ class _Queue:
         self.size -= size
         while size:
             body = self.bodies[0]
-            end = min(self.at + size, len(body))
-            parts.append(body if end - self.at == len(body) else memoryview(body)[self.at : end])
-            size -= end - self.at
-            self.at = end
+            end = min(self.offset + size, len(body))
+            if end - self.offset == len(body):
+                parts.append(body)
+            else:
+                parts.append(memoryview(body)[self.offset : end])
+            size -= end - self.offset
+            self.offset = end
             if end == len(body):
                 self.bodies.popleft()
                 self.backlog.add(-len(body))
-                self.at = 0
+                self.offset = 0
 
 
 @final
@@ -154,9 +159,9 @@ class Outbox:
     # For the connection
 
     def send(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
-        made = frame(kind, flags, stream_id, payload)
-        self._frames.append(made)
-        self.framed_bytes += len(made)
+        encoded = frame(kind, flags, stream_id, payload)
+        self._frames.append(encoded)
+        self.framed_bytes += len(encoded)
 
     def drop(self, stream_id: int) -> bool:
         """Drop a stream and its queued data. Return whether it was open."""
@@ -167,7 +172,7 @@ class Outbox:
             self._stalled.discard(stream_id)
             # Remove dropped streams from the round-robin order, where they could otherwise pile up.
             if len(self._turns) > 2 * len(self._queues):
-                self._turns = deque([one for one in self._turns if one in self._queues])
+                self._turns = deque([queued_id for queued_id in self._turns if queued_id in self._queues])
         return self.windows.pop(stream_id, None) is not None
 
     def discard(self) -> None:
@@ -198,11 +203,15 @@ class Outbox:
 
     @property
     def has_more(self) -> bool:
-        return self.framed_bytes > 0 or (len(self._queues) > len(self._stalled) and self._window > 0)
+        if self.framed_bytes > 0:
+            return True
+        return len(self._queues) > len(self._stalled) and self._window > 0
 
     def take(self) -> bytes:
         """Return the frames that flow control allows. If there are many, the rest is left for the next call."""
-        while self._queues and self._turns and self._window > 0 and self.framed_bytes < FRAMED_BYTES_MAX:
+        while self._queues and self._turns:
+            if self._window <= 0 or self.framed_bytes >= FRAMED_BYTES_MAX:
+                break
             self._turn(self._turns.popleft())
         frames = self._frames
         self._frames = []
@@ -213,17 +222,17 @@ class Outbox:
 
     def _fits(self, stream_id: int, size: int) -> bool:
         """Return whether `size` bytes can be framed immediately without overtaking another stream."""
-        return (
-            size <= PAYLOAD_BYTES_MAX
-            and size <= self._window
-            and size <= self.windows.get(stream_id, 0)
-            and self.framed_bytes < FRAMED_BYTES_MAX
-            and (not self.queued_bytes or not self._turns)
-        )
+        if size > PAYLOAD_BYTES_MAX or self.framed_bytes >= FRAMED_BYTES_MAX:
+            return False
+        if size > self._window or size > self.windows.get(stream_id, 0):
+            return False
+        others_are_waiting = self.queued_bytes > 0 and len(self._turns) > 0
+        return not others_are_waiting
 
     def _queue(self, stream_id: int, body: bytes) -> None:
         if not body or stream_id not in self.windows:  # the memory budget may just have dropped the stream
             return
+
         queue = self._queues.get(stream_id)
         if queue is None:
             queue = self._queues[stream_id] = _Queue(Backlog(self._budget, partial(self._abort, stream_id)))
@@ -236,13 +245,16 @@ class Outbox:
             self._budget.enforce_ceiling()
 
     def _turn(self, stream_id: int) -> None:
+        """Frame the next part of a stream's queue."""
         queue = self._queues.get(stream_id)
         if queue is None:
             return
+
         size = min(queue.size, self.windows[stream_id], self._window, PAYLOAD_BYTES_MAX)
         if size <= 0:
             self._stalled.add(stream_id)
             return
+
         self.queued_bytes -= size
         self._begin_data(stream_id, size)
         queue.take(size, self._frames)
@@ -261,9 +273,11 @@ class Outbox:
         self.framed_bytes += HEAD_BYTES + size
 
     def _block(self, stream_id: int, block: bytes, flags: int) -> None:
+        """Send a header block, in several frames if necessary."""
         if self.owes_table_size:
             self.owes_table_size = False
             block = NO_TABLE + block
+
         kind = HEADERS
         while len(block) > PAYLOAD_BYTES_MAX:
             self.send(kind, flags, stream_id, block[:PAYLOAD_BYTES_MAX])

@@ -38,7 +38,8 @@ class Refusals:
         now = asyncio.get_running_loop().time()
         if now >= self._warn_at:
             self._warn_at = now + WARNING_SECONDS
-            (self._warn or log.warning)(
+            warn = self._warn or log.warning
+            warn(
                 "refusing connections",
                 reason=reason,
                 listener=self._listener,
@@ -66,7 +67,9 @@ class Listener:
         self.socket = listening
         self._protocol = protocol
         self._callers = callers
-        self._tls: dict[str, Any] = {"ssl": tls.context, "ssl_handshake_timeout": handshake_seconds} if tls else {}
+        self._tls: dict[str, Any] = {}
+        if tls is not None:
+            self._tls = {"ssl": tls.context, "ssl_handshake_timeout": handshake_seconds}
         self._loop = asyncio.get_running_loop()
         self._opening: set[asyncio.Task[None]] = set()
         self._refusals = Refusals(callers.name.lower(), warn)
@@ -99,6 +102,7 @@ class Listener:
                 self._loop.call_later(PAUSE_SECONDS, self._resume)
                 self._refusals.add(error.strerror or str(error))
                 return
+
             if connection.fileno() >= ceiling:
                 connection.close()
                 self._refusals.add("the remaining file descriptors are reserved")

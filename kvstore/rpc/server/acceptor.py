@@ -24,13 +24,16 @@ class Acceptor(asyncio.Protocol):
         self._transport = transport  # type: ignore[assignment]  # uvloop's transport is not a subclass
         shared = self._shared
         admission = self._admission
-        if shared.is_stopping or len(shared.sessions) + len(shared.accepted) >= shared.options.connections_max:
+        connections = len(shared.sessions) + len(shared.accepted)
+        if shared.is_stopping or connections >= shared.options.connections_max:
             self._transport.abort()
             return
+
         shared.accepted.add(self._transport)
         if admission is not None and not admission.admits(transport):
             self._transport.abort()
             return
+
         self._timer = shared.loop.call_later(shared.options.handshake_timeout_ms / 1000, self._transport.abort)
         if admission is not None and admission.of_its_address:
             self._transport.pause_reading()
@@ -56,6 +59,7 @@ class Acceptor(asyncio.Protocol):
         if tls is not None and tls.selected_alpn_protocol() != "h2":
             transport.abort()  # over TLS, HTTP/2 must be negotiated with ALPN (RFC 9113 section 3.2)
             return
+
         self._leave()
         session = ServerSession(self._shared)
         self._shared.sessions[session] = None
@@ -64,10 +68,12 @@ class Acceptor(asyncio.Protocol):
         session.data_received(received[len(PREFACE) :])
 
     def _http1(self, received: bytes) -> None:
-        line, is_whole, _ = received.partition(b"\n")
-        if is_whole and line.strip() and b" HTTP/" not in line:
+        line, newline, _ = received.partition(b"\n")
+        has_request_line = bool(newline and line.strip())
+        if has_request_line and b" HTTP/" not in line:
             self._transport.close()  # the request is not HTTP, so the client could not read a response
             return
+
         self._leave()
         if self._shared.http1 is not None:
             self._shared.http1.take(self._transport, received)

@@ -16,6 +16,7 @@ from kvstore.rpc.http2.frames import Reason
 from kvstore.rpc.server.request_parsing import Request
 from kvstore.rpc.server.session import Method, ServerSession, ServerStream
 from kvstore.rpc.wire.framing import PART_BYTES
+from kvstore.rpc.wire.metadata import Headers
 
 log = structlog.get_logger(__name__)
 
@@ -41,16 +42,15 @@ class AsgiStream(ServerStream):
     def __init__(self, app: Any, session: ServerSession, stream_id: int, head: Request) -> None:
         self._session: ServerSession | None = session  # None once the stream is closed
         self._stream_id = stream_id
-        self._is_head = head.found.get(b":method") == b"HEAD"
-        self._body: deque[tuple[bytes, bool]] = deque()
+        self._is_head = head.by_name.get(b":method") == b"HEAD"
+        self._body: deque[tuple[bytes, bool]] = deque()  # unread chunks, each with whether more will follow
         self._body_bytes = 0
         self._changed = asyncio.Event()
         self._drained = asyncio.Event()
-        self._start: tuple[tuple[bytes, bytes], ...] | None = (
-            None  # the response headers, sent with the first part of the body
-        )
+        self._start: Headers | None = None  # the response headers, sent with the first part of the body
         self._has_begun = False
         self._is_ended = False  # the server has finished or reset the stream
+
         shared = session.shared
         shared.calls_open += 1
         self._deadlines = shared.deadlines
@@ -68,6 +68,7 @@ class AsgiStream(ServerStream):
         if not is_last:
             self._hold()
         self._changed.set()
+
         self._deadlines.remove(self, self._grain)
         if not is_last and not self._has_begun:  # after the response has begun, a streaming request has no timeout
             self._expect_more()
@@ -127,6 +128,7 @@ class AsgiStream(ServerStream):
                 return {"type": "http.disconnect"}
             self._changed.clear()
             await self._changed.wait()
+
         body, more = self._body.popleft()
         self._body_bytes -= len(body)
         self._hold()
@@ -136,12 +138,14 @@ class AsgiStream(ServerStream):
         session = self._session
         if session is None or self._is_ended:
             return
+
         if message["type"] == "http.response.start":
             from email.utils import formatdate  # cheap, since the application has already imported it
 
             date = formatdate(usegmt=True).encode()
             self._start = ((b":status", b"%d" % message["status"]), *message["headers"], (b"date", date))
             return
+
         body = b"" if self._is_head else message.get("body", b"")
         self._write(session, body, is_last=not message.get("more_body"))
         session.touch()
@@ -162,6 +166,7 @@ class AsgiStream(ServerStream):
                 outbox.end(stream_id, self._start)
                 return
             outbox.begin(stream_id, self._start)
+
         outbox.data(stream_id, body)
         if is_last:
             self._is_ended = True
@@ -169,24 +174,24 @@ class AsgiStream(ServerStream):
 
 
 def _scope(session: ServerSession, head: Request) -> dict[str, Any]:
-    found = head.found
-    raw, _, query = found.get(b":path", b"/").partition(b"?")
-    name = session.transport.get_extra_info("peername") if session.transport is not None else None
+    by_name = head.by_name
+    raw_path, _, query = by_name.get(b":path", b"/").partition(b"?")
+    peer = session.transport.get_extra_info("peername") if session.transport is not None else None
     headers = [(name, value) for name, value in head.headers if name[:1] != b":"]
-    if b"host" not in found:
-        headers.append((b"host", found.get(b":authority", b"")))
+    if b"host" not in by_name:
+        headers.append((b"host", by_name.get(b":authority", b"")))
     return {
         "type": "http",
         "asgi": {"version": "3.0", "spec_version": "2.4"},
         "http_version": "2",
-        "method": found.get(b":method", b"GET").decode("latin-1"),
+        "method": by_name.get(b":method", b"GET").decode("latin-1"),
         "scheme": "https",
-        "path": unquote(raw.decode("latin-1")),
-        "raw_path": raw,
+        "path": unquote(raw_path.decode("latin-1")),
+        "raw_path": raw_path,
         "query_string": query,
         "root_path": "",
         "headers": headers,
-        "client": name[:2] if isinstance(name, tuple) else None,
+        "client": peer[:2] if isinstance(peer, tuple) else None,
         "server": None,
         "state": {},
     }

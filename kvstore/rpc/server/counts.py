@@ -47,6 +47,7 @@ class MethodCounts:
         if self.kind == "unary":
             received = counts.started
             sent = codes[Code.OK]
+
         self.started += counts.started
         self.received += received
         self.sent += sent
@@ -79,7 +80,9 @@ class Counts:
 
     def served(self) -> list[MethodCounts]:
         """Return the total of each method, sorted by path."""
-        found: dict[str, MethodCounts] = {}
+        totals: dict[str, MethodCounts] = {}
         for counts in self._all:
-            found.setdefault(counts.path, MethodCounts(counts.path, counts.kind)).add(counts)
-        return [found[path] for path in sorted(found)]
+            if counts.path not in totals:
+                totals[counts.path] = MethodCounts(counts.path, counts.kind)
+            totals[counts.path].add(counts)
+        return [totals[path] for path in sorted(totals)]

@@ -71,6 +71,7 @@ class UnaryCall(_FastPathRpc):
         self._half_closed = False
         self._cancelled = False
         self._grain = 0
+
         shared = session.shared
         shared.calls_open += 1
         session.unanswered += 1
@@ -89,9 +90,11 @@ class UnaryCall(_FastPathRpc):
             self._data(data, is_last)
 
     def _data(self, data: bytes, is_last: bool) -> None:
+        """Receive a request that is large, compressed or split into several frames."""
         session = self._session
         if session is None:
             return  # the call was already answered, but the client may still be sending
+
         deframer = self._deframer
         if deframer is None:
             deframer = self._deframer = Deframer(self._method.bytes_max, self._head.encoding)
@@ -101,15 +104,18 @@ class UnaryCall(_FastPathRpc):
         except KvError as error:
             self._reject(error)
             return
+
         if messages:
             if hasattr(self, "request") or len(messages) > 1:
                 self._reject(SECOND_MESSAGE)
                 return
             self.request = messages[0]
+
         if not is_last:  # until the stream ends, even a complete message counts as an upload in progress
-            session.hold(
-                self._stream_id, deframer.memory_bytes + (len(self.request) if hasattr(self, "request") else 0)
-            )
+            size = deframer.memory_bytes
+            if hasattr(self, "request"):
+                size += len(self.request)
+            session.hold(self._stream_id, size)
         elif not deframer.is_between_messages:
             self._reject(CUT_MESSAGE)
         elif not hasattr(self, "request"):
@@ -156,8 +162,9 @@ class UnaryCall(_FastPathRpc):
     def time_remaining(self) -> float | None:
         if self._session is None:
             return 0.0
-        deadline = self.deadline
-        return None if deadline == NO_TIMEOUT else max(0.0, deadline - self._session.shared.loop.time())
+        if self.deadline == NO_TIMEOUT:
+            return None
+        return max(0.0, self.deadline - self._session.shared.loop.time())
 
     @property
     def cancelled(self) -> bool:
@@ -171,6 +178,7 @@ class UnaryCall(_FastPathRpc):
         if size > SMALL_BYTES and not session.shared.options.responses.admits(size, session.outbox.queued_bytes):
             self.fail(RESPONSE_DROPPED)
             return
+
         self._leave(session)
         session.outbox.answer(self._stream_id, response)
         session.answered(self._stream_id)
@@ -179,9 +187,11 @@ class UnaryCall(_FastPathRpc):
         session = self._session
         if session is None:
             return
-        if not session.shared.options.responses.admits(sum([len(part) for part in parts]), session.outbox.queued_bytes):
+        size = sum([len(part) for part in parts])
+        if not session.shared.options.responses.admits(size, session.outbox.queued_bytes):
             self.fail(RESPONSE_DROPPED)
             return
+
         self._leave(session)
         session.outbox.answer_in_parts(self._stream_id, parts)
         session.answered(self._stream_id)
@@ -231,11 +241,12 @@ class CallsMethod(Method):
 
     def _under_way(self) -> int:
         """Count the calls in progress. Metrics are rarely scraped, so a scan is cheaper than keeping a counter."""
-        return sum(
-            isinstance(stream, UnaryCall) and stream.is_under_way(self)
-            for session in self._shared.sessions
-            for stream in session.streams.values()
-        ) - len(self._calls)
+        count = 0
+        for session in self._shared.sessions:
+            for stream in session.streams.values():
+                if isinstance(stream, UnaryCall) and stream.is_under_way(self):
+                    count += 1
+        return count - len(self._calls)  # a call counts as started only when it is delivered
 
 
 @final
@@ -276,6 +287,7 @@ class FastPathStream(_FastPathRpc):
         session = self._session
         if session is None or self._is_ended:
             return
+
         try:
             messages = self._deframer.feed(data) if data else []
             if self._deframer.buffered_bytes or session.uploads:
@@ -311,6 +323,7 @@ class FastPathStream(_FastPathRpc):
         self._session = None
         if session is None:
             return
+
         if not self._is_ended:
             self._counts.ended(Code.CANCELLED)
         self._is_ended = True
@@ -340,6 +353,7 @@ class FastPathStream(_FastPathRpc):
         session = self._session
         if session is None or self._is_ended or not messages:
             return
+
         self._counts.sent += len(messages)
         outbox = session.outbox
         stream_id = self._stream_id
@@ -378,6 +392,7 @@ class FastPathStream(_FastPathRpc):
                 size = 0
         if parts:
             outbox.data(stream_id, b"".join(parts))
+
         if outbox.queued(stream_id) > session.shared.options.stream_queue_bytes_max:
             session.connection.reset(stream_id, Reason.ENHANCE_YOUR_CALM)
 
@@ -385,12 +400,15 @@ class FastPathStream(_FastPathRpc):
         session = self._session
         if session is None or self._is_ended:
             return
+
         self._is_ended = True
         self._counts.ended(error.code if error is not None else Code.OK)
         status: metadata.Headers = OK
         if error is not None:
             status = [*metadata.status_headers(error), metadata.reason_header(error)]
-        session.outbox.end(self._stream_id, status if self._has_head else (*RESPONSE, *status))
+        if not self._has_head:
+            status = (*RESPONSE, *status)
+        session.outbox.end(self._stream_id, status)
         session.shared.deadlines.remove(self, self._grain)
         session.touch()
 

@@ -138,18 +138,22 @@ class Gate:
                 if self.rules.diversion is not None:
                     stack.enter_context(self.rules.diversion.watching(self.method, stream, stream.close))
                 if stream.text(HEARTBEATS):
-                    stack.callback(asyncio.create_task(_send_heartbeats(stream)).cancel)
+                    heartbeats = asyncio.create_task(_send_heartbeats(stream))
+                    stack.callback(heartbeats.cancel)
                 return _Counted(factory(stream), stack.pop_all())
 
         def audited(stream: Stream) -> StreamHandler:
             return counted(stream) if self.audit is None else self.audit.open(stream, counted)
 
         def open_(stream: Stream) -> StreamHandler:
-            if (error := self.diverted(stream)) is not None:
+            error = self.diverted(stream)
+            if error is not None:
                 stream.close(error)
                 return _Refused()
             guard = self.rules.guard
-            return guard.open(stream, audited) if guard is not None and guard.is_on else audited(stream)
+            if guard is not None and guard.is_on:
+                return guard.open(stream, audited)
+            return audited(stream)
 
         return open_
 
@@ -208,6 +212,7 @@ def deliver(calls: list[Call], handler: CallHandler, gate: Gate, counts: MethodC
     counts.started += len(calls)
     if gate.audit is not None and not is_inner:
         calls = gate.audit.calls(calls)
+
     limiter = gate.rules.limiter
     if limiter is not None and not is_inner:
         calls = limiter.admit(gate.method, calls, lambda later: _deliver_admitted(later, handler, gate, counts))
@@ -222,11 +227,13 @@ def _deliver_admitted(calls: list[Call], handler: CallHandler, gate: Gate, count
         calls = [WatchedCall(call, answered) for call in calls]
     if gate.rules.watched is not None:
         calls = gate.rules.watched(gate.method, calls)
+
     refused = gate.refusal()
     if refused is not None:
         for call in calls:
             call.fail(refused)
         return
+
     diversion = gate.rules.diversion
     if diversion is not None and diversion.is_on:
         calls = [call for call in calls if not _divert(call, gate)]

@@ -8,7 +8,7 @@ without an implementation gets UNIMPLEMENTED.
 import asyncio
 import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, final
 
 import grpc
@@ -40,6 +40,11 @@ async def abort(context: Any, error: KvError, *trailers: tuple[str, str]) -> NoR
     raise AssertionError("abort returned")
 
 
+def behaviour_of(handler: Any) -> Any:
+    """Return the function of a `grpc.RpcMethodHandler`, which is in one of four attributes."""
+    return handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
+
+
 @final
 class GeneratedMethod:
     """One method of a generated servicer."""
@@ -50,16 +55,16 @@ class GeneratedMethod:
         self._gate = gate
         self._parse = handler.request_deserializer
         self._serialize = handler.response_serializer
-        self._behaviour = handler.unary_unary or handler.unary_stream or handler.stream_stream or handler.stream_unary
+        self._behaviour = behaviour_of(handler)
         # Unimplemented methods are plain functions of the generated base class. Implemented ones are async.
         self._implemented = inspect.iscoroutinefunction(self._behaviour) or inspect.isasyncgenfunction(self._behaviour)
 
     def wrapped(self, handler: Any) -> MethodHandler:
         if not self._implemented:
-            make = grpc.unary_unary_rpc_method_handler
             if handler.request_streaming or handler.response_streaming:
-                make = grpc.stream_stream_rpc_method_handler
-            return make(self._unimplemented)
+                return grpc.stream_stream_rpc_method_handler(self._unimplemented)
+            return grpc.unary_unary_rpc_method_handler(self._unimplemented)
+
         if handler.request_streaming:
             assert handler.response_streaming, f"{self._path}: no service of ours has a client stream"
             return grpc.stream_stream_rpc_method_handler(self._stream)
@@ -68,7 +73,9 @@ class GeneratedMethod:
         return grpc.unary_unary_rpc_method_handler(self._unary_unary)
 
     async def _unary_unary(self, request: bytes, context: Any) -> bytes:
-        with nullcontext() if self._counts.seconds is None else self._counts.seconds.time():
+        if self._counts.seconds is None:
+            return await self._answer(request, context)
+        with self._counts.seconds.time():
             return await self._answer(request, context)
 
     async def _answer(self, request: bytes, context: Any) -> bytes:
@@ -78,21 +85,25 @@ class GeneratedMethod:
             if self._gate.audit is not None:
                 event = self._gate.audit.begin(ContextCaller(context), request)
             await self._check(request, context)
-            answer: bytes = self._serialize(await self._behaviour(self._parse(request), context))
+            message = await self._behaviour(self._parse(request), context)
+            response: bytes = self._serialize(message)
         except Exception as error:
             await self._failed(context, error, event)
         except BaseException:
             self._ended(event, REQUEST_CANCELED)
             raise
-        self._ended(event, None, answer)
-        return answer
+        self._ended(event, None, response)
+        return response
 
     async def _stream(self, request: bytes | AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
         """Serve a method that streams its responses. `request` is one message or a stream of messages."""
         self._counts.started += 1
-        self._counts.received += isinstance(request, bytes)
+        first = b""
+        if isinstance(request, bytes):
+            self._counts.received += 1
+            first = request
+
         event = None
-        first = request if isinstance(request, bytes) else b""
         try:
             if self._gate.audit is not None:
                 event = self._gate.audit.begin(ContextCaller(context), first)
@@ -101,10 +112,10 @@ class GeneratedMethod:
                 event.started()
             with self._gate.rules.open_stream(self._path, ContextCaller(context)):
                 parsed = self._parse(request) if isinstance(request, bytes) else self._parsed(request)
-                async with aclosing(self._responses(parsed, context)) as answers:
-                    async for answer in answers:
+                async with aclosing(self._responses(parsed, context)) as responses:
+                    async for response in responses:
                         self._counts.sent += 1
-                        yield self._serialize(answer)
+                        yield self._serialize(response)
         except Exception as error:
             await self._failed(context, error, event)
         except BaseException:
@@ -149,6 +160,7 @@ class GeneratedMethod:
             event.end(error, response)
 
     async def _check(self, request: bytes, context: Any) -> None:
+        """Check the rate limit, the method's availability and the caller's permissions. Raises KvError."""
         limiter = self._gate.rules.limiter
         if limiter is not None:
             await limiter.check(self._path, ContextCaller(context), context.time_remaining())
@@ -205,7 +217,10 @@ class ContextCaller:
         self._context = context
 
     def text(self, name: str) -> str:
-        return text_of(name, next((one for key, one in self._context.invocation_metadata() or () if key == name), None))
+        for key, value in self._context.invocation_metadata() or ():
+            if key == name:
+                return text_of(name, value)
+        return ""
 
     @property
     def common_name(self) -> str:
@@ -267,15 +282,15 @@ class UnknownMethods(GenericHandler):
         self.services: set[str] = set()
 
     def add(self, path: str) -> None:
-        self.services.add(path.lstrip("/").partition("/")[0])
+        service, _, _ = path.lstrip("/").partition("/")
+        self.services.add(service)
 
     def service(self, details: grpc.HandlerCallDetails) -> MethodHandler:
         service, _, method = details.method.lstrip("/").rpartition("/")
-        text = (
-            f"unknown method {method} for service {service}"
-            if service in self.services
-            else f"unknown service {service}"
-        )
+        if service in self.services:
+            text = f"unknown method {method} for service {service}"
+        else:
+            text = f"unknown service {service}"
 
         async def refuse(_: Any, context: Any) -> NoReturn:
             await abort(context, KvError(Code.UNIMPLEMENTED, text))

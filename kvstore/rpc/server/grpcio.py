@@ -120,7 +120,9 @@ class GrpcioCall(Call):
 
     @property
     def metadata(self) -> Mapping[str, str | bytes]:
-        return dict(self._context.invocation_metadata() or ()) if self._context else {}
+        if not self._context:
+            return {}
+        return dict(self._context.invocation_metadata() or ())
 
     @property
     def peer(self) -> str:
@@ -170,16 +172,17 @@ class CallCollector:
             self._loop.call_soon(self._deliver)
         call = GrpcioCall(request, context, future, self._unread)
         self._calls.append(call)
+
         code = Code.CANCELLED
         try:
-            answer = await future
-            code = answer.code if isinstance(answer, KvError) else Code.OK
+            outcome = await future
+            code = outcome.code if isinstance(outcome, KvError) else Code.OK
         finally:
             call.end()
             self._counts.ended(code)
-        if isinstance(answer, KvError):
-            await abort(context, answer)
-        return answer
+        if isinstance(outcome, KvError):
+            await abort(context, outcome)
+        return outcome
 
     def _deliver(self) -> None:
         calls = self._calls
@@ -249,9 +252,9 @@ class GrpcioServer(RpcServer):
         self._add_fast_path(method, grpc.unary_unary_rpc_method_handler(collector.serve))
 
     def add_stream(self, method: str, factory: StreamHandlerFactory) -> None:
-        served = StreamMethod(self.local.add_stream(method, factory, Gate(self, method)))
-        self._stream_methods.append(served)
-        self._add_fast_path(method, grpc.stream_stream_rpc_method_handler(served.serve))
+        stream_method = StreamMethod(self.local.add_stream(method, factory, Gate(self, method)))
+        self._stream_methods.append(stream_method)
+        self._add_fast_path(method, grpc.stream_stream_rpc_method_handler(stream_method.serve))
 
     def _add_fast_path(self, method: str, handler: MethodHandler) -> None:
         assert method not in self._fast_path.handlers, f"{method} is served twice"
@@ -263,7 +266,7 @@ class GrpcioServer(RpcServer):
         add_to_server(servicer, registry)
 
     async def start(self, urls: list[str]) -> list[str]:
-        bound = []
+        bound_urls = []
         for url in urls:
             address = host_port(url)
             await can_listen(address)
@@ -274,10 +277,11 @@ class GrpcioServer(RpcServer):
                     port = self._server.add_insecure_port(address)
             except RuntimeError as error:
                 raise OSError(f"cannot listen on {address}: {error}") from None
-            bound.append(bound_url(url, port))
+            bound_urls.append(bound_url(url, port))
+
         self._server.add_generic_rpc_handlers((self._unknown,))
         await self._server.start()
-        return bound
+        return bound_urls
 
     def _credentials(self, url: str) -> Any:
         if self._tls is None:
@@ -286,6 +290,6 @@ class GrpcioServer(RpcServer):
 
     async def stop(self, grace: float) -> None:
         # Streams do not close by themselves, so waiting for them would always use up the grace period.
-        for served in self._stream_methods:
-            served.stop()
+        for stream_method in self._stream_methods:
+            stream_method.stop()
         await self._server.stop(grace)

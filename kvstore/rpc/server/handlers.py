@@ -18,6 +18,7 @@ import structlog
 from kvstore.errors import Code, KvError
 from kvstore.rpc.http2.outbox import OK, RESPONSE
 from kvstore.rpc.server.base import DEADLINE_EXCEEDED
+from kvstore.rpc.server.generated import behaviour_of
 from kvstore.rpc.server.request_parsing import CUT_MESSAGE, NO_MESSAGE, NO_TIMEOUT, SECOND_MESSAGE, Request, failure
 from kvstore.rpc.server.session import Method, ServerSession, ServerStream
 from kvstore.rpc.wire import metadata
@@ -37,10 +38,11 @@ class HandlerMethod(Method):
         self.bytes_max = bytes_max
         self.path = path
         self.is_stream = handler.request_streaming or handler.response_streaming
-        self.behaviour = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
+        self.behaviour = behaviour_of(handler)
 
     def open(self, session: ServerSession, stream_id: int, request: Request) -> ServerStream:
-        session.streams_begun += self.is_stream
+        if self.is_stream:
+            session.streams_begun += 1
         return HandlerStream(self, session, stream_id, request)
 
 
@@ -56,7 +58,7 @@ class HandlerStream(ServerStream):
         self.is_gone = False  # the client has reset the stream, or the connection is closed
         self.is_ended = False  # the status has been sent
         self.callbacks: list[Callable[[], None]] = []  # called when the call finishes
-        self.taker: Callable[[bytes], bool] | None = None
+        self.taker: Callable[[bytes], bool] | None = None  # see `ServicerContext.offer_to`
         self._stream_id = stream_id
         self._deframer = Deframer(method.bytes_max, head.encoding)
         self._messages: deque[bytes] = deque()
@@ -66,6 +68,7 @@ class HandlerStream(ServerStream):
         self._writer: asyncio.Future[None] | None = None
         self._task: asyncio.Task[None] | None = None
         self._grain = 0
+
         shared = session.shared
         shared.calls_open += 1
         self.deadline = head.deadline(shared.loop)
@@ -79,22 +82,28 @@ class HandlerStream(ServerStream):
     def data(self, data: bytes, is_last: bool) -> None:
         if self.is_ended:
             return
+
         self._half_closed = is_last
         try:
             messages = self._deframer.feed(data) if data else []
             if is_last and not self._deframer.is_between_messages:
                 raise CUT_MESSAGE.fresh()
-            # Even a complete unary request stays buffered until its stream ends, so charge it to the upload budget.
-            is_waiting = self._task is None and not is_last
-            if is_waiting or self._deframer.buffered_bytes or self.session.uploads:
-                whole = self._messages_bytes + sum(map(len, messages)) if is_waiting else 0
-                self.session.hold(self._stream_id, self._deframer.memory_bytes + whole)
-            if len(messages) == 1 and not is_last and self._is_taken_at_once(messages[0]):
+
+            if self._task is None and not is_last:
+                # Even a complete unary request stays buffered until its stream ends, so it counts as an upload.
+                complete_bytes = self._messages_bytes + sum(map(len, messages))
+                self.session.hold(self._stream_id, self._deframer.memory_bytes + complete_bytes)
+            elif self._deframer.buffered_bytes or self.session.uploads:
+                self.session.hold(self._stream_id, self._deframer.memory_bytes)
+
+            may_be_offered = len(messages) == 1 and not is_last
+            if may_be_offered and self._is_taken_at_once(messages[0]):
                 return
             self._take(messages)
         except KvError as error:
             self.stop(error)
             return
+
         if not self.method.handler.request_streaming and self._half_closed:
             if not self._messages:
                 self.stop(NO_MESSAGE)
@@ -105,7 +114,9 @@ class HandlerStream(ServerStream):
 
     def _is_taken_at_once(self, message: bytes) -> bool:
         """Offer a message to `taker`, but only if the handler is waiting to read, so that messages stay in order."""
-        return self.taker is not None and self._reader is not None and not self._reader.done() and self.taker(message)
+        if self._reader is None or self._reader.done():
+            return False
+        return self.taker is not None and self.taker(message)
 
     def _take(self, messages: list[bytes]) -> None:
         self._messages.extend(messages)
@@ -143,6 +154,7 @@ class HandlerStream(ServerStream):
                 return EOF
             self._reader = asyncio.get_running_loop().create_future()
             await self._reader
+
         message = self._messages.popleft()
         self._messages_bytes -= len(message)
         deserializer = self.method.handler.request_deserializer
@@ -160,9 +172,13 @@ class HandlerStream(ServerStream):
         serializer = self.method.handler.response_serializer
         body = message if serializer is None else serializer(message)
         self.send_head()
-        # Send a large message separately from its length prefix, because joining them would double its memory.
-        for part in (head_of(body), body) if len(body) > WRITE_AHEAD_BYTES else (frame(body),):
-            self.session.outbox.data(self._stream_id, part)
+        outbox = self.session.outbox
+        if len(body) > WRITE_AHEAD_BYTES:
+            # Joining a large message with its length prefix would double its memory.
+            outbox.data(self._stream_id, head_of(body))
+            outbox.data(self._stream_id, body)
+        else:
+            outbox.data(self._stream_id, frame(body))
         self.session.touch()
 
     def send_head(self, initial: Headers = ()) -> None:
@@ -179,6 +195,7 @@ class HandlerStream(ServerStream):
         self._leave()
         if self.is_gone:
             return
+
         session = self.session
         stream_id = self._stream_id
         if self.has_head:
@@ -224,31 +241,34 @@ class HandlerStream(ServerStream):
             if self.is_ended:
                 return
             log.exception("handler failed", method=self.method.path)
-            chosen = context.error()
-            code = Code.UNKNOWN if chosen is None else chosen.code
+            status = context.error()
+            code = Code.UNKNOWN if status is None else status.code
             self.finish(KvError(code, f"Unexpected {type(error)}: {error}"), context.trailing)
 
     async def _behave(self, context: "ServicerContext") -> None:
+        """Call the handler, and send what it returns or yields."""
         handler = self.method.handler
         request: Any = self._requests() if handler.request_streaming else await self.read()
-        answer = self.method.behaviour(request, context)
+        result = self.method.behaviour(request, context)
         if handler.response_streaming:
-            if inspect.isasyncgen(answer) or isinstance(answer, AsyncIterator):
-                await self._send_all(context, answer)
+            if inspect.isasyncgen(result) or isinstance(result, AsyncIterator):
+                await self._send_all(context, result)
             else:  # the handler uses context.write
-                await answer
+                await result
             if context.error() is None:
                 self.send_head()
             return
-        if inspect.isawaitable(answer):
-            answer = await answer
-        if context.error() is None:
-            self._send(answer)
 
-    async def _send_all(self, context: "ServicerContext", answers: Any) -> None:
-        async with aclosing(answers) if hasattr(answers, "aclose") else nullcontext():
-            async for answer in answers:
-                await context.write(answer)
+        if inspect.isawaitable(result):
+            result = await result
+        if context.error() is None:
+            self._send(result)
+
+    async def _send_all(self, context: "ServicerContext", responses: Any) -> None:
+        closing = aclosing(responses) if hasattr(responses, "aclose") else nullcontext()
+        async with closing:
+            async for response in responses:
+                await context.write(response)
 
     async def _requests(self) -> AsyncIterator[Any]:
         while (message := await self.read()) is not EOF:
@@ -286,12 +306,15 @@ class ServicerContext:
         return self._stream.session.peer
 
     def peer_identities(self) -> Iterable[bytes] | None:
-        return self.auth_context().get("x509_subject_alternative_name") or self.auth_context().get("x509_common_name")
+        key = self.peer_identity_key()
+        return None if key is None else self.auth_context()[key]
 
     def peer_identity_key(self) -> str | None:
-        found = self.auth_context()
-        names = ("x509_subject_alternative_name", "x509_common_name")
-        return next((name for name in names if name in found), None)
+        properties = self.auth_context()
+        for key in ("x509_subject_alternative_name", "x509_common_name"):
+            if key in properties:
+                return key
+        return None
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
         return self._stream.session.auth_context()
@@ -360,6 +383,7 @@ class ServicerContext:
         """Send the status immediately and raise AbortError, which the handler must not catch."""
         if self._is_aborted:
             raise grpc.aio.UsageError("Abort already called!")
+
         self._is_aborted = True
         self._code = code
         self._details = details
@@ -380,8 +404,9 @@ class ServicerContext:
             code = code.value[0]
         if code is None or code == 0:
             return None
-        known = code if isinstance(code, int) and code in Code.__members__.values() else Code.UNKNOWN
-        return KvError(Code(known), self._details)
+        if isinstance(code, int) and code in Code.__members__.values():
+            return KvError(Code(code), self._details)
+        return KvError(Code.UNKNOWN, self._details)
 
     def _check(self) -> None:
         if self._is_aborted:

@@ -78,10 +78,11 @@ class Server:
 
     async def start(self) -> None:
         seconds = self._options.handshake_timeout_ms / 1000
-        ports = [
-            Port(listening, tls, partial(Acceptor, self.shared, None if tls is None else self._live(tls).admission))
-            for listening, tls in self._sockets
-        ]
+        ports = []
+        for listening, tls in self._sockets:
+            admission = None if tls is None else self._live(tls).admission
+            ports.append(Port(listening, tls, partial(Acceptor, self.shared, admission)))
+
         if self._options.relays:
             self._relays = Relays(self._options.relays, ports, BACKLOG, seconds)
         else:
@@ -90,6 +91,7 @@ class Server:
                 listener = Listener(listening, protocol, self._callers, BACKLOG, tls=live, handshake_seconds=seconds)
                 self._listeners.append(listener)
             self._sockets.clear()
+
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
         self._reloading = [self._loop.create_task(live.keep_fresh()) for live in self._tls.values()]
 
@@ -101,6 +103,7 @@ class Server:
         for periodic in (*self._reloading, self._poll_timer):
             if periodic is not None:
                 periodic.cancel()
+
         for transport in list(shared.accepted):
             transport.abort()
         for session in list(shared.sessions):
@@ -109,6 +112,7 @@ class Server:
             await shared.http1.stop(grace or 0)
         if grace:
             await shared.wait_idle(grace)
+
         for session in list(shared.sessions):
             for stream in list(session.streams.values()):
                 stream.stop(STOPPED)
@@ -129,11 +133,11 @@ class Server:
 
     def add_port(self, address: str, tls: ServerTls | None) -> int:
         try:
-            found = listen(address, BACKLOG)
+            sockets = listen(address, BACKLOG)
         except OSError as error:
             raise RuntimeError(f"Failed to bind to address {address}: {error.strerror or error}") from error
-        self._sockets += [(listening, tls) for listening in found]
-        return port_of(found[0])
+        self._sockets += [(listening, tls) for listening in sockets]
+        return port_of(sockets[0])
 
     def add_method(self, path: str, method: Method) -> None:
         key = path.encode()
@@ -165,6 +169,7 @@ class Server:
                 break
         else:
             handler = grpc.stream_stream_rpc_method_handler(_not_found)
+
         method = HandlerMethod(handler, self._options.receive_bytes_max, text)
         if len(self._resolved) < PATHS_MAX:
             self._resolved[path] = method

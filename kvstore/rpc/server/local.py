@@ -3,8 +3,8 @@
 The JSON gateway (kvstore/gateway), Lock and Election use them. They reach the same handlers as gRPC clients do: batched
 unary methods, fast-path streams and generated servicers. Each server therefore also registers its methods here.
 
-    answer = await methods.call("/etcdserverpb.KV/Put", request, Origin(...))
-    async for answer in methods.stream("/etcdserverpb.Watch/Watch", requests, Origin(...)): ...
+    response = await methods.call("/etcdserverpb.KV/Put", request, Origin(...))
+    async for response in methods.stream("/etcdserverpb.Watch/Watch", requests, Origin(...)): ...
 
 Cancelling the caller or closing the generator cancels the call.
 """
@@ -167,6 +167,7 @@ class LocalStream(_FromOrigin, Stream):
             self._counts.ended(code if self._is_ended else Code.CANCELLED)
             self._is_ended = True
             self._handler.closed()
+
         if self._error is not None:
             raise self._error.fresh()
 
@@ -242,13 +243,13 @@ class LocalCalls(_Method):
         deliver([call], self._handler, self._gate, self.counts, origin.is_inner)
         code = Code.CANCELLED
         try:
-            answer = await call.answer
-            code = answer.code if isinstance(answer, KvError) else Code.OK
+            outcome = await call.answer
+            code = outcome.code if isinstance(outcome, KvError) else Code.OK
         finally:
             self.counts.ended(code)
-        if isinstance(answer, KvError):
-            raise answer.fresh()
-        return answer
+        if isinstance(outcome, KvError):
+            raise outcome.fresh()
+        return outcome
 
 
 @final
@@ -285,22 +286,23 @@ class _Generated(_Method):
         handler = self._handler
         if handler.unary_unary is None:
             raise AssertionError("a streaming method was called as a unary method")
-        answer: bytes = await handler.unary_unary(request, LocalContext(origin))
-        return answer
+        response: bytes = await handler.unary_unary(request, LocalContext(origin))
+        return response
 
     async def stream(self, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes, None]:
         context = LocalContext(origin)
         if self._handler.unary_stream is not None:
-            answers = self._handler.unary_stream(await anext(requests, b""), context)
+            responses = self._handler.unary_stream(await anext(requests, b""), context)
         else:
-            answers = self._handler.stream_stream(requests, context)
-        if not hasattr(answers, "aclose"):  # an unimplemented method is a coroutine that only raises an error
-            await answers
+            responses = self._handler.stream_stream(requests, context)
+
+        if not hasattr(responses, "aclose"):  # an unimplemented method is a coroutine that only raises an error
+            await responses
             return
-        async with aclosing(answers):
-            async for answer in answers:
-                yield answer
-                del answer  # an idle stream must not keep its last response
+        async with aclosing(responses):
+            async for response in responses:
+                yield response
+                del response  # an idle stream must not keep its last response
 
 
 @final
@@ -336,27 +338,28 @@ class LocalMethods:
         """Call a unary method and return its response. Raises KvError."""
         try:
             async with asyncio.timeout(origin.seconds):
-                return await self._found(path).call(request, origin)
+                return await self._method(path).call(request, origin)
         except TimeoutError:
             raise DEADLINE_EXCEEDED.fresh() from None
 
     async def stream(self, path: str, requests: AsyncIterator[bytes], origin: Origin) -> AsyncGenerator[bytes, None]:
         """Call a streaming method. To stop early, close the generator (contextlib.aclosing). Raises KvError."""
-        async with aclosing(self._found(path).stream(requests, origin)) as answers:
+        async with aclosing(self._method(path).stream(requests, origin)) as responses:
             clock = _Clock(origin)
             while True:
                 try:
                     async with asyncio.timeout(clock.remaining):
-                        answer = await anext(answers, None)
+                        response = await anext(responses, None)
                 except TimeoutError:
                     raise DEADLINE_EXCEEDED.fresh() from None
-                if answer is None:
+                if response is None:
                     return
-                yield answer
-                del answer  # an idle stream must not keep its last response
+                yield response
+                del response  # an idle stream must not keep its last response
 
-    def _found(self, path: str) -> _Method:
+    def _method(self, path: str) -> _Method:
         method = self._methods.get(path)
         if method is None:
-            raise KvError(Code.UNIMPLEMENTED, f"unknown service {path.lstrip('/').partition('/')[0]}")
+            service, _, _ = path.lstrip("/").partition("/")
+            raise KvError(Code.UNIMPLEMENTED, f"unknown service {service}")
         return method

@@ -54,7 +54,7 @@ class NativeServer(RpcServer):
         self._shared.flusher.write()
 
     async def start(self, urls: list[str]) -> list[str]:
-        bound = []
+        bound_urls = []
         tls = self._options.tls
         for url in urls:
             address = host_port(url)
@@ -65,13 +65,14 @@ class NativeServer(RpcServer):
                 port = self._server.add_port(address, tls if is_secure(url) else None)
             except RuntimeError as error:
                 raise OSError(f"cannot listen on {address}: {error}") from None
-            bound.append(bound_url(url, port))
+            bound_urls.append(bound_url(url, port))
+
         self._server.add_generic_rpc_handlers((self._unknown,))
         if self.http1 is not None:
             self._shared.http1 = self.http1
             self._shared.asgi = AsgiMethod(self.http1.app)
         await self._server.start()
-        return bound
+        return bound_urls
 
     async def stop(self, grace: float) -> None:
         # Streams do not close by themselves, so waiting for them would always use up the grace period.

@@ -66,15 +66,15 @@ class Policy(Protocol):
 class _Bucket:
     """A token bucket whose capacity is one second's worth of tokens."""
 
-    __slots__ = ("at", "tokens")
+    __slots__ = ("refilled_at", "tokens")
 
     def __init__(self) -> None:
         self.tokens = math.inf
-        self.at = 0.0
+        self.refilled_at = 0.0
 
     def take(self, count: int, per_second: int, now: float) -> bool:
-        self.tokens = min(per_second, self.tokens + (now - self.at) * per_second)
-        self.at = now
+        self.tokens = min(per_second, self.tokens + (now - self.refilled_at) * per_second)
+        self.refilled_at = now
         if self.tokens < count:
             return False
         self.tokens -= count
@@ -93,6 +93,10 @@ class _Client:
         self.retry_at = 0.0  # the earliest retry time that the next refusal may suggest
         self.floods_until = 0.0
 
+    @property
+    def last_active(self) -> float:
+        return max(self.calls.refilled_at, self.messages.refilled_at)
+
     def is_flooding(self, limit: Limit) -> bool:
         """Whether the client is flooding: it has delayed refusals, and its token bucket is nearly empty.
 
@@ -102,11 +106,18 @@ class _Client:
 
     def error(self, limit: Limit, now: float) -> KvError:
         """Return a rate limit error. Retry times are staggered, so that the retries do not all arrive at once."""
-        next_token = self.calls.at + (1 - self.calls.tokens) / limit.per_second
+        next_token = self.calls.refilled_at + (1 - self.calls.tokens) / limit.per_second
         retry_at = min(max(self.retry_at, next_token, now), now + RETRY_SECONDS_MAX)
         self.retry_at = retry_at + 1 / limit.per_second
         reason = f"{limit.client} may make {limit.per_second} requests a second"
         return rate_limited(reason, max(1, round(1000 * (retry_at - now))))
+
+
+class _HeldCalls(NamedTuple):
+    """Calls from flooding clients that wait to be batched with another client's call."""
+
+    calls: list[Call]
+    timer: asyncio.TimerHandle  # releases the calls if no such call arrives
 
 
 @final
@@ -118,10 +129,8 @@ class RateLimiter:
         self._clients: dict[str, _Client] = {}
         self._prune_at = _CLIENTS_MIN
         self._delayed = 0
-        self._phase = 0.0
-        # Held calls from flooding clients, by method. They wait to be batched with another client's call, and the timer
-        # releases them if no such call arrives.
-        self._held: dict[str, tuple[list[Call], asyncio.TimerHandle]] = {}
+        self._phase = 0.0  # where the last delay lies between the shortest (0) and the longest (1)
+        self._held: dict[str, _HeldCalls] = {}  # by method
 
     def admit(self, method: str, calls: list[Call], proceed: CallHandler) -> list[Call]:
         """Return the calls that may proceed now. The others are refused, or are passed to `proceed` later."""
@@ -131,16 +140,21 @@ class RateLimiter:
             if limit is None:
                 admitted.append(call)
                 continue
+
             client = self._client(limit)
             seconds = call.time_remaining
+            can_wait = seconds is None or seconds > 2 * HOLD_SECONDS
             if not self._admits(client, limit, call, seconds, call.fail):
                 call.request = b""  # frees the request, which may be large
-            elif client.is_flooding(limit) and (seconds is None or seconds > 2 * HOLD_SECONDS):
+            elif can_wait and client.is_flooding(limit):
                 self._hold(method, call, proceed)
             else:
                 admitted.append(call)
-        if method in self._held and (admitted or len(self._held[method][0]) >= HELD_MAX):
-            admitted += self._release(method)
+
+        if method in self._held:
+            is_full = len(self._held[method].calls) >= HELD_MAX
+            if admitted or is_full:
+                admitted += self._release(method)
         return admitted
 
     def _hold(self, method: str, call: Call, proceed: CallHandler) -> None:
@@ -149,8 +163,9 @@ class RateLimiter:
                 proceed(calls)
 
         if method not in self._held:
-            self._held[method] = ([], asyncio.get_running_loop().call_later(HOLD_SECONDS, give_up))
-        self._held[method][0].append(call)
+            timer = asyncio.get_running_loop().call_later(HOLD_SECONDS, give_up)
+            self._held[method] = _HeldCalls([], timer)
+        self._held[method].calls.append(call)
 
     def _release(self, method: str) -> list[Call]:
         calls, timer = self._held.pop(method)
@@ -159,15 +174,20 @@ class RateLimiter:
 
     async def check(self, method: str, sender: Sender, time_remaining: float | None) -> None:
         """Admit a call to a generated servicer. Raises KvError."""
-        refusal: asyncio.Queue[KvError] = asyncio.Queue()
         limit = self._policy.of_calls(method, sender)
-        if limit and not self._admits(self._client(limit), limit, sender, time_remaining, refusal.put_nowait):
+        if limit is None:
+            return
+        refusal: asyncio.Queue[KvError] = asyncio.Queue()
+        if not self._admits(self._client(limit), limit, sender, time_remaining, refusal.put_nowait):
             raise await refusal.get()
 
     def received(self, sender: Sender, messages: int) -> None:
         """Count messages of a stream, and read the connection slowly if they exceed the client's rate."""
         limit = self._policy.of_messages(sender)
-        if limit is not None and not self._client(limit).messages.take(messages, limit.per_second, self._now()):
+        if limit is None:
+            return
+        bucket = self._client(limit).messages
+        if not bucket.take(messages, limit.per_second, self._now()):
             sender.slow_down()
 
     def _admits(
@@ -178,11 +198,14 @@ class RateLimiter:
         time_remaining: float | None,
         refuse: Callable[[KvError], None],
     ) -> bool:
+        """Take a token for a call and return True. Without a token, call `refuse`, either now or after a delay."""
         now = self._now()
         if client.calls.take(1, limit.per_second, now):
             return True
+
         self._policy.refused(sender)
-        delay = 0.0 if client.refusals.take(1, PROMPT_REFUSALS, now) else self._delay(client, sender, now)
+        is_prompt = client.refusals.take(1, PROMPT_REFUSALS, now)
+        delay = 0.0 if is_prompt else self._delay(client, sender, now)
         if time_remaining is not None:
             # Refuse before the deadline, since a timeout would not tell the client that the call had no effect.
             delay = min(delay, time_remaining / 2)
@@ -218,6 +241,6 @@ class RateLimiter:
 
     def _prune(self) -> None:
         """Forget idle clients, whose buckets are full again."""
-        idle = self._now() - FLOOD_SECONDS
-        self._clients = {name: one for name, one in self._clients.items() if max(one.calls.at, one.messages.at) > idle}
+        cutoff = self._now() - FLOOD_SECONDS
+        self._clients = {name: client for name, client in self._clients.items() if client.last_active > cutoff}
         self._prune_at = max(_CLIENTS_MIN, 2 * len(self._clients))

@@ -32,15 +32,15 @@ NO_TIMEOUT: Final = -1.0
 class Request:
     """The parsed headers of a call."""
 
-    __slots__ = ("encoding", "found", "key", "listed", "timeout")
+    __slots__ = ("by_name", "encoding", "key", "listed", "timeout")
 
     def __init__(self, fields: Fields, timeout: bytes | None, key: bytes) -> None:
         """`timeout` is the value of the grpc-timeout header. Raises KvError if it is malformed."""
         self.listed = fields.headers
         self.key = key  # the idempotency key, which `fields` lacks
-        self.found = found = fields.found  # by name; a repeated header has its last value
+        self.by_name = fields.by_name
         self.timeout = NO_TIMEOUT if timeout is None else metadata.decode_timeout(timeout)  # in seconds
-        self.encoding = ENCODINGS.get(found.get(b"grpc-encoding", b"identity"), IDENTITY)
+        self.encoding = ENCODINGS.get(fields.by_name.get(b"grpc-encoding", b"identity"), IDENTITY)
 
     @property
     def headers(self) -> Headers:
@@ -49,7 +49,7 @@ class Request:
     def text(self, name: str) -> str:
         if self.key and name == IDEMPOTENCY_KEY:
             return self.key.decode("latin-1")
-        value = self.found.get(name.encode())
+        value = self.by_name.get(name.encode())
         return "" if value is None else value.decode("latin-1")
 
     def deadline(self, loop: asyncio.AbstractEventLoop) -> float:
@@ -61,30 +61,34 @@ def failure(error: KvError) -> Headers:
     """Return the trailers-only response for a failed call."""
     headers = (*RESPONSE, *metadata.status_headers(error))
     seconds = retry_after(error.message)
+    if seconds is None:
+        return headers
     # If a gRPC client's retry policy covers this status, this header tells it how long to wait (gRFC A6).
-    return headers if seconds is None else (*headers, (b"grpc-retry-pushback-ms", b"%d" % round(1000 * seconds)))
+    return (*headers, (b"grpc-retry-pushback-ms", b"%d" % round(1000 * seconds)))
 
 
 def is_grpc(fields: Fields) -> bool:
-    return fields.found.get(b"content-type", b"").startswith(metadata.CONTENT_TYPE)
+    return fields.by_name.get(b"content-type", b"").startswith(metadata.CONTENT_TYPE)
 
 
 def refusal(fields: Fields, bytes_max: int) -> Headers | None:
     """Validate a request's headers. Return the response that refuses it, or None if it is valid."""
-    found = fields.found
+    by_name = fields.by_name
     if fields.size > bytes_max:
         text = f"grpc: received metadata size exceeds hard limit ({fields.size} vs. {bytes_max})"
         return failure(KvError(Code.RESOURCE_EXHAUSTED, text))
-    if found[b":method"] != b"POST":
+    if by_name[b":method"] != b"POST":
         return ((b":status", b"405"), (b"allow", b"POST"))
     if not is_grpc(fields):
         return ((b":status", b"415"),)
-    encoding = found.get(b"grpc-encoding", b"identity")
+
+    encoding = by_name.get(b"grpc-encoding", b"identity")
     if encoding not in ENCODINGS:
         text = f"grpc: Decompressor is not installed for grpc-encoding {encoding[:100].decode('latin-1')!r}"
         return (*failure(KvError(Code.UNIMPLEMENTED, text)), (b"grpc-accept-encoding", ACCEPTED))
+
     try:
-        found.get(API_VERSION, b"").decode()
+        by_name.get(API_VERSION, b"").decode()
     except UnicodeDecodeError:  # older versions of etcd crash on a version that is not UTF-8
         return failure(INVALID_CLIENT_API_VERSION)
     return None

@@ -107,7 +107,9 @@ class Shared:
 
     def check_idle(self) -> None:
         """Wake `wait_idle` if the last stream has closed."""
-        if self._idle is not None and not self._idle.done() and not self._is_busy():
+        if self._idle is None or self._idle.done():
+            return
+        if not self._is_busy():
             self._idle.set_result(None)
 
     def _is_busy(self) -> bool:
@@ -121,10 +123,10 @@ class Shared:
 
     def versions(self) -> Counter[tuple[str, str]]:
         """Return the number of calls by type (unary or stream) and by the API version that the client reports."""
-        found = Counter(self._versions)
+        total = Counter(self._versions)
         for session in self.sessions:
-            session.add_versions(found)
-        return found
+            session.add_versions(total)
+        return total
 
 
 @final
@@ -146,11 +148,11 @@ class ServerSession(Session):
         self._head: Request
         self._common_name: str | None = None
         self._calls = 0
-        self._strikes = 0
-        self._pinged = 0.0
+        self._strikes = 0  # consecutive pings that came too early
+        self._pinged = 0.0  # when the last ping arrived
         self._pings = 0
         self._probe_grain = 0  # the timer bucket of the delayed probe acknowledgement, or 0
-        self._said_bytes = 0  # bytes sent up to the last ping, excluding ping acknowledgements
+        self._useful_bytes = 0  # bytes sent up to the last ping, excluding ping acknowledgements
         self._liveness = TcpLiveness()
         self._settled_bytes = -1  # the value of `sent_bytes` when TCP last had no unacknowledged data
         self._is_draining = False
@@ -159,15 +161,22 @@ class ServerSession(Session):
     # For Session
 
     def receive(self, data: bytes) -> None:
-        if self.is_closed or (self._slow is not None and self._slow.defers(data)):
+        if self.is_closed:
             return
+        if self._slow is not None and self._slow.defers(data):
+            return
+
         try:
             self.connection.receive(data, self)
         except Violation as violation:
             self.connection.go_away(violation.reason, str(violation))
             self.flush()
-            (self.abort if self.is_paused else self.close)(str(violation))
+            if self.is_paused:
+                self.abort(str(violation))
+            else:
+                self.close(str(violation))
             return
+
         if self.connection.closed:
             self._close_streams()
         if self.outbox.has_more or self.connection.is_over:
@@ -178,19 +187,22 @@ class ServerSession(Session):
         outbox = self.outbox
         if outbox.queued_bytes:
             connection.answer_probe()
+
         has_room = not self.is_paused
-        enough = self.sent_bytes + FLUSH_BYTES_MAX
+        sent_bytes_max = self.sent_bytes + FLUSH_BYTES_MAX
         while has_room and outbox.has_more:
-            if self.sent_bytes >= enough:
+            if self.sent_bytes >= sent_bytes_max:
                 self.touch()  # the rest is written in the next event loop iteration
                 break
             has_room = self.write(connection.take())
+
         if connection.closed:
             self._close_streams()
         if outbox.queued_bytes:
             # Enforce the limit on unread responses. Checking it when a call arrives is not enough, because calls that
             # were already admitted may exceed it later.
             self._is_unread(self.shared.options.connection_queue_bytes_max)
+
         if self._waiting:
             waiting = self._waiting
             self._waiting = {}
@@ -224,10 +236,17 @@ class ServerSession(Session):
     # Receiver
 
     def on_request(self, stream_id: int, head: Head) -> None:
-        refused = (None if head is self._last else self._read_head(head)) or self._overload()
+        refused: Headers | None = None
+        if head is not self._last:
+            refused = self._read_head(head)
+        if refused is None:
+            refused = self._overload()
         if refused is not None:
             self.outbox.end(stream_id, refused)
-        elif (stream := self._method.open(self, stream_id, self._head)) is not None:
+            return
+
+        stream = self._method.open(self, stream_id, self._head)
+        if stream is not None:
             self.streams[stream_id] = stream
 
     def _read_head(self, head: Head) -> Headers | None:
@@ -238,12 +257,16 @@ class ServerSession(Session):
         self._last = None
         if last is None or last.fields is not fields:
             if asgi is not None and not is_grpc(fields) and self.is_tls:
-                self._method, self._head = asgi, Request(fields, None, head.key)
-                return ((b":status", b"431"),) if fields.size > self.shared.options.metadata_bytes_max else None
+                self._method = asgi
+                self._head = Request(fields, None, head.key)
+                if fields.size > self.shared.options.metadata_bytes_max:
+                    return ((b":status", b"431"),)
+                return None
             refused = refusal(fields, self.shared.options.metadata_bytes_max)
             if refused is not None:
                 return refused
-            self._method = self.shared.method(fields.found[b":path"])
+            self._method = self.shared.method(fields.by_name[b":path"])
+
         try:
             self._head = Request(fields, head.timeout, head.key)
         except KvError as error:
@@ -267,20 +290,23 @@ class ServerSession(Session):
             self.connection.answer_probe()
         elif self.connection.owes_probe and not self._probe_grain:
             self._probe_grain = self.shared.deadlines.add(self, now + PROBE_SECONDS)
+
         # Count the bytes sent, excluding ping acknowledgements. An unsent acknowledgement makes the result too low,
         # which is harmless.
-        said = self.sent_bytes - PONG_BYTES * self._pings
-        if said > self._said_bytes or now - self._pinged >= self.shared.options.ping_interval_min_ms / 1000:
+        useful_bytes = self.sent_bytes - PONG_BYTES * self._pings
+        is_early = now - self._pinged < self.shared.options.ping_interval_min_ms / 1000
+        if useful_bytes > self._useful_bytes or not is_early:
             self._strikes = 0
         else:
             self._strikes += 1
-        self._said_bytes = max(said, self._said_bytes)
+        self._useful_bytes = max(useful_bytes, self._useful_bytes)
         self._pings += 1
         self._pinged = now
         if self._strikes > PING_STRIKES_MAX:
             raise Violation("too_many_pings", Reason.ENHANCE_YOUR_CALM)
 
     def expire(self) -> None:
+        """Acknowledge the delayed bandwidth probe."""
         self._probe_grain = 0
         self.connection.answer_probe()
         self.touch()
@@ -295,12 +321,15 @@ class ServerSession(Session):
     # Refusals
 
     def _overload(self) -> Headers | None:
+        """Count a new call, and return the response that refuses it if the server or the connection is overloaded."""
         shared = self.shared
         if shared.calls_open >= shared.calls_max:
             return failure(_TOO_MANY)
         self._calls += 1
         is_due = self._calls % QUEUE_CHECK_CALLS == 0 or self.is_paused
-        return failure(_UNREAD) if is_due and self._is_unread(shared.options.connection_queue_bytes_max) else None
+        if is_due and self._is_unread(shared.options.connection_queue_bytes_max):
+            return failure(_UNREAD)
+        return None
 
     def _is_unread(self, bytes_max: int) -> bool:
         """Return whether more than `bytes_max` is queued for the client. Close the connection at twice that size.
@@ -328,15 +357,16 @@ class ServerSession(Session):
         """Return the properties of the verified certificate under gRPC's names. The result is empty without TLS."""
         if self._transport is None or not self.is_tls:
             return {}
+
         certificate = self._transport.get_extra_info("peercert") or {}
-        found: dict[str, list[bytes]] = {"transport_security_type": [b"ssl"]}
+        properties: dict[str, list[bytes]] = {"transport_security_type": [b"ssl"]}
         for entry in certificate.get("subject", ()):
             for name, value in entry:
                 if name == "commonName":
-                    found.setdefault("x509_common_name", []).append(value.encode())
+                    properties.setdefault("x509_common_name", []).append(value.encode())
         for _, value in certificate.get("subjectAltName", ()):
-            found.setdefault("x509_subject_alternative_name", []).append(value.encode())
-        return found
+            properties.setdefault("x509_subject_alternative_name", []).append(value.encode())
+        return properties
 
     def slow_down(self) -> None:
         """Read this connection slowly for a while, because its client floods the server."""
@@ -350,10 +380,12 @@ class ServerSession(Session):
         if not self.unanswered:
             self.hurry()
             closed = self.connection.closed
-            is_all = len(closed) == 1 and closed[0] == stream_id and not self.outbox.has_more
-            if is_all and not (self._waiting or self.connection.is_over):
-                self._close_streams()  # a flush would only close this stream, so do that directly
-                return
+            is_only_closed_stream = len(closed) == 1 and closed[0] == stream_id
+            if is_only_closed_stream and not self.outbox.has_more:
+                needs_flush = self._waiting or self.connection.is_over
+                if not needs_flush:
+                    self._close_streams()  # a flush would only close this stream, so do that directly
+                    return
         self.touch()
 
     def hurry(self) -> None:
@@ -415,8 +447,8 @@ class ServerSession(Session):
         """Add this connection's call counts to `total`, attributing all to the API version of its latest call."""
         if not self._calls:
             return
-        told = self._head.found.get(API_VERSION, b"").decode("latin-1")
-        version = told if _VERSION.fullmatch(told) else UNKNOWN
+        reported = self._head.by_name.get(API_VERSION, b"").decode("latin-1")
+        version = reported if _VERSION.fullmatch(reported) else UNKNOWN
         for kind, calls in (("unary", self._calls - self.streams_begun), ("stream", self.streams_begun)):
             is_kept = (kind, version) in total or len(total) < VERSIONS_MAX
             total[kind, version if is_kept else UNKNOWN] += calls

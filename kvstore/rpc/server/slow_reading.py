@@ -58,8 +58,11 @@ class SlowReader:
 
     def defers(self, data: bytes) -> bool:
         """Buffer the data and return True if reading is throttled. Buffered data is passed to `receive` later."""
-        if self._has_turn or not data or (not self._unread and self._turns.loop.time() >= self._until):
+        if self._has_turn or not data:
             return False
+        if not self._unread and self._turns.loop.time() >= self._until:
+            return False
+
         if not self._unread:
             self._transport.pause_reading()
             self._turns.add(self)
@@ -82,6 +85,7 @@ class SlowReader:
             self._transport.abort()
         finally:
             self._has_turn = False
+
         self._unread.clear()
         if not self._transport.is_closing():
             self._transport.resume_reading()

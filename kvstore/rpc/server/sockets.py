@@ -36,15 +36,17 @@ def listen(address: str, backlog: int = 1) -> list[socket.socket]:
     """
     if is_unix(address):
         return [_listen_unix(address.removeprefix(UNIX), backlog)]
+
     host, port = split(address)
+    bind_host = None if host in ANY_HOSTS else host
+    candidates = socket.getaddrinfo(bind_host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     sockets: list[socket.socket] = []
     absent: OSError | None = None
     try:
-        for family, kind, protocol, _, found in socket.getaddrinfo(
-            None if host in ANY_HOSTS else host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        ):
+        for family, kind, protocol, _, socket_address in candidates:
+            ip, _, *ipv6_scope = socket_address
             try:
-                listening = _bound(family, kind, protocol, (found[0], port, *found[2:]))
+                listening = _bound(family, kind, protocol, (ip, port, *ipv6_scope))
             except OSError as error:
                 if error.errno not in NOT_HERE:
                     raise
@@ -52,7 +54,7 @@ def listen(address: str, backlog: int = 1) -> list[socket.socket]:
                 continue
             sockets.append(listening)
             listening.listen(backlog)
-            port = listening.getsockname()[1]
+            port = port_of(listening)  # if the port was 0, the other addresses get the one that the kernel chose
         if absent is not None and not sockets:
             raise absent
     except OSError:
@@ -70,10 +72,10 @@ def _listen_unix(path: str, backlog: int) -> socket.socket:
     listening = socket.socket(socket.AF_UNIX)
     try:
         if Path(path).is_socket():
-            with socket.socket(socket.AF_UNIX) as asking:
+            with socket.socket(socket.AF_UNIX) as probe:
                 # A blocking connect would hang if the socket is in use and its backlog is full
-                asking.setblocking(False)
-                if asking.connect_ex(path) == errno.ECONNREFUSED:
+                probe.setblocking(False)
+                if probe.connect_ex(path) == errno.ECONNREFUSED:
                     Path(path).unlink(missing_ok=True)
         listening.bind(path)
         listening.listen(backlog)
@@ -93,7 +95,9 @@ def bound_url(url: str, port: int) -> str:
     """Return the URL with the port that was actually bound."""
     if unix_path(url):
         return url
-    return f"{url.partition('://')[0]}://{host_port(url).rpartition(':')[0]}:{port}"
+    scheme, _, _ = url.partition("://")
+    host, _, _ = host_port(url).rpartition(":")
+    return f"{scheme}://{host}:{port}"
 
 
 def port_of(listening: socket.socket) -> int:

@@ -32,19 +32,22 @@ class TcpLiveness:
         """Return whether the other machine is unreachable. Call this at least every POLL_SECONDS."""
         retransmits, probes, backoff, unacknowledged = _tcp_info(transport)
         self.is_owed = bool(unacknowledged or backoff)
+
         # The sum counts unacknowledged retransmits and probes. Allow one, since it may still be in transit.
         if retransmits + probes < 2:
             self._unanswered_since = None
-        elif self._unanswered_since is None:
+            return False
+        if self._unanswered_since is None:
             self._unanswered_since = now
-        return self._unanswered_since is not None and now - self._unanswered_since >= UNREACHABLE_SECONDS
+        return now - self._unanswered_since >= UNREACHABLE_SECONDS
 
 
 def _tcp_info(transport: asyncio.BaseTransport) -> tuple[int, int, int, int]:
-    found = transport.get_extra_info("socket")
-    if found is None or found.family == socket.AF_UNIX or not hasattr(socket, "TCP_INFO"):
+    """Return the fields of _TCP_INFO, or zeros if the transport has no TCP socket of Linux."""
+    sock = transport.get_extra_info("socket")
+    if sock is None or sock.family == socket.AF_UNIX or not hasattr(socket, "TCP_INFO"):
         return 0, 0, 0, 0
-    info = found.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
     if len(info) < _TCP_INFO.size:
         return 0, 0, 0, 0
     retransmits, probes, backoff, unacknowledged = _TCP_INFO.unpack(info)

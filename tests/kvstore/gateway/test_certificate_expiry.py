@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from kvstore.gateway.metrics import _valid_until
+from kvstore.gateway.metrics.certificates import valid_until
 
 
 @pytest.mark.parametrize("is_renewal", [False, True])
@@ -22,4 +22,4 @@ def test_first_ca_to_expire_counts_unless_it_was_renewed(tmp_path: Path, is_rene
             builder = builder.serial_number(1).not_valid_before(start).not_valid_after(end)
             file.write(builder.sign(key, None).public_bytes(Encoding.PEM))
     config = Mock(client_tls=Mock(cert_file=None, dialing_cert_file=None, ca_file=path), peer_tls=None)
-    assert _valid_until(config) == {(str(path),): (late if is_renewal else early).timestamp()}
+    assert valid_until(config) == {(str(path),): (late if is_renewal else early).timestamp()}

@@ -346,7 +346,7 @@ async def test_unread_chunk_stays_within_the_memory_budget(
     async with asyncio.timeout(SECONDS):
         reader, writer = await watching(port)
         methods.streams[0].stream.send([response_of(20_000_000)])
-        [connection] = handover._open
+        [connection] = handover.slots.open
         await until(lambda: connection.waits_for() is not None)
         assert connection.transport.get_write_buffer_size() < 512 << 10
         budget.make_room(budget.limit)
@@ -380,7 +380,7 @@ async def test_stop_closes_streams_with_an_error_after_the_current_line(
         spoken.send('{"create_request":{}}')
         await asyncio.to_thread(spoken.receive)
         methods.streams[1].stream.send([response_of(10_000_000)])
-        await until(lambda: any(connection.waits_for() for connection in handover._open))
+        await until(lambda: any(connection.waits_for() for connection in handover.slots.open))
         stopping = asyncio.create_task(handover.stop(2 * SECONDS))
         assert "result" in await line(busy)
         errors = [json.loads(await asyncio.to_thread(spoken.receive) or "")]
@@ -455,11 +455,11 @@ async def test_stalled_websocket_is_evicted_for_a_new_connection() -> None:
     await until(lambda: methods.streams and methods.streams[0].heard)
     filler = pb.WatchResponse(cancel_reason="x" * 60_000).SerializeToString()
     methods.streams[0].stream.send([filler] * 400)
-    [connection] = handover._open
+    [connection] = handover.slots.open
     await until(lambda: connection.stall.seconds >= limits.still_seconds)
     _, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
     await until(lambda: methods.streams[0].is_closed)
-    assert connection not in handover._open
+    assert connection not in handover.slots.open
     writer.close()
     await asyncio.to_thread(spoken.close)
     listener.close()

@@ -409,7 +409,7 @@ def test_slow_reader_is_evicted_only_if_its_slot_is_needed(
     async def test() -> None:
         async with port(certificates if tls else None, limits=NARROW) as opened:
             sender = await asyncio.to_thread(send, opened.port)
-            while not any(connection.stall.seconds > 1 for connection in opened.handover._open):
+            while not any(connection.stall.seconds > 1 for connection in opened.handover.slots.open):
                 await asyncio.sleep(0.01)
             if is_needed:
                 await takes_a_place(opened)

@@ -135,7 +135,7 @@ def test_indexed_header_is_decoded_afresh_after_the_dynamic_table_changes():
     heads, encoder = Heads(), hpack.Encoder()
     for token in (b"alice", b"bob"):
         heads.read(encoder.encode([(b"token", token)]))
-        assert heads.read(b"\xbe").fields.found == {b"token": token}
+        assert heads.read(b"\xbe").fields.by_name == {b"token": token}
 
 
 @pytest.mark.parametrize("huffman", [False, True])

@@ -25,9 +25,11 @@ REPORT_BYTES: Final = link.UNWRITTEN_BYTES_MAX // 8  # written bytes are reporte
 
 @final
 class Client(asyncio.Protocol):
+    """A client's connection, whose bytes are forwarded to the member and back."""
+
     def __init__(self, member: "Member", port: int, admission: Admission | None) -> None:
         self.transport: asyncio.Transport
-        self.is_wanted = True  # the member has not paused reading
+        self.is_reading = True  # the member has not paused reading
         self.liveness = TcpLiveness()
         self._member = member
         self._port = port
@@ -38,12 +40,13 @@ class Client(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        known = {name: transport.get_extra_info(name) for name in ("peername", "sockname", "peercert")}
-        known["descriptor"] = transport.get_extra_info("socket").fileno()
-        if (tls := transport.get_extra_info("ssl_object")) is not None:
-            known["alpn"] = tls.selected_alpn_protocol()
+        extra_info = {name: transport.get_extra_info(name) for name in ("peername", "sockname", "peercert")}
+        extra_info["descriptor"] = transport.get_extra_info("socket").fileno()
+        tls = transport.get_extra_info("ssl_object")
+        if tls is not None:
+            extra_info["alpn"] = tls.selected_alpn_protocol()
         self._member.clients[self._number] = self
-        self._member.send(link.OPENED, self._number, (self._port, known))
+        self._member.send(link.OPENED, self._number, (self._port, extra_info))
         # The member checks the certificate and logs any refusal, but only the relay knows which CAs the handshake used.
         # So check it here as well.
         if self._admission is not None and not self._admission.admits(transport):
@@ -59,9 +62,13 @@ class Client(asyncio.Protocol):
         self._member.send(link.LOST, self._number)
 
     def pace(self) -> None:
-        if not self.transport.is_closing():
-            reads = self.is_wanted and not self._member.is_slow
-            (self.transport.resume_reading if reads else self.transport.pause_reading)()
+        """Read from the client only while the member wants its data and keeps up with the link."""
+        if self.transport.is_closing():
+            return
+        if self.is_reading and not self._member.is_slow:
+            self.transport.resume_reading()
+        else:
+            self.transport.pause_reading()
 
     def write(self, data: bytes) -> None:
         if not self.transport.is_closing():
@@ -85,6 +92,8 @@ class Client(asyncio.Protocol):
 
 @final
 class Member(Link):
+    """The relay's end of the link to its member."""
+
     def __init__(self) -> None:
         super().__init__()
         self.numbers = itertools.count()
@@ -95,16 +104,17 @@ class Member(Link):
 
     def handle(self, notes: list[Note]) -> None:
         for kind, number, value in notes:
+            client = self.clients.get(number)
             if kind == link.STOP_LISTENING:
                 self._stop_listening()
             elif kind == link.RELOAD:
                 reload_all()  # errors are ignored: the member reloads the same files and logs them
-            elif (client := self.clients.get(number)) is None:
-                continue
+            elif client is None:
+                continue  # the client has disconnected since the member sent the note
             elif kind == DATA:
                 client.write(value)
             elif kind == link.READING:
-                client.is_wanted = value
+                client.is_reading = value
                 client.pace()
             elif kind == link.CLOSE:
                 client.transport.close()
@@ -132,7 +142,9 @@ class Member(Link):
         for client in list(self.clients.values()):
             liveness = client.liveness
             transport = client.transport
-            if liveness.is_owed and not transport.is_closing() and liveness.is_unreachable(transport, self.loop.time()):
+            if not liveness.is_owed or transport.is_closing():
+                continue
+            if liveness.is_unreachable(transport, self.loop.time()):
                 transport.abort()
 
     def _stop_listening(self) -> None:
@@ -158,6 +170,7 @@ async def relay(orders: Orders) -> None:
                 warn=member.warn,
             )
         )
+
     member.poll()
     reloading = [loop.create_task(live.keep_fresh()) for live in by_settings.values()]
     await member.gone

@@ -54,7 +54,10 @@ class Link(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         received = self._received
         received += data
-        while len(received) >= (end := _SIZE_BYTES + int.from_bytes(received[:_SIZE_BYTES], "big")):
+        while len(received) >= _SIZE_BYTES:
+            end = _SIZE_BYTES + int.from_bytes(received[:_SIZE_BYTES], "big")
+            if len(received) < end:
+                return
             notes = marshal.loads(received[_SIZE_BYTES:end])
             del received[:end]
             self.handle(notes)

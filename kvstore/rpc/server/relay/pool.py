@@ -30,6 +30,8 @@ class Port(NamedTuple):
 
 @final
 class _Relay(Link):
+    """The member's end of the link to one relay."""
+
     def __init__(self, ports: list[Port]) -> None:
         super().__init__()
         self.gone = asyncio.Event()
@@ -55,15 +57,16 @@ class _Relay(Link):
                 if number in clients:
                     clients[number].abort()
 
-    def _opened(self, number: int, port: int, known: dict[str, Any]) -> None:
+    def _opened(self, number: int, port: int, extra_info: dict[str, Any]) -> None:
         protocol = self._ports[port].protocol()
-        transport = self._clients[number] = RelayedTransport(self, number, known, protocol)
+        transport = self._clients[number] = RelayedTransport(self, number, extra_info, protocol)
         protocol.connection_made(transport)
 
     def connection_lost(self, error: Exception | None) -> None:
         self.gone.set()
         while self._clients:
-            self._clients.popitem()[1].lost()
+            _, transport = self._clients.popitem()
+            transport.lost()
 
 
 @final
@@ -75,7 +78,7 @@ class Relays:
         self._handshake_seconds = handshake_seconds
         self._links: set[_Relay] = set()
         self._is_stopping = False
-        self._tasks = [asyncio.create_task(self._keep_one()) for _ in range(count)]
+        self._tasks = [asyncio.create_task(self._supervise()) for _ in range(count)]
         RELOADABLE.add(self)
 
     def load(self) -> None:
@@ -93,7 +96,7 @@ class Relays:
             task.cancel()
         await asyncio.wait(self._tasks)
 
-    async def _keep_one(self) -> None:
+    async def _supervise(self) -> None:
         loop = asyncio.get_running_loop()
         while not self._is_stopping:
             began = loop.time()
@@ -105,9 +108,11 @@ class Relays:
             await asyncio.sleep(began + RESTART_SECONDS - loop.time())
 
     async def _run(self) -> int:
+        """Run one relay until it exits, and return its exit code."""
         ours, theirs = socket.socketpair()
         with theirs:
             process = self._spawn(theirs)
+
         link = _Relay(self._ports)
         try:
             await link.loop.create_unix_connection(lambda: link, sock=ours)

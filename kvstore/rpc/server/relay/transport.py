@@ -10,17 +10,17 @@ from kvstore.rpc.server.relay.link import ABORT, CLOSE, DATA, READING, UNWRITTEN
 
 @final
 class RelayedTransport(asyncio.Transport):
-    def __init__(self, link: Link, number: int, known: dict[str, Any], protocol: asyncio.Protocol) -> None:
-        if "alpn" in known:
-            certificate = known["peercert"]
-            alpn = known["alpn"]
+    def __init__(self, link: Link, number: int, extra_info: dict[str, Any], protocol: asyncio.Protocol) -> None:
+        if "alpn" in extra_info:
+            certificate = extra_info["peercert"]
+            alpn = extra_info["alpn"]
             tls = SimpleNamespace(getpeercert=lambda: certificate, selected_alpn_protocol=lambda: alpn)
-            known |= {"ssl_object": tls, "sslcontext": tls}
-        super().__init__(known)
+            extra_info |= {"ssl_object": tls, "sslcontext": tls}
+        super().__init__(extra_info)
         self._link = link
         self._number = number
         self._protocol = protocol
-        self._held: deque[bytes] = deque()  # data that was in transit when reading was paused
+        self._unread: deque[bytes] = deque()  # data that was in transit when reading was paused
         self._unwritten = 0
         self._is_full = False
         self._is_reading = True
@@ -31,10 +31,10 @@ class RelayedTransport(asyncio.Transport):
     def received(self, data: bytes) -> None:
         if self._is_closing:
             return
-        if self._is_reading and not self._held:
+        if self._is_reading and not self._unread:
             self._protocol.data_received(data)
         else:
-            self._held.append(data)
+            self._unread.append(data)
 
     def written(self, size: int) -> None:
         self._unwritten -= size
@@ -74,11 +74,11 @@ class RelayedTransport(asyncio.Transport):
 
     def resume_reading(self) -> None:
         self._is_reading = True
-        self._link.loop.call_soon(self._read_held)
+        self._link.loop.call_soon(self._deliver_unread)
 
-    def _read_held(self) -> None:
-        while self._held and self._is_reading and not self._is_closing:
-            self._protocol.data_received(self._held.popleft())
+    def _deliver_unread(self) -> None:
+        while self._unread and self._is_reading and not self._is_closing:
+            self._protocol.data_received(self._unread.popleft())
         self._link.send(READING, self._number, self._is_reading)
 
     def get_protocol(self) -> asyncio.BaseProtocol:

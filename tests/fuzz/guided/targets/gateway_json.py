@@ -12,8 +12,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from kvstore.errors import Code, KvError
 from kvstore.gateway.json.documents import Documents
 from kvstore.gateway.json.mapping import MappingError, json_of, parse
+from kvstore.gateway.json.responses import error_document
 from kvstore.gateway.json.routes import ROUTES
-from kvstore.gateway.json.rpc import error_document
 from tests.fuzz.guided.support import chunks
 
 MODULES = ("kvstore.gateway.json.mapping", "kvstore.gateway.json.documents", "google.protobuf.json_format")

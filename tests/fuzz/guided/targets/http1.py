@@ -22,10 +22,7 @@ from kvstore.rpc.server.native import NativeServer
 from tests.fuzz.guided.support import CUT, Responder, Wire, run
 
 MODULES = (
-    *(
-        f"kvstore.gateway.{name}"
-        for name in ("access", "json.documents", "json.mapping", "json.memory", "json.rpc", "ui")
-    ),
+    *("kvstore.gateway.access", "kvstore.gateway.json", "kvstore.gateway.ui"),
     *("kvstore.rpc.server.http1", "h11._readers", "uvicorn.protocols.http", "uvicorn.protocols.websockets"),
 )
 HEADERS = (

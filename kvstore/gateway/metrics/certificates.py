@@ -1,0 +1,73 @@
+"""The metric of when the member's certificates expire."""
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from prometheus_client.metrics_core import Metric
+
+from kvstore.gateway.metrics.families import gauges
+from kvstore.settings.config import ServerConfig
+
+if TYPE_CHECKING:
+    from cryptography.x509 import Certificate
+
+
+def certificate_metrics(config: ServerConfig) -> Iterable[Metric]:
+    yield gauges(
+        "kvstore_certificate_valid_until_seconds",
+        "Expiry of the certificate in this file as a Unix time. For a CA file, that of the CA that expires first.",
+        ("file",),
+        valid_until(config),
+    )
+
+
+def valid_until(config: ServerConfig) -> dict[tuple[str], float]:
+    """Return the Unix time at which each certificate file expires. For a CA file, the first CA to expire counts.
+
+    An unreadable file is omitted, because the member keeps using the certificates that it loaded earlier.
+    """
+    expiries = {}
+    for files in (config.client_tls, config.peer_tls):
+        if files is None:
+            continue
+        for path in (files.cert_file, files.dialing_cert_file, files.ca_file):
+            certificates = _read_certificates(path)
+            if not certificates:
+                continue
+            if path == files.ca_file:
+                expiry = min(map(_expiry, _without_renewed(certificates)))
+            else:
+                expiry = _expiry(certificates[0])  # the others are its chain
+            expiries[(str(path),)] = expiry
+    return expiries
+
+
+def _expiry(certificate: "Certificate") -> float:
+    return certificate.not_valid_after_utc.timestamp()
+
+
+def _read_certificates(path: Path | None) -> list["Certificate"]:
+    if path is None:
+        return []
+    from cryptography import x509  # imported late: it takes 8 MB, and only a member with certificates needs it
+
+    try:
+        return x509.load_pem_x509_certificates(path.read_bytes())
+    except (OSError, ValueError):
+        return []
+
+
+def _without_renewed(certificates: list["Certificate"]) -> list["Certificate"]:
+    """Keep only the longest-lasting certificate of a CA that was renewed with the same name and key."""
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.x509 import SubjectKeyIdentifier
+
+    newest = {}
+    try:
+        for certificate in sorted(certificates, key=_expiry):
+            key_id = SubjectKeyIdentifier.from_public_key(certificate.public_key())
+            newest[certificate.subject, key_id] = certificate
+    except (ValueError, UnsupportedAlgorithm):
+        return certificates
+    return list(newest.values())

@@ -1,0 +1,91 @@
+"""Gathers the metrics of the other modules in this package for one scrape."""
+
+from collections.abc import Iterable, Sequence
+from typing import Final, final
+
+from prometheus_client import CollectorRegistry, ProcessCollector
+from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
+from prometheus_client.metrics_core import Metric
+from prometheus_client.registry import Collector
+
+from kvstore.gateway.health import Health
+from kvstore.gateway.metrics.audit import audit_metrics
+from kvstore.gateway.metrics.certificates import certificate_metrics
+from kvstore.gateway.metrics.cluster import clock_metrics, peer_metrics, raft_metrics, snapshot_metrics
+from kvstore.gateway.metrics.latencies import disk_latency_metrics, request_latency_metrics
+from kvstore.gateway.metrics.member import descriptor_metrics, health_metrics, identity_metrics, process_metrics
+from kvstore.gateway.metrics.quotas import space_metrics, user_quota_metrics
+from kvstore.gateway.metrics.rpcs import rpc_metrics
+from kvstore.gateway.metrics.shipping import shipping_metrics
+from kvstore.gateway.metrics.store import (
+    change_metrics,
+    history_metrics,
+    idempotency_metrics,
+    lease_metrics,
+    size_metrics,
+    state_metrics,
+    watch_metrics,
+)
+from kvstore.gateway.metrics.tasks import queue_metrics_in_parts
+from kvstore.gateway.metrics.text import render
+from kvstore.pb.tasks_pb2 import Subscription
+from kvstore.rpc.server.counts import Counts
+from kvstore.server.audit.record import STREAM
+from kvstore.server.server import KvServer
+
+CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
+
+
+@final
+class Metrics(Collector):
+    """Collects the metrics of one member. Each member has its own Prometheus registry."""
+
+    def __init__(self, server: KvServer, health: Health, counts: Counts | None = None) -> None:
+        """counts: the counters of the RPC server that serves clients."""
+        self._server = server
+        self._health_checks = health
+        self._counts = counts or Counts()
+        self._audit = STREAM.get()
+        self._scrapes = 0
+        self._keys = 0
+        self._subscriptions: Sequence[Subscription] = ()
+        self._registry = CollectorRegistry()
+        self._registry.register(self)
+        ProcessCollector(registry=self._registry)
+
+    async def exposition(self, keys: int, subscriptions: Sequence[Subscription] = ()) -> bytes:
+        """Return the body of /metrics. The caller counts the keys and measures the lags, because that is slow."""
+        self._keys = keys
+        self._subscriptions = subscriptions
+        return await render(self._registry.collect(), self._server.store.budget())
+
+    def describe(self) -> Iterable[Metric]:
+        return []  # Prometheus calls this at registration, when the member may have no state to collect yet
+
+    def collect(self) -> Iterable[Metric]:
+        server = self._server
+        yield from raft_metrics(server)
+        yield from size_metrics(server)
+        yield from history_metrics(server)
+        yield from state_metrics(server, self._keys)
+        yield from change_metrics(server)
+        yield from lease_metrics(server)
+        yield from queue_metrics_in_parts(server.tasks.ledger, server.log_time(), self._subscriptions)
+        yield from space_metrics(server)
+        yield from user_quota_metrics(server.user_quotas)
+        yield from audit_metrics(self._audit)
+        yield from idempotency_metrics(server)
+        yield from clock_metrics(server)
+        yield from watch_metrics(server)
+        yield from disk_latency_metrics()
+        yield from request_latency_metrics()
+        yield from health_metrics(self._health_checks)
+        yield from identity_metrics(server)
+        yield from peer_metrics(server)
+        yield from snapshot_metrics(server)
+        yield from shipping_metrics(server)
+        yield from rpc_metrics(self._counts)
+        yield from descriptor_metrics()
+        yield from certificate_metrics(server.config)
+        self._scrapes += 1
+        yield from process_metrics(self._scrapes)

@@ -1,0 +1,130 @@
+"""One HTTP/1.1 connection: uvicorn's protocol, with certificate checks, a slot and a share of the upload budget."""
+
+import asyncio
+from functools import partial
+from typing import Any, Final, final
+
+from h11 import IDLE, SEND_BODY, SEND_RESPONSE, Request
+from uvicorn.config import Config
+from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.server import ServerState
+
+from kvstore.common.memory_budget import Backlog, ResponseBudget
+from kvstore.rpc.certificate_policy import Admission
+from kvstore.rpc.server.http1.slots import Slots, Stall
+from kvstore.rpc.server.http1.writing import WRITE_CHUNK, CoalescingTransport, write_chunk
+from kvstore.rpc.server.tcp_liveness import TcpLiveness
+
+INVALID: Final = (
+    b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain; charset=utf-8\r\nconnection: close\r\n\r\n"
+    b"Invalid HTTP request received."
+)
+
+
+@final
+class Connection(H11Protocol):
+    def __init__(
+        self,
+        slots: Slots,
+        uploads: ResponseBudget,
+        config: Config,
+        state: ServerState,
+        loop: asyncio.AbstractEventLoop,
+        admission: Admission | None,
+    ) -> None:
+        super().__init__(config, state, {}, loop)
+        self._slots = slots
+        self._uploads = uploads
+        self._admission = admission
+        self.stall = Stall()
+        self.liveness: TcpLiveness
+        self._received = 0  # bytes received on this connection
+        self._checking: asyncio.Task[None] | None = None
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
+        coalescing = CoalescingTransport(transport, self.loop)
+        self.liveness = coalescing.liveness
+        self._head = Backlog(self._uploads, transport.abort)  # a request's head that has partly arrived
+        super().connection_made(coalescing)  # type: ignore[arg-type]  # it has all methods of a transport
+        self.app_state[WRITE_CHUNK] = partial(write_chunk, self.transport, self.flow)
+
+        if self._admission is not None and not self._admission.admits(transport):
+            transport.abort()
+            return
+        if not self._slots.admit(self, may_overflow=True):
+            return
+
+        if self._slots.is_overflow(self):
+            self.app = self._serve_overflow
+        if self._admission is not None and self._admission.of_its_address:
+            transport.pause_reading()
+            self._checking = self.loop.create_task(self._check_address(self._admission))
+
+    @property
+    def is_serving_get(self) -> bool:
+        return self.cycle is not None and self.scope["method"] == "GET"
+
+    async def _serve_overflow(self, scope: Any, receive: Any, send: Any) -> None:
+        if scope["method"] == "GET":
+            self.cycle.default_headers = [*self.cycle.default_headers, (b"connection", b"close")]
+            await self.config.loaded_app(scope, receive, send)
+            return
+
+        self._slots.refuse(self.transport)
+        # Read the body before closing. Otherwise, the client would get a broken pipe instead of the response.
+        self.cycle.waiting_for_100_continue = False
+        while (await receive()).get("more_body"):
+            pass
+        self.cycle.disconnected = True
+        self.transport.close()
+
+    async def _check_address(self, admission: Admission) -> None:
+        if not await admission.admits_address(self.transport):
+            self.transport.abort()
+        elif not self.transport.is_closing():
+            self.transport.resume_reading()
+
+    def data_received(self, data: bytes) -> None:
+        if not self.transport.is_closing():
+            self._received += len(data)
+            super().data_received(data)
+            unparsed, _ = self.conn.trailing_data
+            self._head.hold(len(unparsed))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._head.close()
+        if self._checking is not None:
+            self._checking.cancel()
+        self._slots.release(self)
+        super().connection_lost(exc)
+        # After an error uvicorn leaves its timer running, which would keep this object alive.
+        self._unset_keepalive_if_required()
+
+    def send_400_response(self, msg: str) -> None:
+        """Respond with 400, unless a response has already begun.
+
+        uvicorn's own method does not handle a request body that turns out to be invalid after the response has begun.
+        """
+        if self.cycle is not None:
+            self.cycle.disconnected = True
+        if self.conn.our_state in (IDLE, SEND_RESPONSE):
+            self.transport.write(INVALID)
+        self.transport.close()
+
+    def handle_websocket_upgrade(self, event: Request) -> None:
+        self._head.close()
+        self._slots.release(self)  # a WebSocket takes over the connection's slot
+        super().handle_websocket_upgrade(event)
+
+    def waits_for(self) -> object:
+        """Return a value that changes when the client makes progress, or None if the server is not waiting for it."""
+        if self.transport.is_closing() or self.flow.write_paused:
+            return "a reader", self.transport.get_write_buffer_size()
+        if self.timeout_keep_alive_task is not None:
+            return None  # the connection is idle, and uvicorn's timer will close it
+
+        # A body that continues after the response has begun is a request stream, which the client may pause.
+        is_body_due = self.conn.their_state is SEND_BODY and not self.cycle.response_started
+        if self.conn.their_state is IDLE or is_body_due:
+            return "a request", self._received
+        return None  # the connection waits for the application, not for the client

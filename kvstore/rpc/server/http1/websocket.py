@@ -1,0 +1,80 @@
+"""One WebSocket: uvicorn's protocol, with a slot and a share of the upload budget."""
+
+from typing import Any, final
+
+from uvicorn.config import Config
+from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
+from uvicorn.server import ServerState
+
+from kvstore.common.memory_budget import Backlog, ResponseBudget
+from kvstore.rpc.server.http1.connection import INVALID
+from kvstore.rpc.server.http1.slots import Slots, Stall
+from kvstore.rpc.server.tcp_liveness import TcpLiveness
+
+
+@final
+class WebSocket(WSProtocol):
+    is_serving_get = False
+
+    def __init__(
+        self, slots: Slots, uploads: ResponseBudget, config: Config, server_state: ServerState, app_state: Any
+    ) -> None:
+        super().__init__(config, server_state, app_state)
+        self._slots = slots
+        self._upload = Backlog(uploads, self._drop_upload)
+        self._is_stopping = False
+        self._is_finished = False  # whether the application has closed the WebSocket
+        self.stall = Stall()
+        self.liveness: TcpLiveness
+
+    def connection_made(self, transport: Any) -> None:
+        """`transport` is the CoalescingTransport of the connection that was upgraded."""
+        self.liveness = transport.liveness
+        super().connection_made(transport)
+        # uvicorn sets the protocol only after a successful handshake. Set it early, so that a failure frees the slot.
+        transport.set_protocol(self)
+        self._slots.admit(self, may_overflow=False)
+
+    def shutdown(self) -> None:
+        """Leave an open WebSocket to the application, which sends the reason before it closes."""
+        self._is_stopping = True
+        if self._is_finished:
+            self.transport.close()
+        elif not self.handshake_complete:
+            super().shutdown()
+
+    async def send(self, message: Any) -> None:
+        await super().send(message)
+        if message["type"] == "websocket.close":
+            self._is_finished = True
+            if self._is_stopping:  # uvicorn would wait for the client to confirm the close
+                self.transport.close()
+
+    def data_received(self, data: bytes) -> None:
+        if self.transport.is_closing():
+            return
+        try:
+            super().data_received(data)
+        except UnicodeError:  # wsproto decodes some headers of the handshake without checking them
+            self.transport.write(INVALID)
+            self.transport.close()
+
+        # Charge the incomplete message to the upload budget. Skip this if its length is unchanged, so that a pong
+        # does not count as upload progress. Older versions of uvicorn have no `buffer`.
+        if hasattr(self, "buffer") and self.buffer.length != self._upload.size:
+            self._upload.hold(self.buffer.length)
+
+    def _drop_upload(self) -> None:
+        self.buffer.clear()
+        self.transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._upload.close()
+        self._slots.release(self)
+        super().connection_lost(exc)
+
+    def waits_for(self) -> object:
+        """Return a value that changes when the client reads, or None if the server is not waiting for it to read."""
+        if self.writable.is_set() and not self.transport.is_closing():
+            return None
+        return "a reader", self.transport.get_write_buffer_size()

@@ -1,0 +1,65 @@
+"""How HTTP/1.1 responses reach the socket: small writes are joined, and large chunks are written in pieces."""
+
+import asyncio
+from typing import Any, Final, final
+
+from uvicorn.protocols.http.flow_control import FlowControl
+
+from kvstore.rpc.server.tcp_liveness import TcpLiveness
+
+SMALL_BYTES: Final = 16 * 1024  # larger writes are sent separately, because joining would copy them
+PIECE_BYTES: Final = 128 << 10  # large bodies are written in pieces, since a transport's buffer cannot be freed
+WRITE_CHUNK: Final = "write_chunk"  # the key of `write_chunk` in the `state` of an ASGI scope
+
+
+@final
+class CoalescingTransport:
+    """A transport that joins the small writes of one event loop iteration.
+
+    uvicorn writes the headers and the body separately, so a client could time out between the two. Joined, a small
+    response arrives in one piece, as it does from etcd.
+    """
+
+    def __init__(self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop) -> None:
+        self._transport = transport
+        self._loop = loop
+        self._small: list[bytes] = []
+        self.liveness = TcpLiveness()
+        self.is_closing = transport.is_closing  # each poll calls it, and `__getattr__` is slow
+
+    def write(self, data: bytes) -> None:
+        if len(data) > SMALL_BYTES:
+            self._send()
+            self._transport.write(data)
+        elif data:
+            if not self._small:
+                self._loop.call_soon(self._send)
+            self._small.append(data)
+
+    def close(self) -> None:
+        self._send()
+        self._transport.close()
+
+    def _send(self) -> None:
+        self.liveness.is_owed = True
+        small = b"".join(self._small)
+        self._small = []
+        if small and not self._transport.is_closing():
+            self._transport.write(small)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+
+async def write_chunk(transport: asyncio.Transport, flow: FlowControl, data: bytes) -> None:
+    """Write `data` as one chunk of a chunked response, as fast as the client reads.
+
+    Clients such as etcd3gw parse each chunk as one message. uvicorn would make a chunk of each piece.
+    """
+    transport.write(b"%x\r\n" % len(data))
+    for offset in range(0, len(data), PIECE_BYTES):
+        await flow.drain()
+        if transport.is_closing():
+            return
+        transport.write(data[offset : offset + PIECE_BYTES])
+    transport.write(b"\r\n")
