@@ -49,6 +49,7 @@ async def test_resumed_watch_is_canceled_if_a_restore_skipped_its_revisions(watc
     group.commit(9, 1)
     watched.new_hub()
     assert await outcome(watched, 20, resumed=True) == "compacted"
+    assert await outcome(watched, 10, resumed=True) == "compacted", "it had seen all that was restored"
 
 
 async def test_progress_is_sent_after_a_compaction_only_if_the_watch_requests_it(watched: Watched) -> None:
