@@ -25,6 +25,7 @@ KIND: Final = "backup"
 FILE_NAME: Final = "kvstore-{}-{}.db"  # the placeholders are the time, and the revision with a hash
 UNCOPIED: Final = "uncopied-"  # file name prefix for backups that could not be copied to their destination
 _STORE_FILE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
+_JSON_TYPES: Final = {"files": dict, "keys": int}  # for the fields of a Header whose annotation is not a plain class
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")  # JSON may contain these code points, but printing them fails
 
 OnProgress = Callable[[int], None]  # called with the number of uncompressed bytes processed since the last call
@@ -61,32 +62,46 @@ class Header:
         seconds, micros = divmod(self.time_ns // 1000, 10**6)
         when = time.strftime(f"%Y-%m-%dT%H-%M-%S.{micros:06}Z", time.gmtime(seconds))
         origin = ascii((self.cluster_id, self.timeline, self.member, self.index, self.job, self.attempt))
-        return FILE_NAME.format(when, f"{self.revision}-{sha256(origin.encode()).hexdigest()[:16]}")
+        origin_hash = sha256(origin.encode()).hexdigest()[:16]
+        return FILE_NAME.format(when, f"{self.revision}-{origin_hash}")
 
     @property
     def short_name(self) -> str:
         """The file name of earlier releases, which stored lineages contain."""
-        return FILE_NAME.format(time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime(self.time_ns / 1e9)), self.revision)
+        when = time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime(self.time_ns / 1e9))
+        return FILE_NAME.format(when, self.revision)
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
 
     @classmethod
-    def from_json(cls, found: dict[str, Any]) -> Self:
+    def from_json(cls, document: dict[str, Any]) -> Self:
         """Parse a header, or raise ValueError. Unknown fields, which a newer version may have added, are ignored."""
-        given = [field for field in fields(cls) if field.default is MISSING or found.get(field.name) is not None]
-        for field in given:
-            kind = {"files": dict, "keys": int}.get(field.name, field.type)
-            if type(found.get(field.name)) is not kind:
-                raise ValueError(f"its header has no valid {field.name}")
-            if kind is int and not 0 <= found[field.name] < 2**64:
-                raise ValueError(f"the {field.name} in its header is out of range")
-            if kind is str and _SURROGATE.search(found[field.name]):
-                raise ValueError(f"the {field.name} in its header is not text")
-        for name, size in found["files"].items():
-            if not _STORE_FILE.fullmatch(name) or type(size) is not int or not 0 <= size < 2**64:
+        values: dict[str, Any] = {}
+        for field in fields(cls):
+            value = document.get(field.name)
+            is_required = field.default is MISSING
+            if is_required or value is not None:
+                _check_field(field.name, value, _JSON_TYPES.get(field.name, field.type))
+                values[field.name] = value
+
+        for name, size in values["files"].items():
+            if not _STORE_FILE.fullmatch(name) or not _is_u64(size):
                 raise ValueError(f"its header lists the invalid file {name[:200]!r}")
-        return cls(**{field.name: found[field.name] for field in given})
+        return cls(**values)
+
+
+def _check_field(name: str, value: Any, expected_type: object) -> None:
+    if type(value) is not expected_type:
+        raise ValueError(f"its header has no valid {name}")
+    if expected_type is int and not _is_u64(value):
+        raise ValueError(f"the {name} in its header is out of range")
+    if expected_type is str and _SURROGATE.search(value):
+        raise ValueError(f"the {name} in its header is not text")
+
+
+def _is_u64(value: object) -> bool:
+    return type(value) is int and 0 <= value < 2**64
 
 
 @final
@@ -119,7 +134,8 @@ class Archive:
                     while scan.rows(4096):
                         pass
             except StoreCorrupt as error:
-                name, cause = self.decoder.name, error.__cause__ or error
+                name = self.decoder.name
+                cause = error.__cause__ or error
                 raise Corrupt(f"the store in {name} was corrupt when it was backed up: {cause}") from error
             except StoreError as error:  # this machine's disk has failed, which says nothing about the backup
                 raise BackupError(f"could not check {self.decoder.name} in TMPDIR: {error}") from error
@@ -136,11 +152,13 @@ class Archive:
         sync_directory(folder)
 
     def _files(self, on_progress: OnProgress) -> Iterator[tuple[str, Iterator[memoryview]]]:
+        """Yield the name and the pieces of each store file. Read all pieces of a file before the next file."""
         body = PieceFile(self.decoder.pieces())
 
         def pieces(left: int) -> Iterator[memoryview]:
             while left:
-                if not (piece := body.take(left)):
+                piece = body.take(left)
+                if not piece:
                     raise self.decoder.corrupt("it holds less than its header says")
                 left -= len(piece)
                 on_progress(len(piece))
@@ -159,6 +177,8 @@ def is_backup(location: str) -> bool:
 
 
 class Listed(NamedTuple):
+    """A file in a listing of backups."""
+
     name: str
     size: int
     header: Header | None = None  # None for an etcd snapshot, or for a file that cannot be read
@@ -171,14 +191,28 @@ def list_backups(bucket: Bucket) -> list[Listed]:
 
     A file that is not a backup is listed only if its name ends in .db. Files without a header come first.
     """
-    found = [one for name, size in bucket.list() if (one := _listed(bucket, name, size))]
-    return sorted(found, key=lambda one: (one.header.time_ns if one.header else 0, one.name))
+    backups = []
+    for name, size in bucket.list():
+        backup = _listed(bucket, name, size)
+        if backup is not None:
+            backups.append(backup)
+    return sorted(backups, key=_time_and_name)
+
+
+def _time_and_name(backup: Listed) -> tuple[int, str]:
+    time_ns = backup.header.time_ns if backup.header else 0
+    return time_ns, backup.name
 
 
 def job_files(bucket: Bucket) -> list[Stored]:
     """Return the files whose names show that a backup job wrote them, oldest first. Raises BackupError."""
-    found = [one for one in bucket.list() if fnmatchcase(one.name.removeprefix(UNCOPIED), FILE_NAME.format("*", "*"))]
-    return sorted(found, key=lambda one: one.name.removeprefix(UNCOPIED))
+    pattern = FILE_NAME.format("*", "*")
+    files = [file for file in bucket.list() if fnmatchcase(_plain_name(file), pattern)]
+    return sorted(files, key=_plain_name)
+
+
+def _plain_name(file: Stored) -> str:
+    return file.name.removeprefix(UNCOPIED)
 
 
 def describe(bucket: Bucket, name: str) -> Listed:
@@ -202,7 +236,10 @@ def _listed(bucket: Bucket, name: str, size: int) -> Listed | None:
                 return Listed(name, size, archive.header, archive.is_encrypted)
     except (BackupError, OSError) as error:
         return Listed(name, size, problem=str(error))
+
     if not name.endswith(".db"):
         return None
     is_bbolt = start[16:20] == b"\xed\xda\x0c\xed"  # bbolt's magic number, in the file's first page
-    return Listed(name, size, problem="" if is_bbolt else f"{bucket.url(name)} is not a backup, or is corrupt")
+    if is_bbolt:
+        return Listed(name, size)
+    return Listed(name, size, problem=f"{bucket.url(name)} is not a backup, or is corrupt")

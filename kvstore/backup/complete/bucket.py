@@ -18,17 +18,8 @@ from pathlib import Path
 from typing import IO, Any, Final, Self, TypeVar, final
 
 from kvstore.backup.complete.codec import PIECE_BYTES, PieceFile
-from kvstore.backup.complete.drivers import (
-    CHUNKS_AT_ONCE,
-    BucketError,
-    Driver,
-    FolderDriver,
-    Missing,
-    ObjectDriver,
-    Stored,
-    TimedOut,
-    Transient,
-)
+from kvstore.backup.complete.drivers import BucketError, Driver, FolderDriver, Missing, Stored, TimedOut, Transient
+from kvstore.backup.complete.object_driver import CHUNKS_AT_ONCE, ObjectDriver
 from kvstore.common.locations import parse_location
 
 T = TypeVar("T")
@@ -52,27 +43,33 @@ class Link:
 
     def __init__(self) -> None:
         self.window = 1 << 20  # the bytes that can be uploaded in about WINDOW_SECONDS
-        self._timeout = TIMEOUT_SECONDS[0]
+        self._timeout = min(TIMEOUT_SECONDS)
 
     def deadline(self, size: int) -> float:
         """Return the seconds that a request may take to send `size` bytes."""
         return self._timeout * max(1.0, 2 * size / self.window)
 
     def succeeded(self, size: int, seconds: float) -> None:
-        if 2 * size >= self.window:
-            self.window = int(_within(WINDOW_BYTES, size * WINDOW_SECONDS / max(seconds, WINDOW_SECONDS / 4)))
+        if self._is_large(size):
+            seconds = max(seconds, WINDOW_SECONDS / 4)  # so that the window grows to at most four times `size`
+            self.window = int(_within(WINDOW_BYTES, size * WINDOW_SECONDS / seconds))
         else:
             self._timeout = _within(TIMEOUT_SECONDS, 4 * seconds)
 
     def timed_out(self, size: int) -> None:
-        if 2 * size >= self.window > WINDOW_BYTES[0]:
+        if self._is_large(size) and self.window > min(WINDOW_BYTES):
             self.window = int(_within(WINDOW_BYTES, self.window / 4))
         else:
             self._timeout = _within(TIMEOUT_SECONDS, 2 * self._timeout)
 
+    def _is_large(self, size: int) -> bool:
+        """Whether the duration of such a request shows the link's bandwidth rather than its latency."""
+        return 2 * size >= self.window
+
 
 def _within(limits: tuple[float, float], value: float) -> float:
-    return min(max(value, limits[0]), limits[1])
+    lowest, highest = limits
+    return min(max(value, lowest), highest)
 
 
 @final
@@ -94,8 +91,10 @@ class Bucket:
     def sub(self, name: str) -> Self:
         """Return a Bucket for a subfolder. It shares this Bucket's connections and speed estimate."""
         sub = copy(self)
-        sub.location, sub._prefix = self.url(name), self._path(name)
-        sub.folder = self.folder and self.folder / name
+        sub.location = self.url(name)
+        sub._prefix = self._path(name)
+        if self.folder is not None:
+            sub.folder = self.folder / name
         return sub
 
     def url(self, name: str) -> str:
@@ -107,11 +106,13 @@ class Bucket:
         size: the approximate total size of `data`. It is needed only if the file may have gigabytes.
         """
         chunk_bytes = max(CHUNK_BYTES_MIN, size // CHUNKS_MAX)
-        data = data if isinstance(data, bytes) else _whole_if_below(chunk_bytes, iter(data))
+        if not isinstance(data, bytes):
+            data = _whole_if_below(chunk_bytes, iter(data))
         put = partial(self._driver.put, self._path(name), data, chunk_bytes)
         if isinstance(data, bytes):
             self._request(put, len(data))
             return
+
         try:
             put(self.link.deadline(CHUNKS_AT_ONCE * chunk_bytes))
         except TimedOut:
@@ -147,8 +148,9 @@ class Bucket:
 
         after: files whose names (without the folder) sort before this text are skipped, and cost nothing to list.
         """
-        found = self._request(partial(self._driver.files, self._path(folder), after))
-        return sorted(Stored(f"{folder}/{name}" if folder else name, size) for name, size in found)
+        files = self._request(partial(self._driver.files, self._path(folder), after))
+        prefix = f"{folder}/" if folder else ""
+        return sorted(Stored(prefix + name, size) for name, size in files)
 
     def delete(self, name: str) -> None:
         """Delete a file if it exists."""
@@ -172,11 +174,13 @@ class Bucket:
                 return result
 
     def _downloaded(self, name: str) -> Generator[Any, None, None]:
-        offset = failures = 0
+        offset = 0
+        failures = 0
         while True:
             try:
                 for piece in self._driver.get(self._path(name), offset, self.link.deadline(0)):
-                    offset, failures = offset + len(piece), 0
+                    offset += len(piece)
+                    failures = 0
                     yield piece
                 return
             except Transient as error:

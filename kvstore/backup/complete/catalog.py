@@ -76,6 +76,7 @@ class Summary:
         return has_ended and self.lineage.settles(other.name, other.end)
 
     def columns(self) -> list[str]:
+        """Return the timeline's row in a table with the columns TITLES."""
         cluster = cluster_of(self.name)
         return [
             self.name,
@@ -103,20 +104,31 @@ class File(NamedTuple):
     def end(self) -> Position:
         return Position(self.header.index, self.header.term)
 
-    def is_covered_by(self, one: Summary) -> bool:
+    def is_covered_by(self, summary: Summary) -> bool:
+        """Whether the timeline has all writes of this backup, or has deliberately discarded them."""
+        return self._is_contained_in(summary) or summary.lineage.settles(self.source, self.end)
+
+    def _is_contained_in(self, summary: Summary) -> bool:
         header = self.header
-        if not header.timeline and header.time_ns < started_at(one.name):
-            # Files from earlier releases do not name their timeline. Such a file is covered if the timeline's first
-            # base backup has reached the file's index and revision. A cluster that started empty fails this test.
-            if any(base.last >= header.index and base.revision >= header.revision for base in one.bases[:1]):
-                return True
-            return one.lineage.settles(self.source, self.end)
-        is_own = header.timeline == one.name if header.timeline else header.cluster_id == cluster_of(one.name)
-        return (is_own and header.index <= one.end.entry) or one.lineage.settles(self.source, self.end)
+        if header.timeline:
+            return header.timeline == summary.name and header.index <= summary.end.entry
+
+        # Files from earlier releases do not name their timeline.
+        if header.time_ns >= started_at(summary.name):
+            return header.cluster_id == cluster_of(summary.name) and header.index <= summary.end.entry
+
+        # The file is older than the timeline, so the first base backup must have reached the file's index and revision.
+        # A cluster that started empty fails this test.
+        if not summary.bases:
+            return False
+        first_base = summary.bases[0]
+        return first_base.last >= header.index and first_base.revision >= header.revision
 
 
 @dataclass(frozen=True, slots=True)
 class Catalog:
+    """The timelines and backup files of one destination."""
+
     location: str  # the path or URL of the destination
     timelines: list[Summary]  # the oldest first
     files: list[File]  # the oldest first
@@ -127,11 +139,10 @@ class Catalog:
 
         time: the moment to restore, or None for the latest. Timelines that began after that moment are ignored.
         """
-        if name := name.rstrip("/") or self.named:
-            found = [one for one in self.timelines if one.name.endswith(name)]
-            if len(found) != 1:
-                raise BackupError(f"{self.location} has {len(found)} timelines named {name}:\n{table(self.timelines)}")
-            return found[0]
+        name = name.rstrip("/") or self.named
+        if name:
+            return self._find(name)
+
         if not self.timelines:
             raise BackupError(f"{self.location} has no shipped log")
         if problem := self.choice_needed(time):
@@ -140,41 +151,69 @@ class Catalog:
         assert complete is not None
         return complete
 
+    def _find(self, name: str) -> Summary:
+        matches = [summary for summary in self.timelines if summary.name.endswith(name)]
+        if len(matches) != 1:
+            raise BackupError(f"{self.location} has {len(matches)} timelines named {name}:\n{table(self.timelines)}")
+        return matches[0]
+
     def choice_needed(self, time: int | None = None) -> str:
         """Return why the operator has to choose a timeline, or "" if one can be chosen automatically."""
-        if (complete := self._complete(time)) is None:
+        if not self.timelines:
+            return ""
+        complete = self._complete(time)
+        if complete is None:
             cause = "lacks writes that another one has, or was restored from a cluster that went on running"
-            return f"each timeline in {self.location} {cause}" if self.timelines else ""
-        files = [one.name for one in self.files_beyond(complete) if time is None or one.header.time_ns <= time]
-        return f"the backup {files[-1]} has writes that the shipped log lacks, and --from takes it too" if files else ""
+            return f"each timeline in {self.location} {cause}"
+
+        files = self.files_beyond(complete)
+        if time is not None:
+            files = [file for file in files if file.header.time_ns <= time]
+        if files:
+            return f"the backup {files[-1].name} has writes that the shipped log lacks, and --from takes it too"
+        return ""
 
     def files_beyond(self, chosen: Summary) -> list[File]:
-        return [one for one in self.files if not one.is_covered_by(chosen)]
+        """Return the backup files that have writes which the chosen timeline lacks."""
+        return [file for file in self.files if not file.is_covered_by(chosen)]
 
     def _complete(self, time: int | None) -> Summary | None:
         """Return a timeline whose cluster restored or deliberately discarded every write of the other timelines.
 
         Return None if there is no such timeline.
         """
-        begun = [one for one in self.timelines if time is None or started_at(one.name) <= time] or self.timelines[:1]
-        for one in reversed(begun):
-            if all(other is one or one.supersedes(other) for other in begun):
-                return one
+        candidates = self._begun_by(time)
+        for candidate in reversed(candidates):
+            others = [other for other in candidates if other is not candidate]
+            if all(candidate.supersedes(other) for other in others):
+                return candidate
         return None
+
+    def _begun_by(self, time: int | None) -> list[Summary]:
+        """Return the timelines that had begun at `time`, or the oldest one if none had."""
+        if time is None:
+            return self.timelines
+        begun = [summary for summary in self.timelines if started_at(summary.name) <= time]
+        return begun or self.timelines[:1]
 
     def ends(self) -> Lineage:
         """Return where each timeline and each cluster's backup files end, which a restore leaves on purpose."""
-        ends = [(one.name, one.end) for one in self.timelines] + [(one.source, one.end) for one in self.files]
-        return Lineage("", dict(sorted(ends)), {one.name + one.folder: one.alive.time for one in self.timelines})
+        ends = [(summary.name, summary.end) for summary in self.timelines]
+        ends += [(file.source, file.end) for file in self.files]
+        latest_ends = dict(sorted(ends))
+        heartbeats = {summary.name + summary.folder: summary.alive.time for summary in self.timelines}
+        return Lineage("", latest_ends, heartbeats)
 
 
 def read_catalog(location: str) -> Catalog:
     """List the timelines in a destination. `location` may also be the folder of one timeline in the destination."""
     root = Bucket(location)
     parent, _, name = root.location.rpartition("/")
-    if is_name(name) and parent.rpartition("/")[2] == FOLDER:
+    _, _, parent_name = parent.rpartition("/")
+    if is_name(name) and parent_name == FOLDER:
         with suppress(Forbidden):  # the credentials may allow listing only this timeline's folder
-            return replace(_catalog(split_location(parent)[0]), named=name)
+            destination, _ = split_location(parent)
+            return replace(_catalog(destination), named=name)
     return _catalog(root)
 
 
@@ -185,46 +224,90 @@ def is_encrypted(root: Bucket, timeline: str) -> bool:
     """
     newest = [(root, name) for name, _ in job_files(root)[-1:]]
     names = sorted(timeline_names(root), key=lambda name: (name == timeline, name), reverse=True)
-    for one in [*[Timeline.of(root, name) for name in names], Timeline(root)]:
-        if bases := one.bases():
-            newest.append((one.bucket, bases[-1].name))
+    candidates = [Timeline.of(root, name) for name in names]
+    candidates.append(Timeline(root))
+    for candidate in candidates:
+        bases = candidate.bases()
+        if bases:
+            newest.append((candidate.bucket, bases[-1].name))
             break
     return any(describe(folder, name).is_encrypted for folder, name in newest)
 
 
 def _catalog(root: Bucket) -> Catalog:
-    timelines = [Timeline(root), *[Timeline.of(root, name) for name in timeline_names(root)]]
+    timelines = [Timeline(root)]  # the destination may itself be the folder of a timeline
+    timelines += [Timeline.of(root, name) for name in timeline_names(root)]
+    files = _backup_files(root)
+    identity = _first_identity(root)
+
+    summaries = []
+    for timeline in timelines:
+        summary = _summary(timeline, identity)
+        if summary is not None:
+            summaries.append(summary)
+    return Catalog(root.location, summaries, files)
+
+
+def _backup_files(root: Bucket) -> list[File]:
     files = []
     for name, _ in job_files(root)[-_FILES_MAX:]:
-        with _unless_transient():
-            files += [File(root.url(name), header)] if (header := describe(root, name).header) else []
-    folder = min([path.name for path in root.folder.glob(f"{IDENTITY}*[0-9]")], default="") if root.folder else ""
-    return Catalog(root.location, [summary for one in timelines if (summary := _summary(one, folder))], files)
+        with _ignoring_unreadable():
+            header = describe(root, name).header
+            if header is not None:
+                files.append(File(root.url(name), header))
+    return files
 
 
-def _summary(timeline: Timeline, folder: str) -> Summary | None:
-    bases, parts = timeline.bases(), timeline.parts()
-    lineage, term, keys = Lineage(), 0, None
-    for base in reversed(bases[-_HEADERS_MAX:]):
-        with _unless_transient(), timeline.open_base(base) as archive:
-            lineage, term, keys = Lineage.decode(archive.header.lineage), archive.header.term, archive.header.keys
-            break
+def _first_identity(root: Bucket) -> str:
+    if root.folder is None:
+        return ""
+    identities = [path.name for path in root.folder.glob(f"{IDENTITY}*[0-9]")]
+    return min(identities, default="")
+
+
+def _summary(timeline: Timeline, identity: str) -> Summary | None:
+    """Describe a timeline by the headers of its newest files. Returns None if it has no files."""
+    bases = timeline.bases()
+    parts = timeline.parts()
     if not bases and not parts:
         return None
-    alive = timeline.heartbeat()
+
+    header = _newest_base_header(timeline, bases)
+    summary = Summary(timeline, bases, parts, Lineage(), term=0, keys=None, alive=timeline.heartbeat(), folder=identity)
+    if header is not None:
+        summary = replace(summary, lineage=Lineage.decode(header.lineage), term=header.term, keys=header.keys)
     if parts:
-        is_newest = not bases or parts[-1].last > bases[-1].last
-        keys = None if is_newest else keys
-        with _unless_transient(), timeline.open_part(parts[-1]) as (header, _):
-            if not header.has_heartbeats and parts[-1].last > alive.entry and alive.time > 0:
-                alive = Heartbeat()  # an earlier release has taken over, so the heartbeat says nothing about the end
-            if is_newest:
-                term, keys = int(header.last.partition("/")[0]), header.keys
-    return Summary(timeline, bases, parts, lineage, term, keys, alive, folder)
+        summary = _with_last_part(summary)
+    return summary
+
+
+def _newest_base_header(timeline: Timeline, bases: list[Base]) -> Header | None:
+    for base in reversed(bases[-_HEADERS_MAX:]):
+        with _ignoring_unreadable(), timeline.open_base(base) as archive:
+            return archive.header
+    return None
+
+
+def _with_last_part(summary: Summary) -> Summary:
+    """Return the summary, updated from the header of its last log part."""
+    part = summary.parts[-1]
+    is_newest = summary.newest is part
+    if is_newest:
+        summary = replace(summary, keys=None)  # the base backup's number is outdated
+
+    is_after_heartbeat = summary.alive.time > 0 and part.last > summary.alive.entry
+    with _ignoring_unreadable(), summary.timeline.open_part(part) as (header, _):
+        if is_after_heartbeat and not header.has_heartbeats:
+            # An earlier release has taken over, so the heartbeat says nothing about the end.
+            summary = replace(summary, alive=Heartbeat())
+        if is_newest:
+            term, _, _ = header.last.partition("/")
+            summary = replace(summary, term=int(term), keys=header.keys)
+    return summary
 
 
 @contextmanager
-def _unless_transient() -> Iterator[None]:
+def _ignoring_unreadable() -> Iterator[None]:
     """Ignore a header that cannot be read. A restore or a verification that needs the file will report the error."""
     try:
         yield
@@ -235,6 +318,14 @@ def _unless_transient() -> Iterator[None]:
 
 
 def table(timelines: Sequence[Summary]) -> str:
-    rows = [TITLES, *[[ascii(cell)[1:-1] for cell in one.columns()] for one in timelines]]
-    widths = [max(len(row[column]) for row in rows) for column in range(len(TITLES))]
-    return "\n".join("  " + "  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    """Return the timelines as an indented table, for error messages."""
+    rows = [list(TITLES)]
+    for summary in timelines:
+        rows.append([ascii(cell)[1:-1] for cell in summary.columns()])  # escaped, since cells come from files
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+
+    lines = []
+    for row in rows:
+        cells = map(str.ljust, row, widths)
+        lines.append("  " + "  ".join(cells).rstrip())
+    return "\n".join(lines)

@@ -25,7 +25,7 @@ from xxhash import xxh3_64_intdigest
 PIECE_BYTES: Final = 1 << 20
 BLOCK_BYTES_MAX: Final = 4 << 20  # a header must fit into one block
 _VERSION: Final = 1
-_FIRST_LINE: Final = re.compile(rb"kvstore ([a-z]+) ([0-9]+)\n")
+_FIRST_LINE: Final = re.compile(rb"kvstore (?P<kind>[a-z]+) (?P<version>[0-9]+)\n")
 _BLOCK_HEAD: Final = Struct(">IQ")
 _LEVEL: Final = -1  # highest Zstandard level without entropy coding; entropy coding would halve the speed
 _COPY_LEVEL: Final = -100_000  # a Zstandard level that hardly looks for matches, and so is nearly a plain copy
@@ -64,6 +64,7 @@ def read_keys(path: Path | None) -> list[bytes]:
             words = file.read(128 * KEYS_MAX).removeprefix(BOM_UTF8).split()
     except OSError as error:
         raise BackupError(f"cannot read the key file {path}: {error.strerror}") from error
+
     if len(words) > KEYS_MAX:
         raise BackupError(f"the key file {path} may hold at most {KEYS_MAX} keys")
     if not words or not all(re.fullmatch(rb"[0-9a-fA-F]{64}", word) for word in words):
@@ -89,12 +90,20 @@ def encode(kind: str, header: dict[str, Any], pieces: Iterable[bytes], key: byte
 
     encoder = Encoder(kind, header, key)
     yield encoder.start
-    compress, copy = ZstdCompressor(level=_LEVEL).compress, ZstdCompressor(level=_COPY_LEVEL).compress
+    compress = ZstdCompressor(level=_LEVEL).compress
+    copy = ZstdCompressor(level=_COPY_LEVEL).compress
     for piece in _joined(pieces):
-        sample = piece[len(piece) // 2 :][:_SAMPLE_BYTES] if len(piece) > 2 * _SAMPLE_BYTES else piece
+        sample = _sample_of(piece)
         is_compressible = len(compress(sample)) < len(sample) * (1 - _SAVING_MIN)
         yield encoder.add(compress(piece) if is_compressible else copy(piece))
     yield encoder.finish()
+
+
+def _sample_of(piece: memoryview) -> memoryview:
+    if len(piece) <= 2 * _SAMPLE_BYTES:
+        return piece
+    middle = len(piece) // 2
+    return piece[middle : middle + _SAMPLE_BYTES]
 
 
 def _joined(pieces: Iterable[bytes]) -> Iterator[memoryview]:
@@ -106,7 +115,8 @@ def _joined(pieces: Iterable[bytes]) -> Iterator[memoryview]:
         size += len(piece)
         if size >= PIECE_BYTES // 4:
             yield memoryview(b"".join(waiting))
-            waiting, size = [], 0
+            waiting = []
+            size = 0
     if size:
         yield memoryview(b"".join(waiting))
 
@@ -120,6 +130,7 @@ class Encoder:
         text = json.dumps({**header, "encrypted": key is not None}, separators=(",", ":")).encode()
         if len(text) > BLOCK_BYTES_MAX:
             raise BackupError(f"the header of the {kind} has {len(text)} bytes, and the limit is {BLOCK_BYTES_MAX}")
+
         self._checksum = xxh3_64_intdigest(first_line)
         self._encryptor = None
         if key is not None:
@@ -129,13 +140,17 @@ class Encoder:
         self.start = first_line + self._block(text)
 
     def add(self, compressed: bytes) -> bytes:
-        return self._blocks(self._encryptor.update(compressed) if self._encryptor else compressed)
+        if self._encryptor is None:
+            return self._blocks(compressed)
+        return self._blocks(self._encryptor.update(compressed))
 
     def finish(self) -> bytes:
-        return self._blocks(self._encryptor.finalize() if self._encryptor else b"") + self._block(b"")
+        rest = self._encryptor.finalize() if self._encryptor else b""
+        return self._blocks(rest) + self._block(b"")
 
     def _blocks(self, data: bytes) -> bytes:
-        return b"".join([self._block(data[at : at + BLOCK_BYTES_MAX]) for at in range(0, len(data), BLOCK_BYTES_MAX)])
+        starts = range(0, len(data), BLOCK_BYTES_MAX)
+        return b"".join([self._block(data[start : start + BLOCK_BYTES_MAX]) for start in starts])
 
     def _block(self, data: bytes) -> bytes:
         self._checksum = xxh3_64_intdigest(data, self._checksum)
@@ -152,12 +167,15 @@ class Decoder:
         self.file = file
         self.key: bytes | None = None  # the key that decrypts the file, once a piece has been decrypted
         self._keys = keys
+
         first_line = file.readline(64)
-        found = _FIRST_LINE.fullmatch(first_line)
-        if found is None or found[1] != kind.encode():
+        match = _FIRST_LINE.fullmatch(first_line)
+        if match is None or match["kind"] != kind.encode():
             raise Corrupt(f"{name} is not a kvstore {kind}, or its beginning is corrupt")
-        if int(found[2]) != _VERSION:
-            raise BackupError(f"{name} has format {int(found[2])}, which this version cannot read; use a newer one")
+        version = int(match["version"])
+        if version != _VERSION:
+            raise BackupError(f"{name} has format {version}, which this version cannot read; use a newer one")
+
         self.offset = len(first_line)  # how much of the file has been read
         self.checksum = xxh3_64_intdigest(first_line)  # of everything that has been read
         text = self.next_block()
@@ -196,6 +214,7 @@ class Decoder:
 
         if not self._keys:
             raise KeyNeeded(f"{self.name} is encrypted; give its key with --key-file")
+
         # The encrypted body begins with a check value for its key, so wrong keys are rejected before any decryption.
         decryptors = {key: Cobblestone256Decryptor(key, self._context) for key in self._keys}
         for block in chain(self.blocks(), [b""]):
@@ -217,10 +236,12 @@ class Decoder:
         """Read one block and verify its checksum. An empty block marks the end of the file."""
         start = self.offset
         size, checksum = _BLOCK_HEAD.unpack(self._read(_BLOCK_HEAD.size))
-        if size > BLOCK_BYTES_MAX or xxh3_64_intdigest(data := self._read(size), self.checksum) != checksum:
-            raise self.corrupt(f"the block at byte {start} does not match its checksum")
-        self.checksum = checksum
-        return data
+        if size <= BLOCK_BYTES_MAX:
+            data = self._read(size)
+            if xxh3_64_intdigest(data, self.checksum) == checksum:
+                self.checksum = checksum
+                return data
+        raise self.corrupt(f"the block at byte {start} does not match its checksum")
 
     def _read(self, size: int) -> bytes:
         data = self.file.read(size)
@@ -246,7 +267,8 @@ class Recoder:
 
     def add(self, part: bytes) -> Iterator[bytes]:
         """Yield the bytes of the new file that correspond to the next input part. Raises BackupError."""
-        file = self._decoder.file = io.BytesIO(part)
+        file = io.BytesIO(part)
+        self._decoder.file = file
         while file.tell() < len(part):
             data = self._decoder.next_block()
             self.is_complete = not data
@@ -277,7 +299,11 @@ class PieceFile(io.RawIOBase):
 
     def take(self, size: int) -> memoryview:
         """Read up to `size` bytes without copying them. The result is empty at the end."""
-        while not self._rest and (piece := next(self._pieces, None)) is not None:
+        while not self._rest:
+            piece = next(self._pieces, None)
+            if piece is None:
+                break
             self._rest = memoryview(piece)
-        data, self._rest = self._rest[:size], self._rest[size:]
+        data = self._rest[:size]
+        self._rest = self._rest[size:]
         return data

@@ -26,7 +26,8 @@ def check_room(folder: Path, needed: int, what: str = "write a backup") -> None:
 
 def create_private(path: Path) -> IO[bytes]:
     """Create a file that only its owner can read, because it will contain values and password hashes."""
-    return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb")
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    return open(descriptor, "wb")
 
 
 def make_folder(path: Path) -> None:
@@ -59,6 +60,7 @@ def replacing(path: Path, suffix: str = PART) -> Iterator[IO[bytes]]:
 
 
 def _is_named(file: IO[bytes], path: Path) -> bool:
+    """Whether `path` still refers to the open file."""
     with suppress(FileNotFoundError):
         return os.path.samestat(os.fstat(file.fileno()), path.stat())
     return False

@@ -28,13 +28,14 @@ from kvstore.common.fsync import sync_directory
 log = structlog.get_logger(__name__)
 
 PREFIX: Final = IDENTITY
-_UNCONFIRMED: Final = f"{PREFIX}{0:020}"
-_NOTE: Final = "destination-"
+_UNCONFIRMED: Final = f"{PREFIX}{0:020}"  # the oldest possible identity
+_NOTE: Final = "destination-"  # how the name of a member's note begins
 _TOUCH_SECONDS: Final = 3600.0
 _FRESH_SECONDS: Final = 600  # how long a new identity can replace one that is dated in the future
 
 
 def _name(seconds_ago: int = 0) -> str:
+    """Return the identity that was new `seconds_ago`. Identities sort by their time."""
     return f"{PREFIX}{time.time_ns() - seconds_ago * 10**9:020}"
 
 
@@ -50,6 +51,17 @@ def initialize(folder: Path, name: str = "") -> str:
 def newest(folder: Path) -> str:
     """Return a folder's identity, or "" if it has none."""
     return max([path.name for path in folder.glob(f"{PREFIX}*[0-9]")], default="")
+
+
+def _is_confirmed(identity: str) -> bool:
+    return identity > _UNCONFIRMED
+
+
+def _keep_fresh(file: Path) -> None:
+    """Touch the file now and then, so that a job that deletes old files does not take it."""
+    with suppress(OSError):
+        if file.stat().st_mtime < time.time() - _TOUCH_SECONDS:
+            os.utime(file)
 
 
 def _has_backups(folder: Path) -> bool:
@@ -80,7 +92,8 @@ class Identity:
         self._folder = folder
         self._may_be_used = may_be_used
         self._lock = threading.Lock()
-        self._note = data_dir / f"{_NOTE}{hashlib.sha256(os.fsencode(folder.absolute())).hexdigest()[:16]}"
+        path_hash = hashlib.sha256(os.fsencode(folder.absolute())).hexdigest()[:16]
+        self._note = data_dir / f"{_NOTE}{path_hash}"
 
     def expect(self) -> None:
         """Note that the folder is in use already, so that this member never takes an empty folder for it."""
@@ -89,34 +102,59 @@ class Identity:
 
     def check(self) -> None:
         """Raise BucketError unless this is the known folder, a newly accepted one, or in its first use."""
-        folder = self._folder
-        advice = f"mount it, or accept it as it is with `kvctl backup init {folder}`"
         with self._lock:
-            known = self._note.read_text() if self._note.exists() else ""
-            found = known if known > _UNCONFIRMED and (folder / known).exists() else newest(folder)
-            if not found and known <= _UNCONFIRMED and _has_backups(folder):  # an earlier release wrote no identity
-                found = initialize(folder)
-            elif not found and not known:
-                found = initialize(folder, _UNCONFIRMED if self._may_be_used else "")
-                log.warning("began a new backup folder; if it should be on a share, mount that", folder=str(folder))
-            self.is_unconfirmed = found == _UNCONFIRMED
-            if found < (known if known < _name() else _name(_FRESH_SECONDS)):
-                self.problem = f"the backup folder has vanished or was replaced; {advice}"
-                raise BucketError(self.problem)
-            if known and found != known and not os.access(folder, os.W_OK):
-                self.problem = f"cannot write to the backup folder {folder}; give it to the user with id {os.getuid()}"
-                raise BucketError(self.problem)
-            self.problem = f"the backup folder lacked this cluster's earlier backups; {advice}" * self.is_unconfirmed
-            if found != known:
-                self._remember(found)
-        with suppress(OSError):  # a job that deletes old files must not take this one
-            if (folder / found).stat().st_mtime < time.time() - _TOUCH_SECONDS:
-                os.utime(folder / found)
+            noted = self._note.read_text() if self._note.exists() else ""
+            current = self._read_identity(noted) or self._create_identity(noted)
+            self.is_unconfirmed = current == _UNCONFIRMED
+
+            refusal = self._reason_to_refuse(noted, current)
+            if refusal:
+                self.problem = refusal
+                raise BucketError(refusal)
+
+            if self.is_unconfirmed:
+                self.problem = f"the backup folder lacked this cluster's earlier backups; {self._advice}"
+            else:
+                self.problem = ""
+            if current != noted:
+                self._remember(current)
+        _keep_fresh(self._folder / current)
 
     def refresh(self) -> None:
         """Like `check`, but only update `problem`."""
         with suppress(BucketError, OSError):
             self.check()
+
+    @property
+    def _advice(self) -> str:
+        return f"mount it, or accept it as it is with `kvctl backup init {self._folder}`"
+
+    def _read_identity(self, noted: str) -> str:
+        """Return the noted identity if the folder has it, or else the folder's newest identity, or ""."""
+        if _is_confirmed(noted) and (self._folder / noted).exists():
+            return noted
+        return newest(self._folder)
+
+    def _create_identity(self, noted: str) -> str:
+        """Give the folder its first identity and return it. Return "" if the folder should have had one."""
+        if not _is_confirmed(noted) and _has_backups(self._folder):  # an earlier release wrote no identity
+            return initialize(self._folder)
+        if noted:
+            return ""
+        identity = initialize(self._folder, _UNCONFIRMED if self._may_be_used else "")
+        log.info("began a new backup folder", folder=str(self._folder))
+        return identity
+
+    def _reason_to_refuse(self, noted: str, current: str) -> str:
+        is_dated_in_future = noted >= _name()
+        oldest_accepted = _name(_FRESH_SECONDS) if is_dated_in_future else noted
+        if current < oldest_accepted:
+            return f"the backup folder has vanished or was replaced; {self._advice}"
+
+        has_changed = noted and current != noted
+        if has_changed and not os.access(self._folder, os.W_OK):
+            return f"cannot write to the backup folder {self._folder}; give it to the user with id {os.getuid()}"
+        return ""
 
     def _remember(self, name: str) -> None:
         with disk.replacing(self._note) as file:

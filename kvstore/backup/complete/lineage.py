@@ -40,7 +40,10 @@ class Lineage:
 
     def saw_end_of(self, name: str, folder: str, heartbeat: int, own: str) -> bool:
         """Whether the cluster of the timeline `name` has not run since this lineage's timeline `own` left it."""
-        known = self.alive.get(name + folder, self.alive.get(name, started_at(own)))
+        known = self.alive.get(name + folder)
+        if known is None:
+            known = self.alive.get(name, started_at(own))
+        # A heartbeat that cannot be read is -1. It is accepted only if the restore could not read it either.
         return heartbeat == known or 0 <= heartbeat <= max(known, 0)
 
     def branch(self, parent: str, at: Position, left_behind: "Lineage") -> "Lineage":
@@ -48,11 +51,19 @@ class Lineage:
 
         `parent` is "" if the old cluster shipped no log.
         """
+        ends = list(left_behind.settled.items())
+        if parent:
+            ends.append((parent, at))
         settled = dict(self.settled)
-        for name, end in [*left_behind.settled.items(), *([(parent, at)] if parent else [])]:
+        for name, end in ends:
             known = settled.get(name, end)
             settled[name] = Position(max(known.entry, end.entry), max(known.term, end.term))
-        alive = {**dict.fromkeys(self.settled if parent else (), started_at(parent)), **self.alive, **left_behind.alive}
+
+        alive: dict[str, int] = {}
+        if parent:  # an older timeline without a known heartbeat was left when the parent began
+            alive = dict.fromkeys(self.settled, started_at(parent))
+        alive.update(self.alive)
+        alive.update(left_behind.alive)
         return Lineage(parent or self.parent, settled, alive)
 
     def encode(self) -> str:
@@ -65,8 +76,9 @@ class Lineage:
         At worst, an operator then has to choose the timeline to restore.
         """
         try:
-            found = json.loads(text)
-            settled = {name: Position(int(entry), int(term)) for name, (entry, term) in found["settled"].items()}
-            return cls(str(found["parent"]), settled, {name: int(at) for name, at in found.get("alive", {}).items()})
+            document = json.loads(text)
+            settled = {name: Position(int(entry), int(term)) for name, (entry, term) in document["settled"].items()}
+            alive = {name: int(time) for name, time in document.get("alive", {}).items()}
+            return cls(str(document["parent"]), settled, alive)
         except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError):
             return cls()

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, final
 
 from kvstore.backup.complete import disk
 from kvstore.backup.complete.archive import UNCOPIED, Header, describe, job_files
@@ -32,7 +32,8 @@ _BLOCK_BYTES: Final = 4096  # the disk space that even the smallest file takes
 def reserve_bytes(folder: Path, store_bytes: int) -> int:
     """Return the bytes to keep free: room for one scheduled backup, plus 10% of the disk (at most 2 GiB)."""
     folder = folder.absolute()
-    total = shutil.disk_usage(next(one for one in (folder, *folder.parents) if one.exists())).total
+    nearest_existing = next(path for path in (folder, *folder.parents) if path.exists())
+    total = shutil.disk_usage(nearest_existing).total
     return store_bytes + min(total // 10, RESERVE_BYTES_MAX)
 
 
@@ -42,7 +43,7 @@ def prune_files(
     keep: int,
     *,
     has_failed: bool = False,
-    on_delete: Callable[[str], object] = bool,
+    on_delete: Callable[[str], object] = lambda _: None,
     schedules: Mapping[str, int] | None = None,
 ) -> None:
     """Delete this cluster's backup files, except for those of the last `keep` jobs. Raises BackupError.
@@ -54,39 +55,89 @@ def prune_files(
     schedules: the `keep` of each backup schedule, by name. That many of a schedule's own backups stay, whatever `keep`
     is. Files of no schedule stay as long as the largest of these numbers keeps them.
     """
-    schedules = schedules or {}
-    most = max([keep, *schedules.values()])
-    kept_of = Counter([] if has_failed else [_schedule_of(newest)])
-    # `kept[True]` counts the kept files of failed jobs, and `kept[False]` those of successful jobs.
-    later, kept = newest, Counter([has_failed])
-    files, skipped = job_files(bucket), list[str]()
+    files = job_files(bucket)
     if not newest.timeline and len(files) > keep:
         raise BackupError("below feature level 2, a cluster cannot tell which are its own; see `kvctl feature-level`")
+
+    retention = _Retention(newest, keep, schedules or {}, has_failed)
+    skipped: list[str] = []
     for name, _ in reversed(files):
         is_uncopied = name.startswith(UNCOPIED)
-        if name.removeprefix(UNCOPIED) == newest.file_name or (has_failed and not is_uncopied):
+        plain_name = name.removeprefix(UNCOPIED)
+        is_protected = has_failed and not is_uncopied
+        if is_protected or plain_name == newest.file_name:
             continue
-        header, is_surplus = describe(bucket, name).header, max(kept[is_uncopied], kept[False]) >= most
-        if header is None and is_surplus:
-            skipped.append(f"{bucket.url(name)} is archived or cannot be read")
-        if header is None or not _is_same_cluster(header, newest):
+
+        header = describe(bucket, name).header
+        if header is None:
+            if retention.is_full(is_uncopied):
+                skipped.append(f"{bucket.url(name)} is archived or cannot be read")
             continue
-        if name.removeprefix(UNCOPIED) > newest.file_name:
+        if not _is_same_cluster(header, newest):
+            continue
+        if plain_name > newest.file_name:
             if header.time_ns > newest.time_ns + _CONCURRENT_NS:
                 skipped.append(f"{bucket.url(name)} is dated in the future")
             continue
-        if not is_uncopied and (schedule := _schedule_of(header)) in schedules:
-            is_surplus = kept[False] >= keep and kept_of[schedule] >= schedules[schedule] > 0
-        is_repeated = bool(header.job) and header.job == later.job and header.attempt < later.attempt
-        if is_repeated or is_surplus:
+
+        if retention.is_superseded(header) or retention.is_surplus(header, is_uncopied):
             bucket.delete(name)
             on_delete(name)
         else:
-            kept[is_uncopied] += 1
-            kept_of[_schedule_of(header)] += not is_uncopied
-            later = later if is_uncopied and not has_failed else header
+            retention.count_kept(header, is_uncopied)
+
     if skipped:
         raise BackupError(f"`keep` has skipped {len(skipped)} of the files; {skipped[-1]}")
+
+
+@final
+class _Retention:
+    """Counts the backup files that are kept, newest first, and decides whether the next older one is needed."""
+
+    def __init__(self, newest: Header, keep: int, schedules: Mapping[str, int], has_failed: bool) -> None:
+        self._keep = keep
+        self._keep_by_schedule = schedules
+        self._largest_keep = max([keep, *schedules.values()])
+        self._has_failed = has_failed
+        self._successful = 0
+        self._successful_by_schedule: Counter[str] = Counter()
+        self._uncopied = 0
+        self._last_kept = newest
+        self.count_kept(newest, is_uncopied=has_failed)
+
+    def count_kept(self, header: Header, is_uncopied: bool) -> None:
+        if is_uncopied:
+            self._uncopied += 1
+        else:
+            self._successful += 1
+            self._successful_by_schedule[_schedule_of(header)] += 1
+
+        # An uncopied file must not supersede a successful one. After a failure, only uncopied files are examined.
+        if self._has_failed or not is_uncopied:
+            self._last_kept = header
+
+    def is_full(self, is_uncopied: bool) -> bool:
+        """Whether even the largest `keep` needs no further file of this kind."""
+        if is_uncopied and self._uncopied >= self._largest_keep:
+            return True
+        return self._successful >= self._largest_keep
+
+    def is_surplus(self, header: Header, is_uncopied: bool) -> bool:
+        """Whether enough newer files are kept."""
+        schedule = _schedule_of(header)
+        if is_uncopied or schedule not in self._keep_by_schedule:
+            return self.is_full(is_uncopied)
+
+        schedule_keep = self._keep_by_schedule[schedule]
+        if schedule_keep <= 0:  # this schedule keeps all its backups
+            return False
+        return self._successful >= self._keep and self._successful_by_schedule[schedule] >= schedule_keep
+
+    def is_superseded(self, header: Header) -> bool:
+        """Whether the file of a later attempt of the same job is kept."""
+        if not header.job:
+            return False
+        return header.job == self._last_kept.job and header.attempt < self._last_kept.attempt
 
 
 def _schedule_of(header: Header) -> str:
@@ -99,8 +150,10 @@ def _is_same_cluster(header: Header, own: Header) -> bool:
 
     The cluster id alone does not show that, because members that restart on empty disks get the same id again.
     """
-    if not own.timeline or header.timeline:
-        return bool(own.timeline) and header.timeline == own.timeline
+    if not own.timeline:
+        return False
+    if header.timeline:
+        return header.timeline == own.timeline
     # Earlier releases do not write the timeline into the header.
     return header.cluster_id == own.cluster_id and header.time_ns >= started_at(own.timeline)
 
@@ -111,20 +164,28 @@ def prune_log(timeline: Timeline, since: int, store_bytes: int, unusable: Contai
     If low disk space forces the deletion of further base backups, return the oldest remaining one. Otherwise, return
     None. Raises BackupError or OSError.
     """
-    bases, parts = timeline.bases(), timeline.parts()
+    bases = timeline.bases()
+    parts = timeline.parts()
     usable = [base for base in bases if base.size and base.name not in unusable]
     if not usable:
         return None
-    wanted = oldest = max([base for base in usable[: 1 - BASES_MIN] if base.time <= since], default=bases[0])
-    if (folder := timeline.bucket.folder) is not None:
+
+    candidates = usable[: 1 - BASES_MIN]  # beginning with any of these leaves at least BASES_MIN base backups
+    old_enough = [base for base in candidates if base.time <= since]
+    oldest_needed = max(old_enough, default=bases[0])
+
+    oldest_kept = oldest_needed
+    folder = timeline.bucket.folder
+    if folder is not None:
         _remove_abandoned(folder, ABANDONED_SECONDS)
         room = shutil.disk_usage(folder).free + _size_from(0, bases, parts)
         limit = min(room // DISK_SHARE, room - reserve_bytes(folder, store_bytes) - store_bytes)
         for base in usable:
-            if base > oldest and _size_from(oldest.last, bases, parts) > limit:
-                oldest = base
-    _delete_before(timeline, oldest.last, bases, parts)
-    return oldest if oldest > wanted else None
+            if base > oldest_kept and _size_from(oldest_kept.last, bases, parts) > limit:
+                oldest_kept = base
+
+    _delete_before(timeline, oldest_kept.last, bases, parts)
+    return oldest_kept if oldest_kept > oldest_needed else None
 
 
 def drop_before(timeline: Timeline, index: int) -> None:
@@ -144,8 +205,10 @@ def _delete_before(timeline: Timeline, index: int, bases: list[Base], parts: lis
 
 
 def _size_from(index: int, bases: list[Base], parts: list[Part]) -> int:
-    kept = [max(part.size, _BLOCK_BYTES) for part in parts if part.last > index]
-    return sum(kept) + sum([base.size for base in bases if base.last >= index])
+    """Return the disk space of the files that `_delete_before` would leave for this index."""
+    part_sizes = [max(part.size, _BLOCK_BYTES) for part in parts if part.last > index]
+    base_sizes = [base.size for base in bases if base.last >= index]
+    return sum(part_sizes) + sum(base_sizes)
 
 
 def _remove_abandoned(folder: Path, seconds: float) -> None:

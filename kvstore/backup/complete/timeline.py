@@ -35,12 +35,16 @@ KIND: Final = "log"
 ENTRY_HEAD: Final = Struct(">QBI")  # precedes each entry in a part: term, kind, bytes of data
 
 _STARTED: Final = "%Y-%m-%dT%H-%M-%S.%fZ"
-_TIMELINE: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}Z)-([0-9a-f]{16})-[0-9a-f]+", re.ASCII)
+_TIMELINE: Final = re.compile(
+    r"(?P<started>\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}Z)-(?P<cluster>[0-9a-f]{16})-[0-9a-f]+", re.ASCII
+)
 _BASE: Final = re.compile(BASES + r"/(\d{20})-(\d+)-(\d+)\.db", re.ASCII)
 _PART: Final = re.compile(PARTS + r"/(\d{20})-(\d+)-(\d+)-(\d+)\.log", re.ASCII)
 
 
 class Base(NamedTuple):
+    """A base backup, as its file name describes it."""
+
     last: int  # the index of its last entry
     revision: int
     time: int
@@ -52,6 +56,8 @@ class Base(NamedTuple):
 
 
 class Part(NamedTuple):
+    """A file with the log entries `first` to `last`, as its name describes it."""
+
     last: int
     first: int
     data_bytes: int  # the size of the entries before compression
@@ -95,7 +101,8 @@ class Span(NamedTuple):
 
 
 def new_name(cluster_id: int, time_ns: int) -> str:
-    return f"{datetime.fromtimestamp(time_ns / 1e9, UTC):{_STARTED}}-{cluster_id:016x}-{secrets.token_hex(2)}"
+    started = datetime.fromtimestamp(time_ns / 1e9, UTC)
+    return f"{started:{_STARTED}}-{cluster_id:016x}-{secrets.token_hex(2)}"
 
 
 def is_name(name: str) -> bool:
@@ -104,16 +111,20 @@ def is_name(name: str) -> bool:
 
 def started_at(name: str) -> int:
     """Return the start time in a timeline's name, in nanoseconds, or 0 if `name` is not a timeline name."""
-    found = _TIMELINE.fullmatch(name)
+    match = _TIMELINE.fullmatch(name)
+    if match is None:
+        return 0
     try:
-        return int(datetime.strptime(found[1] + "+0000", _STARTED + "%z").timestamp() * 1e9) if found else 0
+        started = datetime.strptime(match["started"], _STARTED).replace(tzinfo=UTC)
     except ValueError:
         return 0
+    return int(started.timestamp() * 1e9)
 
 
 def cluster_of(name: str) -> int:
-    found = _TIMELINE.fullmatch(name)
-    return int(found[2], 16) if found else 0
+    """Return the cluster id in a timeline's name, or 0 if `name` is not a timeline name."""
+    match = _TIMELINE.fullmatch(name)
+    return int(match["cluster"], 16) if match else 0
 
 
 def timeline_names(root: Bucket) -> list[str]:
@@ -143,12 +154,12 @@ def chain_after(index: int, parts: Iterable[Part]) -> list[Part]:
 
 def spans(bases: Sequence[Base], parts: Sequence[Part]) -> list[Span]:
     """Return the periods that these files can restore, oldest first. Log entries are missing between the periods."""
-    found: list[Span] = []
+    periods: list[Span] = []
     for base in sorted(bases):
-        if not found or found[-1].end.last < base.last:
+        if not periods or periods[-1].end.last < base.last:
             chain = chain_after(base.last, parts)
-            found.append(Span(base, chain[-1] if chain else base))
-    return found
+            periods.append(Span(base, chain[-1] if chain else base))
+    return periods
 
 
 @final
@@ -175,8 +186,12 @@ class Timeline:
 
     def _list(self, pattern: re.Pattern[str], folder: str, after: str = "") -> list[list[int]]:
         """Return one list per matching file: the numbers in the file's name, then the file's size."""
-        files = [(pattern.fullmatch(name), size) for name, size in self.bucket.list(folder, after)]
-        return [[*map(int, found.groups()), size] for found, size in files if found]
+        files = []
+        for name, size in self.bucket.list(folder, after):
+            match = pattern.fullmatch(name)
+            if match:
+                files.append([*map(int, match.groups()), size])
+        return files
 
     @contextmanager
     def open_base(self, base: Base, keys: Sequence[bytes] = ()) -> Iterator[Archive]:
@@ -190,22 +205,29 @@ class Timeline:
     def open_part(self, part: Part, keys: Sequence[bytes] = ()) -> Iterator[tuple[PartHeader, codec.Decoder]]:
         with self.bucket.open(part.name) as file:
             decoder = codec.Decoder(file, self.bucket.url(part.name), KIND, keys)
-            found = decoder.header
-            if found.get("name") != part.name:
-                raise decoder.corrupt(f"it was written as {found.get('name')}")
-            texts = [str(found.get(field)) for field in ("timeline", "previous", "last")]
-            count = found["keys"] if type(found.get("keys")) is int else None
-            yield PartHeader(texts[0], texts[1], texts[2], count, bool(found.get("has_heartbeats"))), decoder
+            fields = decoder.header
+            if fields.get("name") != part.name:
+                raise decoder.corrupt(f"it was written as {fields.get('name')}")
+            header = PartHeader(
+                timeline=str(fields.get("timeline")),
+                previous=str(fields.get("previous")),
+                last=str(fields.get("last")),
+                keys=fields["keys"] if type(fields.get("keys")) is int else None,
+                has_heartbeats=bool(fields.get("has_heartbeats")),
+            )
+            yield header, decoder
 
     def heartbeat(self) -> Heartbeat:
         try:
             with self.bucket.open(ALIVE) as file:
-                found = codec.Decoder(file, self.bucket.url(ALIVE), ALIVE, ()).header
-            return Heartbeat(int(found["time"]), int(found["entry"]))
+                fields = codec.Decoder(file, self.bucket.url(ALIVE), ALIVE, ()).header
+            return Heartbeat(int(fields["time"]), int(fields["entry"]))
         except Transient:
             raise
-        except (codec.BackupError, LookupError, TypeError, ValueError) as error:
-            return Heartbeat(0 if isinstance(error, Missing) else -1)
+        except Missing:
+            return Heartbeat()
+        except (codec.BackupError, LookupError, TypeError, ValueError):
+            return Heartbeat(time=-1)
 
     def write_heartbeat(self, heartbeat: Heartbeat) -> None:
         self.bucket.put(ALIVE, b"".join(codec.encode(ALIVE, heartbeat._asdict(), [])))

@@ -58,36 +58,24 @@ class Verifier:
 
     def timeline(self, catalog: Catalog, summary: Summary, wait_seconds: int = SHIPPING_SECONDS) -> list[Span]:
         """Verify the files of a timeline, and return the periods that the intact files can restore."""
-        earlier = set(self._corrupt)
-        bases = [
-            base
-            for base in summary.bases
-            if self._checked(partial(self._read_base, summary, base), _path(summary, base), base.size)
-        ]
+        corrupt_before = set(self._corrupt)
+        bases = list(self._intact_bases(summary))
         parts = list(self._intact_parts(summary))
-        found, where = spans(bases, parts), summary.timeline.bucket.location
-        for before, after in pairwise(found):
-            self._warn(f"{where} cannot restore {shown_ns(before.end.time)} to {shown_ns(after.base.time)}")
-        is_superseded = any(one.supersedes(summary) for one in catalog.timelines)
-        if not found:
-            problem = f"{where} has no intact base backup, so nothing can be restored from it"
-        elif found[-1].end.last < summary.newest.last:
-            until, entry = shown_ns(found[-1].end.time), found[-1].end.last + 1
-            problem = f"{where} cannot restore entry {entry}, nor the writes after {until}"
-        elif not _reaches_heartbeat(summary, 0 if is_superseded else wait_seconds):
-            problem = (
-                f"{where} ends at {shown_ns(found[-1].end.time)}, and lacks at least "
-                f"{summary.alive.entry - found[-1].end.last} entries that the cluster had at "
-                f"{shown_ns(summary.alive.time)}"
-            )
-        else:
-            return found
+        periods = spans(bases, parts)
+        location = summary.timeline.bucket.location
+        for before, after in pairwise(periods):
+            self._warn(f"{location} cannot restore {shown_ns(before.end.time)} to {shown_ns(after.base.time)}")
+
+        is_superseded = any(other.supersedes(summary) for other in catalog.timelines)
+        problem = _problem_at_end(summary, periods, 0 if is_superseded else wait_seconds)
+        if not problem:
+            return periods
         if is_superseded:
             self._warn(problem)  # no member could repair it, and the newest state does not depend on it
         else:
             self.findings.problems.append(problem)
-            self._needed |= self._corrupt.keys() - earlier
-        return found
+            self._needed |= self._corrupt.keys() - corrupt_before
+        return periods
 
     def publish(self, catalog: Catalog, *, deletes: bool) -> None:
         """Mark the corrupt files in the destination, where members find them, and remove the marks that are outdated.
@@ -95,42 +83,86 @@ class Verifier:
         deletes: whether to delete the corrupt files instead, except while a cluster's newest state depends on them.
         """
         root = Bucket(catalog.location)
-        timelines = [one for one in catalog.timelines if one.timeline.name and catalog.named in ("", one.name)]
-        files = [] if catalog.named else [name for name, _ in job_files(root)]
-        files += [_path(one, file) for one in timelines for kind in (one.bases, one.parts) for file in kind]
-        for path in self._corrupt.keys() & set(files) - self._needed if deletes else ():
+        timelines = [summary for summary in catalog.timelines if summary.timeline.name]
+        paths: list[str] = []
+        if catalog.named:
+            timelines = [summary for summary in timelines if summary.name == catalog.named]
+        else:
+            paths += [file.name for file in job_files(root)]
+        for summary in timelines:
+            paths += [_path(summary, base) for base in summary.bases]
+            paths += [_path(summary, part) for part in summary.parts]
+
+        if deletes:
+            self._delete_corrupt(root, paths)
+        if timelines:
+            folder = f"{FOLDER}/{catalog.named}" if catalog.named else ""
+            self._update_marks(root, folder, paths)
+
+    def _delete_corrupt(self, root: Bucket, paths: list[str]) -> None:
+        """Delete the corrupt files among `paths` that are not needed, and remove them from that list."""
+        deletable = set(paths) - self._needed
+        for path in self._corrupt.keys() & deletable:
             root.delete(path)
-            files.remove(path)
-            self.findings.problems.remove(problem := self._corrupt[path])
-            self._warn(f"deleted, because {problem.partition('; ')[0]}")
-        if not timelines:
-            return
-        present = {corruption_mark(path): path for path in files}
-        start = corruption_mark(f"{FOLDER}/{catalog.named}" if catalog.named else "")
-        marks = {name: size for name, size in root.list(FOLDER) if name.startswith(start)}
-        for name in [name for name, path in present.items() if path in self._corrupt and name not in marks]:
-            root.put(name, b"deep" * self._is_deep)
-        intact = self._intact - self._corrupt.keys()
-        for name, is_deep in marks.items():  # only --deep can tell that what it has found is gone
-            if name not in present or (present[name] in intact and (self._has_read_rows or not is_deep)):
-                root.delete(name)
+            paths.remove(path)
+            problem = self._corrupt[path]
+            self.findings.problems.remove(problem)
+            cause, _, _ = problem.partition("; ")
+            self._warn(f"deleted, because {cause}")
+
+    def _update_marks(self, root: Bucket, folder: str, paths: list[str]) -> None:
+        """Update the corruption marks for a folder of the destination, whose files are `paths`."""
+        path_by_mark = {corruption_mark(path): path for path in paths}
+        prefix = corruption_mark(folder)
+        mark_sizes = {name: size for name, size in root.list(FOLDER) if name.startswith(prefix)}
+
+        content = b"deep" if self._is_deep else b""
+        for mark, path in path_by_mark.items():
+            if path in self._corrupt and mark not in mark_sizes:
+                root.put(mark, content)
+
+        for mark, size in mark_sizes.items():
+            if mark not in path_by_mark or self._refutes_mark(path_by_mark[mark], is_deep_mark=size > 0):
+                root.delete(mark)
+
+    def _refutes_mark(self, path: str, *, is_deep_mark: bool) -> bool:
+        """Whether this verification has shown that a file which is marked as corrupt is intact."""
+        if is_deep_mark and not self._has_read_rows:
+            return False  # only --deep can tell that what it has found is gone
+        return path in self._intact and path not in self._corrupt
+
+    def _intact_bases(self, summary: Summary) -> Iterator[Base]:
+        for base in summary.bases:
+            read = partial(self._read_base, summary, base)
+            if self._checked(read, _path(summary, base), base.size):
+                yield base
 
     def _intact_parts(self, summary: Summary) -> Iterator[Part]:
         fingerprints: dict[int, str] = {}
         with ThreadPoolExecutor(DOWNLOADS) as pool:
             for start in range(0, len(summary.parts), _BATCH):
                 batch = summary.parts[start : start + _BATCH]
-                for part, read in [(part, pool.submit(self._read_part, summary, part)) for part in batch]:
-                    if (header := self._checked(read.result, _path(summary, part), part.size)) is None:
+                reads = [pool.submit(self._read_part, summary, part) for part in batch]
+                for part, read in zip(batch, reads, strict=True):
+                    header = self._checked(read.result, _path(summary, part), part.size)
+                    if header is None:
                         continue
-                    if header.previous and fingerprints.get(part.first - 1, header.previous) != header.previous:
-                        problem = f"{summary.timeline.bucket.url(part.name)} does not continue the part before it"
-                        self.findings.problems.append(self._corrupt.setdefault(_path(summary, part), problem))
+
+                    expected = fingerprints.get(part.first - 1, header.previous)
+                    if header.previous and header.previous != expected:
+                        self._report_divergence(summary, part)
                         continue
                     fingerprints[part.last] = header.last
                     yield part
 
+    def _report_divergence(self, summary: Summary, part: Part) -> None:
+        path = _path(summary, part)
+        url = summary.timeline.bucket.url(part.name)
+        self._corrupt.setdefault(path, f"{url} does not continue the part before it")
+        self.findings.problems.append(self._corrupt[path])
+
     def _checked(self, read: Callable[[], T], path: str, size: int) -> T | None:
+        """Read a file and record the outcome. Returns the result of `read`, or None if the file cannot be used."""
         self._on_progress(size)
         try:
             result = read()
@@ -153,7 +185,10 @@ class Verifier:
 
     def _read_archive(self, archive: Archive) -> bool:
         if self._can_decode(archive.decoder):
-            archive.verify_rows() if self._is_deep else archive.verify()
+            if self._is_deep:
+                archive.verify_rows()
+            else:
+                archive.verify()
         return True
 
     def _read_part(self, summary: Summary, part: Part) -> PartHeader:
@@ -170,6 +205,7 @@ class Verifier:
             self._warn("some files are not encrypted, so the key does not prove who wrote them")
         if self._keys or not decoder.is_encrypted:
             return True
+
         self._warn("without --key-file, only the checksums of encrypted files were verified")
         self._has_read_rows = False
         for _ in decoder.blocks():
@@ -181,14 +217,31 @@ class Verifier:
             self.findings.warnings.append(text)
 
 
+def _problem_at_end(summary: Summary, periods: list[Span], wait_seconds: int) -> str:
+    """Return why the timeline's newest state cannot be restored, or "" if it can."""
+    location = summary.timeline.bucket.location
+    if not periods:
+        return f"{location} has no intact base backup, so nothing can be restored from it"
+
+    end = periods[-1].end
+    if end.last < summary.newest.last:
+        return f"{location} cannot restore entry {end.last + 1}, nor the writes after {shown_ns(end.time)}"
+    if not _reaches_heartbeat(summary, wait_seconds):
+        return (
+            f"{location} ends at {shown_ns(end.time)}, and lacks at least "
+            f"{summary.alive.entry - end.last} entries that the cluster had at {shown_ns(summary.alive.time)}"
+        )
+    return ""
+
+
 def _reaches_heartbeat(summary: Summary, seconds: int) -> bool:
     """Whether the log has the entry that the heartbeat names, or gets it within `seconds`."""
     if summary.newest.last >= summary.alive.entry:
         return True
     for _ in range(seconds):
         time.sleep(1)
-        found = spans(summary.timeline.bases(), summary.timeline.parts())
-        if found and found[-1].end.last >= summary.alive.entry:
+        periods = spans(summary.timeline.bases(), summary.timeline.parts())
+        if periods and periods[-1].end.last >= summary.alive.entry:
             return True
     return False
 

@@ -54,6 +54,7 @@ def verify(path: Path, on_progress: OnProgress) -> None:
             f"{path} ends without a SHA-256: it is truncated, or is a copy of etcd's database file; "
             "for such a copy, give --skip-hash-check"
         )
+
     digest = hashlib.sha256()
     left = size - HASH_BYTES
     with path.open("rb") as file:
@@ -84,18 +85,21 @@ def unusable(path: Path, error: BboltError) -> SnapshotFileError:
 
 def status(path: Path, on_progress: OnProgress) -> SnapshotStatus:
     """Read the whole file and summarise it. Raises SnapshotFileError, OSError."""
-    value = revision = total = 0
+    checksum = 0
+    revision = 0
+    total_rows = 0
     with open_database(path) as reader:
         try:
             for bucket in reader.buckets:
-                value = google_crc32c.extend(value, bucket)
+                checksum = google_crc32c.extend(checksum, bucket)
                 for rows in reader.rows(bucket):
                     page = b"".join([part for row in rows for part in row])
-                    value = google_crc32c.extend(value, page)
-                    total += len(rows)
+                    checksum = google_crc32c.extend(checksum, page)
+                    total_rows += len(rows)
                     on_progress(len(page))
                     if bucket == schema.KEY:
-                        revision = schema.split_revision(rows[-1][0])[0]
+                        last_row, _ = rows[-1]
+                        revision, _, _ = schema.split_revision(last_row)
         except BboltError as error:
             raise unusable(path, error) from error
-        return SnapshotStatus(value, revision, total, reader.size_bytes)
+        return SnapshotStatus(checksum, revision, total_rows, reader.size_bytes)

@@ -69,15 +69,20 @@ def load(reader: BboltReader, store: MvccStore, bump: int, on_progress: OnProgre
 
 def _compact_revision(meta: dict[bytes, bytes]) -> int:
     """Return the revision of etcd's last requested compaction, whether or not it had finished."""
-    names = (schema.SCHEDULED_COMPACTION, schema.FINISHED_COMPACTION)
     nothing = schema.revision_row(0, 0)  # etcd accepts a compaction to revision 0, and records it
-    return max(
-        [schema.split_revision(meta[name])[0] for name in names if meta.get(name, nothing) != nothing], default=0
-    )
+    newest = 0
+    for name in (schema.SCHEDULED_COMPACTION, schema.FINISHED_COMPACTION):
+        row = meta.get(name, nothing)
+        if row != nothing:
+            revision, _, _ = schema.split_revision(row)
+            newest = max(newest, revision)
+    return newest
 
 
 @final
 class _Loading:
+    """Copies the buckets of one snapshot file into a store."""
+
     def __init__(self, reader: BboltReader, store: MvccStore, on_progress: OnProgress) -> None:
         self._reader = reader
         self._store = store
@@ -88,7 +93,8 @@ class _Loading:
         self._format = rows.FORMAT_INITIAL
         self._revision = 1
         # For the quota: the size of all keys at the compact revision, and the bytes written since.
-        self._base_bytes = self._written = 0
+        self._base_bytes = 0
+        self._written = 0
 
     def run(self, bump: int) -> Loaded:
         self._load_auth()
@@ -100,19 +106,24 @@ class _Loading:
         self._load_feature_level(meta)
         if schema.WORKERS_NEED_WRITE in meta:
             self._put(rows.AUTH + WORKERS_NEED_WRITE_ROW, b"")
-        for row, value in quota_rows(_parsed(ListQuotasResponse, schema.QUOTAS, meta.get(schema.QUOTAS, b""))):
+        quotas = _parsed(ListQuotasResponse, schema.QUOTAS, meta.get(schema.QUOTAS, b""))
+        for row, value in quota_rows(quotas):
             self._put(row, value)
+
         self._load_history(meta, compact)
         self._load_keys(compact)
         self._load_messages(meta, compact)
         ttls_bytes = self._load_ttls()
         self._write()
         keys, keys_bytes = self._bind_leases()
+
         revision = max(self._revision, compact)
         if bump:
-            revision = compact = revision + bump
+            revision += bump
+            compact = revision
         if revision > rows.RESTORED_REVISION_MAX:
             raise BboltError(f"revision {revision} is too large")
+
         self._put_live(keys_bytes + ttls_bytes, revision, is_compacted=bump > 0)
         # This row tells readers of the history that the authors and times of the loaded revisions are unknown.
         record = EntryRecord(index=INDEX, term=TERM)
@@ -131,12 +142,12 @@ class _Loading:
     def _load_auth(self) -> None:
         users = {_name(row): _parsed(User, row, value) for row, value in self._rows(schema.AUTH_USERS)}
         roles = {_name(row): _parsed(Role, row, value) for row, value in self._rows(schema.AUTH_ROLES)}
-        inside = [(name, user.name) for name, user in users.items()] + [
-            (name, role.name) for name, role in roles.items()
-        ]
-        for name, found in inside:
-            if found != name.encode():
-                raise BboltError(f"the user or role in row {name!r} has the name {found[:64]!r}")
+        names = [(name, user.name) for name, user in users.items()]
+        names += [(name, role.name) for name, role in roles.items()]
+        for row_name, own_name in names:
+            if own_name != row_name.encode():
+                raise BboltError(f"the user or role in row {row_name!r} has the name {own_name[:64]!r}")
+
         state = dict(self._rows(schema.AUTH))
         enabled = state.get(schema.AUTH_ENABLED, b"\0")
         revision = schema.split_u64(schema.AUTH_REVISION, state.get(schema.AUTH_REVISION, schema.pack_u64(1)))
@@ -145,6 +156,7 @@ class _Loading:
         table = AuthTable(enabled == b"\1", revision, users, roles)
         if table.enabled and not table.is_root(ROOT):
             raise BboltError("authentication is on, but there is no user `root` with the role `root`")
+
         for name, user in users.items():
             self._put(rows.AUTH + user_row(name), user.SerializeToString(deterministic=True))
         for name, role in roles.items():
@@ -202,9 +214,9 @@ class _Loading:
     def _load_ttls(self) -> int:
         """Load the TTLs of keys, and return their size for the quota."""
         size = 0
-        for key, found in ttls.store_rows(value for _, value in self._rows(schema.TTLS)):
+        for key, ttl_rows in ttls.store_rows(value for _, value in self._rows(schema.TTLS)):
             size += ttl_bytes(key)
-            for row, value in found:
+            for row, value in ttl_rows:
                 self._put(row, value)
         if size and self._format < rows.FORMAT_WRITES:
             raise BboltError("it has TTLs, but not the feature level that they need")
@@ -229,6 +241,7 @@ class _Loading:
             is_in_range = all(0 <= revision <= compact for revision in (state.first_revision, *horizon.revisions))
             if not is_in_range or len(horizon.keys) != len(horizon.revisions):
                 raise BboltError("the record of pruned history is invalid")
+
         if state.budget.prefixes or state.HasField("horizon"):
             self._raise_format(rows.FORMAT_PREFIX_RETENTION)
         elif state.first_revision or state.budget.ByteSize():
@@ -260,6 +273,7 @@ class _Loading:
                 raise BboltError(f"there are two rows for revision {revision}.{sub}")
             last = (revision, sub)
             self._revision = revision
+
             if revision > compact:
                 self._written += 2 * len(row) + len(value) + _ROW_BYTES
             elif not is_tombstone:
@@ -275,6 +289,7 @@ class _Loading:
         kv = _parsed(KeyValue, row, value)
         if not kv.key:
             raise BboltError(f"revision {revision}.{sub} has no key")
+
         event_row = rows.event_row(revision, sub)
         if is_tombstone:
             self._put(event_row, delete_event(kv.key, varint(revision)))
@@ -282,22 +297,28 @@ class _Loading:
             if is_latest:
                 self._batch.delete(rows.LATEST + kv.key)
             return
+
         encoded = _encoded_put(kv, revision, sub)
-        self._put(event_row, put_event(encoded + ERASED_TAIL * (kv.erased and not kv.value)))
+        tail = ERASED_TAIL if kv.erased and not kv.value else b""
+        self._put(event_row, put_event(encoded + tail))
         self._put(rows.version_key(kv.key, revision, sub), b"")
-        if is_latest and len(encoded) < rows.LARGE_BYTES:
+        if not is_latest:
+            return
+
+        if len(encoded) < rows.LARGE_BYTES:
             self._put(rows.LATEST + kv.key, encoded)
-        elif is_latest:
+        else:
             self._put(rows.LATEST + kv.key, event_row)
             self._raise_format(rows.FORMAT_LARGE_VALUES)
 
     def _bind_leases(self) -> tuple[int, int]:
         """Write the index from each lease to its keys. Returns the number of live keys and their size."""
-        count = size = 0
+        count = 0
+        size = 0
         scan = self._store.scan(*rows.latest_rows(b"", None))
-        while found := scan.rows(_CHUNK):
-            count += len(found)
-            for row, kv in found:
+        while chunk := scan.rows(_CHUNK):
+            count += len(chunk)
+            for row, kv in chunk:
                 size += len(kv) + KEY_BYTES
                 lease = lease_of(kv)
                 if lease in self._leases:

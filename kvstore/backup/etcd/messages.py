@@ -46,21 +46,33 @@ class Messages:
         self._revisions = RevisionSet()
 
     async def find(self) -> None:
+        """Find the revisions that have messages. Call this before the other methods."""
         if not self._view.compact_revision:
             return
+        self._depth = await self._find_depths()
+
+        lows = self._depth.keys
+        highs = (*lows[1:], None)
+        for low, high, depth in zip(lows, highs, self._depth.revisions, strict=True):
+            if not depth:
+                continue
+            async for row, _ in self._rows(*schema.version_rows(low, high)):
+                _, revision, _ = schema.split_version(row)
+                if self._end - depth <= revision < self._end:
+                    self._revisions.add(revision)
+
+    async def _find_depths(self) -> Horizon:
+        """Return for each key how many revisions before `_end` a topic or a subscription needs."""
         depths = deque([self._depth_of(TOPIC_KEYS, schema.after(TOPIC_KEYS), 0)])
-        async for needed in self._needed():
-            if needed[2] < self._end and not _is_in_topics(*needed[:2]):
-                depths.append(self._depth_of(*needed))
+        for needs in (self._unread_ranges(), self._unfinished_messages()):
+            async for low, high, first_revision in needs:
+                if first_revision < self._end and not _is_in_topics(low, high):
+                    depths.append(self._depth_of(low, high, first_revision))
+
         while len(depths) > 1:  # merge in pairs, because merging one by one into the result takes quadratic time
             depths.append(depths.popleft().raised(depths.popleft()))
             await self._budget.pause_if_spent()
-        keys, self._depth = depths[0].keys, depths[0]
-        for low, high, depth in zip(keys, (*keys[1:], None), self._depth.revisions, strict=True):
-            if depth:
-                async for row, _ in self._rows(*schema.version_rows(low, high)):
-                    if self._end - depth <= (revision := schema.split_version(row)[1]) < self._end:
-                        self._revisions.add(revision)
+        return depths[0]
 
     def intervals(self) -> Iterable[tuple[int, int]]:
         """Return intervals [low, high) of revisions that together contain all messages."""
@@ -70,37 +82,63 @@ class Messages:
         return self._revisions.intervals() if is_indexed else [(0, self._end)]
 
     def holds(self, key: bytes, revision: int) -> bool:
+        """Whether the change of `key` at `revision` is kept as a message."""
         return revision >= max(self._end - self._depth.at(key), self._view.pruned.at(key))
 
-    def _depth_of(self, low: bytes, high: bytes | None, first: int) -> Horizon:
-        if high is not None and high <= low:
+    def _depth_of(self, low: bytes, high: bytes | None, first_revision: int) -> Horizon:
+        depth = self._end - first_revision
+        if high is None:
+            return Horizon.of([(low, depth)])
+        if high <= low:
             return Horizon()
-        return Horizon.of([(low, self._end - first), *([] if high is None else [(high, 0)])])
+        return Horizon.of([(low, depth), (high, 0)])
 
-    async def _needed(self) -> AsyncGenerator[Needed, None]:
+    async def _unread_ranges(self) -> AsyncGenerator[Needed, None]:
+        """Yield what each subscription has yet to read."""
         registered = set()
         async for _, value in self._task_rows(_QUEUES):
             queue = LedgerQueue.FromString(value)
             if queue.HasField("source"):
                 registered.add(queue.source.name.encode())
-                yield *range_bounds(queue.source.key, queue.source.range_end), self._first_unread(queue.source)
+                low, high = range_bounds(queue.source.key, queue.source.range_end)
+                yield low, high, self._first_unread(queue.source)
+
         # Older clients do not store the key range of an ordered subscription, so assume that it reads all keys.
         async for _, value in self._rows(*schema.latest_rows(SUBSCRIPTION_KEYS, schema.after(SUBSCRIPTION_KEYS))):
             if hides(self._view.ended, value):
                 continue
             kv = KeyValue.FromString(value)
-            if (offset := decode_offset(kv.value)) and kv.key.removeprefix(SUBSCRIPTION_KEYS) not in registered:
-                yield b"", None, offset[0]
-        # A subscription's offset is already past its waiting and dead-lettered messages, but they must be kept too.
+            name = kv.key.removeprefix(SUBSCRIPTION_KEYS)
+            offset = decode_offset(kv.value)
+            if offset and name not in registered:
+                revision, _ = offset
+                yield b"", None, revision
+
+    async def _unfinished_messages(self) -> AsyncGenerator[Needed, None]:
+        """Yield the waiting and dead-lettered messages, which their subscription's offset has already passed."""
         for kind in (DELIVERIES, UNSUCCESSFUL):
             async for row, _ in self._task_rows(kind):
                 offset = message_offset(row.decode(errors="replace"))
-                if offset and offset[0] < self._end and (event := self._view.get(schema.event_row(*offset))):
-                    yield event_key(event), event_key(event) + b"\0", offset[0]
+                if not offset:
+                    continue
+                revision, sub = offset
+                if revision >= self._end:
+                    continue
+
+                event = self._view.get(schema.event_row(revision, sub))
+                if event:
+                    key = event_key(event)
+                    yield key, key + b"\0", revision
 
     def _first_unread(self, source: Subscription) -> int:
-        offsets = [offset_of(self._view, source), *(key.place for key in source.deferred)]
-        return min(offset.revision + (offset.sub == END_OF_REVISION) for offset in offsets)
+        """Return the oldest revision that the subscription has not read completely."""
+        offsets = [offset_of(self._view, source)]
+        offsets += [key.place for key in source.deferred]
+        revisions = []
+        for offset in offsets:
+            is_complete = offset.sub == END_OF_REVISION
+            revisions.append(offset.revision + 1 if is_complete else offset.revision)
+        return min(revisions)
 
     def _task_rows(self, kind: bytes) -> AsyncGenerator[tuple[bytes, bytes], None]:
         return self._rows(schema.TASK + kind, schema.after(schema.TASK + kind))

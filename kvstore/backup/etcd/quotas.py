@@ -22,7 +22,9 @@ def encode_quotas(table: QuotaTable) -> bytes:
 def quota_rows(saved: ListQuotasResponse) -> Iterator[tuple[bytes, bytes]]:
     """Yield the rows of the store for what `encode_quotas` has written."""
     for quota in saved.prefixes:
-        quota.used_bytes, quota.used_keys, quota.uncounted = 0, 0, quota.prefix
+        quota.used_bytes = 0
+        quota.used_keys = 0
+        quota.uncounted = quota.prefix
         yield prefix_row(quota.prefix), quota.SerializeToString(deterministic=True)
     for user in saved.users:
         yield user_row(user.user), user.SerializeToString(deterministic=True)

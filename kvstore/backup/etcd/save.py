@@ -69,10 +69,12 @@ class SpooledFile:
     def write(self, data: bytes, at: int) -> None:
         """Write `data` at the offset `at`. Blocks, and raises KvError or OSError."""
         self.check_room(len(data))
-        descriptor, left = self._file.fileno(), memoryview(data)
+        descriptor = self._file.fileno()
+        left = memoryview(data)
         while left:
             written = os.pwrite(descriptor, left, at)
-            left, at = left[written:], at + written
+            left = left[written:]
+            at += written
         self.size = max(self.size, at)
 
     def read(self, at: int) -> bytes:
@@ -126,39 +128,52 @@ class Pinned:
                 await self.budget.pause_if_spent()
 
     def meta(self) -> dict[bytes, bytes]:
+        """Return the rows of the bucket `meta`."""
         state = self.state
-        found = {
+        meta = {
             schema.CONSISTENT_INDEX: schema.pack_u64(state.applied_index),
             schema.TERM: schema.pack_u64(state.applied_term),
             schema.CONF_STATE: schema.conf_state(
-                [one.id for one in self.members if not one.is_learner],
-                [one.id for one in self.members if one.is_learner],
+                [member.id for member in self.members if not member.is_learner],
+                [member.id for member in self.members if member.is_learner],
             ),
         }
         if self.storage_version:
-            found[schema.STORAGE_VERSION] = self.storage_version.encode()
-        if (self.has_tasks or self.has_ttls or self.has_topic_limits) and self.feature_level:
-            found[schema.FEATURE_LEVEL] = schema.pack_u64(self.feature_level)
+            meta[schema.STORAGE_VERSION] = self.storage_version.encode()
+        if self._needs_feature_level():
+            meta[schema.FEATURE_LEVEL] = schema.pack_u64(self.feature_level)
         if self.quotas:
-            found |= {schema.QUOTAS: self.quotas, schema.FEATURE_LEVEL: schema.pack_u64(self.feature_level)}
+            meta[schema.QUOTAS] = self.quotas
         if self.auth.workers_need_write:
-            found |= {schema.WORKERS_NEED_WRITE: b"\1", schema.FEATURE_LEVEL: schema.pack_u64(self.feature_level)}
+            meta[schema.WORKERS_NEED_WRITE] = b"\1"
         if self.history:
-            found[schema.HISTORY] = self.history
+            meta[schema.HISTORY] = self.history
         if self.has_messages:
-            found[schema.MESSAGES_COMPACTION] = schema.pack_u64(state.compact_revision)
+            meta[schema.MESSAGES_COMPACTION] = schema.pack_u64(state.compact_revision)
         if state.compact_revision:
             # Mark the compaction as finished too, because the file already omits the rows that it would remove.
             compacted = schema.revision_row(state.compact_revision, 0)
-            found |= {schema.SCHEDULED_COMPACTION: compacted, schema.FINISHED_COMPACTION: compacted}
-        return found
+            meta[schema.SCHEDULED_COMPACTION] = compacted
+            meta[schema.FINISHED_COMPACTION] = compacted
+        return meta
+
+    def _needs_feature_level(self) -> bool:
+        """Whether the file has rows whose meaning depends on the feature level."""
+        if self.quotas or self.auth.workers_need_write:
+            return True
+        if not self.feature_level:
+            return False
+        return self.has_tasks or self.has_ttls or self.has_topic_limits
 
     def small_buckets(self) -> dict[bytes, dict[bytes, bytes]]:
         """Return the rows of the buckets that fit into memory."""
-        auth, enabled = self.auth, b"\1" if self.auth.enabled else b"\0"
+        auth = self.auth
+        enabled = b"\1" if self.auth.enabled else b"\0"
         members = {
-            schema.member_row(one.id): schema.member(one.id, one.name, one.peer_urls, one.client_urls, one.is_learner)
-            for one in self.members
+            schema.member_row(member.id): schema.member(
+                member.id, member.name, member.peer_urls, member.client_urls, member.is_learner
+            )
+            for member in self.members
         }
         return {
             schema.META: self.meta(),
@@ -174,13 +189,13 @@ class Pinned:
     async def lease_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
         # bbolt needs rows in byte order. The store's lease rows have that order, since they encode ids the same way.
         async for leases in read_leases(self.view):
-            found = [Lease(ID=lease, TTL=row.ttl, RemainingTTL=row.remaining) for lease, row in leases]
-            yield [(schema.lease_row(one.ID), one.SerializeToString()) for one in found]
+            messages = [Lease(ID=lease, TTL=row.ttl, RemainingTTL=row.remaining) for lease, row in leases]
+            yield [(schema.lease_row(message.ID), message.SerializeToString()) for message in messages]
 
     async def task_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
         scan = self.view.scan(rows.TASK, rows.after(rows.TASK))
-        while found := scan.rows(_CHUNK):
-            yield [(row[len(rows.TASK) :], value) for row, value in found]
+        while chunk := scan.rows(_CHUNK):
+            yield [(row[len(rows.TASK) :], value) for row, value in chunk]
 
     def key_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
         """Yield all changes that survive the last compaction, in the order of revisions."""
@@ -190,8 +205,8 @@ class Pinned:
     def message_rows(self) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
         """Yield the compacted messages, which `key_rows` omits, in the order of revisions."""
 
-        def holds(key: bytes, revision: int, sub: int, is_gone: bool) -> bool:
-            return self._messages.holds(key, revision) and not self._survivors.holds(key, revision, sub, is_gone)
+        def holds(key: bytes, revision: int, sub: int, is_deletion: bool) -> bool:
+            return self._messages.holds(key, revision) and not self._survivors.holds(key, revision, sub, is_deletion)
 
         return self._event_rows(self._messages.intervals(), holds)
 
@@ -206,21 +221,21 @@ class Pinned:
         for low, high in intervals:
             scan = self.view.scan(rows.event_from(low), rows.event_from(high))
             while events := scan.rows(_CHUNK):
-                found: list[tuple[bytes, bytes]] = []
+                chunk: list[tuple[bytes, bytes]] = []
                 for row, event in events:
                     revision, sub = rows.split_event(row)
-                    is_gone = is_delete(event)
-                    if revision <= compact and not holds(event_key(event), revision, sub, is_gone):
+                    is_deletion = is_delete(event)
+                    if revision <= compact and not holds(event_key(event), revision, sub, is_deletion):
                         continue
-                    if is_gone:
-                        found.append((schema.tombstone_row(revision, sub), field(b"\x0a", event_key(event))))
+                    if is_deletion:
+                        chunk.append((schema.tombstone_row(revision, sub), field(b"\x0a", event_key(event))))
                     else:
-                        found.append((schema.revision_row(revision, sub), event_kv(event)))
-                yield found
+                        chunk.append((schema.revision_row(revision, sub), event_kv(event)))
+                yield chunk
 
 
 def _by_name(messages: Mapping[str, Message]) -> dict[bytes, bytes]:
-    return {name.encode(): one.SerializeToString(deterministic=True) for name, one in messages.items()}
+    return {name.encode(): message.SerializeToString(deterministic=True) for name, message in messages.items()}
 
 
 @final
@@ -241,7 +256,8 @@ class SnapshotFiles:
         """Make and yield a snapshot file that is at least as new as this call. Raises KvError, StoreError, OSError."""
         if len(self.open) >= FILES_MAX:
             raise TOO_MANY_REQUESTS.fresh()
-        self.open.add(label := f"{FILE_PREFIX}{next(self._numbers)}")
+        label = f"{FILE_PREFIX}{next(self._numbers)}"
+        self.open.add(label)
         try:
             spooled = SpooledFile(self._folder)
             try:
@@ -265,18 +281,20 @@ class SnapshotFiles:
         await pinned.select_events()
         writer = BboltWriter()
         at = HEAD_BYTES
-        for bucket, found in pinned.small_buckets().items():
+        for bucket, contents in pinned.small_buckets().items():
             writer.begin(bucket)
-            for key, value in sorted(found.items()):
+            for key, value in sorted(contents.items()):
                 writer.add(key, value)
-        large = [(schema.LEASE, pinned.lease_rows()), (schema.KEY, pinned.key_rows())]
+
+        large_buckets = [(schema.LEASE, pinned.lease_rows()), (schema.KEY, pinned.key_rows())]
         if pinned.has_tasks:
-            large.append((schema.TASKS, pinned.task_rows()))
+            large_buckets.append((schema.TASKS, pinned.task_rows()))
         if pinned.has_ttls:
-            large.append((schema.TTLS, ttls.file_rows(pinned.view)))
+            large_buckets.append((schema.TTLS, ttls.file_rows(pinned.view)))
         if pinned.has_messages:
-            large.append((schema.MESSAGES, pinned.message_rows()))
-        for bucket, chunks in large:
+            large_buckets.append((schema.MESSAGES, pinned.message_rows()))
+
+        for bucket, chunks in large_buckets:
             writer.begin(bucket)
             async with aclosing(chunks):
                 async for chunk in chunks:
@@ -285,6 +303,7 @@ class SnapshotFiles:
                     if writer.ready_bytes >= _PIECE_BYTES:
                         at = await _append(writer, spooled, at)
                     await pinned.budget.pause_if_spent()
+
         head = writer.finish()
         await _append(writer, spooled, at)
         await in_thread(lambda: spooled.write(head, 0))

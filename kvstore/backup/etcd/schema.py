@@ -75,10 +75,12 @@ def tombstone_row(revision: int, sub: int) -> bytes:
 
 def split_revision(row: bytes) -> tuple[int, int, bool]:
     """Return the revision, the sub-revision, and whether the row is a deletion. Raises BboltError."""
-    if len(row) == _REVISION.size or (len(row) == _REVISION.size + 1 and row.endswith(_TOMBSTONE)):
-        revision, mark, sub = _REVISION.unpack_from(row)
-        if mark == b"_" and 0 < revision <= NUMBER_MAX and sub < 2**32:
-            return revision, sub, len(row) > _REVISION.size
+    suffix = row[_REVISION.size :]
+    if len(row) >= _REVISION.size and suffix in (b"", _TOMBSTONE):
+        revision, separator, sub = _REVISION.unpack_from(row)
+        is_in_range = 0 < revision <= NUMBER_MAX and sub < 2**32
+        if separator == b"_" and is_in_range:
+            return revision, sub, suffix == _TOMBSTONE
     raise BboltError(f"{row[:64]!r} is not a revision")
 
 

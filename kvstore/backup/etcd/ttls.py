@@ -21,18 +21,26 @@ def has_ttls(view: Reader) -> bool:
 
 
 async def file_rows(view: ReadView) -> AsyncGenerator[list[tuple[bytes, bytes]], None]:
-    scan, count = view.scan(*ttl_rows(b"", None)), 0
-    while found := scan.rows(_CHUNK):
-        yield [(schema.pack_u64(number), ttl + row[1:]) for number, (row, ttl) in enumerate(found, count)]
-        count += len(found)
+    """Yield the rows of the bucket, in chunks."""
+    scan = view.scan(*ttl_rows(b"", None))
+    count = 0
+    while chunk := scan.rows(_CHUNK):
+        yield [(schema.pack_u64(number), ttl + row[1:]) for number, (row, ttl) in enumerate(chunk, count)]
+        count += len(chunk)
 
 
 def store_rows(values: Iterable[bytes]) -> Iterator[tuple[bytes, list[tuple[bytes, bytes]]]]:
     """Yield the key and the store's rows for each value of the bucket. Raises BboltError."""
     last = b""
     for value in values:
-        ttl, key = value[:_KEY_AT], value[_KEY_AT:]
-        if key <= last or not 0 < rows.unpack_pair(ttl)[0] < NEVER:
+        ttl = value[:_KEY_AT]
+        key = value[_KEY_AT:]
+        if key <= last or not 0 < _deadline_of(ttl) < NEVER:
             raise BboltError(f"the TTL of the key {key[:64]!r} is invalid or out of order")
         last = key
-        yield key, [(rows.TTL + key, ttl), (deadline_row(rows.unpack_pair(ttl)[0], key), b"")]
+        yield key, [(rows.TTL + key, ttl), (deadline_row(_deadline_of(ttl), key), b"")]
+
+
+def _deadline_of(ttl: bytes) -> int:
+    deadline, _ = rows.unpack_pair(ttl)
+    return deadline

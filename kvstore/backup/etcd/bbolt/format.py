@@ -22,6 +22,7 @@ PAGE_BYTES: Final = 4096  # the page size of the files written here, and of etcd
 PAGE: Final = Struct("<QHHI")
 LEAF_ELEMENT: Final = Struct("<IIII")
 BRANCH_ELEMENT: Final = Struct("<IIQ")
+ELEMENT_BYTES: Final = 16  # the size of either kind of element
 BUCKET: Final = Struct("<QQ")
 # A meta page, before its checksum: magic, version, page size, flags, root, root's sequence, freelist, pages, txid.
 META: Final = Struct("<IIIIQQQQQ")

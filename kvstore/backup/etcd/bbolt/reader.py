@@ -87,8 +87,8 @@ class BboltReader:
         if value is None:
             return
         root, _ = fmt.BUCKET.unpack_from(value)
-        found = self._inline(bucket, value) if root == 0 else self._leaves(root)
-        for elements in found:
+        leaves = self._inline(bucket, value) if root == 0 else self._leaves(root)
+        for elements in leaves:
             for flags, key, _ in elements:
                 if flags:
                     raise BboltError(f"bucket {bucket!r} contains another bucket, {key[:64]!r}")
@@ -98,15 +98,16 @@ class BboltReader:
 
     def _read_meta(self) -> _Meta:
         """Return the newest valid meta page. Page 0 states the page size but may be corrupt, so try every size."""
-        found: list[_Meta] = []
+        metas: list[_Meta] = []
         for offset in (0, *PAGE_SIZES):
             with suppress(BboltError):
                 meta = self._meta_at(offset)
                 if offset in {0, meta.page_size}:
-                    found.append(meta)
-        if not found:
+                    metas.append(meta)
+        if not metas:
             raise BboltError("no valid meta page: this is not a bbolt file, or its beginning is corrupt")
-        newest = max(found, key=lambda meta: meta.txid)
+
+        newest = max(metas, key=lambda meta: meta.txid)
         if newest.pages * newest.page_size > self._size:
             raise BboltError(
                 f"it should have {newest.pages} pages of {newest.page_size} bytes, but only {self._size} bytes are here"
@@ -118,21 +119,22 @@ class BboltReader:
         body = data[PAGE.size : PAGE.size + fmt.META.size]
         magic, version, page_size, _, root, _, _, pages, txid = fmt.META.unpack(body)
         _, kind, _, _ = PAGE.unpack_from(data)
-        stored = fmt.CHECKSUM.unpack_from(data, PAGE.size + fmt.META.size)[0]
-        if kind != PageKind.META or (magic, version) != (fmt.MAGIC, fmt.VERSION) or stored != fmt.checksum(body):
+        checksum = fmt.CHECKSUM.unpack_from(data, PAGE.size + fmt.META.size)[0]
+        is_meta_page = (kind, magic, version) == (PageKind.META, fmt.MAGIC, fmt.VERSION)
+        if not is_meta_page or checksum != fmt.checksum(body):
             raise BboltError("not a valid meta page")
         if page_size not in PAGE_SIZES:
             raise BboltError(f"a page size of {page_size} bytes")
         return _Meta(page_size, root, pages, txid)
 
     def _read_buckets(self) -> dict[bytes, bytes]:
-        found: dict[bytes, bytes] = {}
+        buckets: dict[bytes, bytes] = {}
         for elements in self._leaves(self._meta.root):
             for flags, name, value in elements:
                 if flags != fmt.IS_BUCKET or len(value) < fmt.BUCKET.size:
                     raise BboltError(f"{name[:64]!r} is not a bucket")
-                found[name] = value
-        return found
+                buckets[name] = value
+        return buckets
 
     # ---- pages
 
@@ -147,9 +149,9 @@ class BboltReader:
         if not 2 <= id_ < self._meta.pages:
             raise BboltError(f"a tree refers to page {id_} of {self._meta.pages}")
         data = self._pread(id_ * size, size)
-        found, kind, count, overflow = PAGE.unpack_from(data)
-        if found != id_:
-            raise BboltError(f"page {id_} has the number {found}")
+        stored_id, kind, count, overflow = PAGE.unpack_from(data)
+        if stored_id != id_:
+            raise BboltError(f"page {id_} has the number {stored_id}")
         if overflow:
             span = (1 + overflow) * size
             if id_ + overflow >= self._meta.pages or span > SPAN_BYTES_MAX:
@@ -173,7 +175,7 @@ class BboltReader:
                 raise BboltError(f"page {id_} is neither a branch nor a leaf: its flags are {page.kind:#x}")
             if page.count:
                 elements = _leaf(page, last)
-                last = elements[-1][1]
+                _, last, _ = elements[-1]
                 yield elements
             elif depth:
                 raise BboltError(f"page {id_} is empty")
@@ -183,8 +185,8 @@ class BboltReader:
             raise BboltError(f"page {page.id} is empty")
         children: list[int] = []
         last = b""
-        for at, (pos, ksize, child) in _heads(page, BRANCH_ELEMENT):
-            key = _slice(page, at + pos, ksize)
+        for at, (pos, key_size, child) in _heads(page, BRANCH_ELEMENT):
+            key = _slice(page, at + pos, key_size)
             if children and key <= last:
                 raise BboltError(f"the keys of page {page.id} do not ascend")
             last = key
@@ -213,23 +215,23 @@ def _heads(page: _Page, element: Struct) -> Iterator[tuple[int, tuple[int, ...]]
 
 
 def _slice(page: _Page, start: int, size: int) -> bytes:
-    if start < PAGE.size + 16 * page.count or start + size > len(page.data):
+    if start < PAGE.size + fmt.ELEMENT_BYTES * page.count or start + size > len(page.data):
         raise BboltError(f"an element of page {page.id} is outside of it")
     return page.data[start : start + size]
 
 
-def _leaf(page: _Page, last: bytes) -> list[tuple[int, bytes, bytes]]:
-    """Return the elements of a leaf. Their keys must ascend, and be greater than `last`."""
-    found: list[tuple[int, bytes, bytes]] = []
+def _leaf(page: _Page, last_key: bytes) -> list[tuple[int, bytes, bytes]]:
+    """Return the elements of a leaf. Their keys must ascend, and be greater than `last_key`."""
+    elements: list[tuple[int, bytes, bytes]] = []
     left = len(page.data)  # byte budget for keys and values, so that overlapping elements cannot exhaust memory
-    for at, (flags, pos, ksize, vsize) in _heads(page, LEAF_ELEMENT):
-        left -= ksize + vsize
+    for at, (flags, pos, key_size, value_size) in _heads(page, LEAF_ELEMENT):
+        left -= key_size + value_size
         if left < 0:
             raise BboltError(f"the elements of page {page.id} overlap")
-        both = _slice(page, at + pos, ksize + vsize)
-        key = both[:ksize]
-        if key <= last:
+        key_and_value = _slice(page, at + pos, key_size + value_size)
+        key = key_and_value[:key_size]
+        if key <= last_key:
             raise BboltError(f"the keys of page {page.id} do not ascend")
-        last = key
-        found.append((flags, key, both[ksize:]))
-    return found
+        last_key = key
+        elements.append((flags, key, key_and_value[key_size:]))
+    return elements

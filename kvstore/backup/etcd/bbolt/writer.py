@@ -10,6 +10,7 @@ written last, because they say where the root is. They are the beginning of the 
     head = writer.finish()              append the last writer.take(), then write `head` at 0
 """
 
+import math
 from typing import Final, final
 
 from kvstore.backup.etcd.bbolt import format as fmt
@@ -60,8 +61,9 @@ class BboltWriter:
             raise ValueError(f"key {key[:64]!r} is empty or not greater than the one before it")
         if len(key) > fmt.KEY_BYTES_MAX or len(value) > fmt.VALUE_BYTES_MAX:
             raise ValueError(f"the row of key {key[:64]!r} is too large for bbolt")
+
         leaves = self._levels[0]
-        size = len(key) + len(value) + 16
+        size = len(key) + len(value) + fmt.ELEMENT_BYTES
         if leaves.size + size > _ROOM and leaves.items:
             self._flush(0)
         self._last = key
@@ -72,32 +74,35 @@ class BboltWriter:
         """Write the full page of level `number`, and add a reference to that page to the level above."""
         level = self._levels[number]
         page = self._write(level, leaf=number == 0)
-        first = level.items[0][0]
-        level.items, level.size = [], 0
+        first_key, _, _ = level.items[0]
+        level.items = []
+        level.size = 0
+
         if number + 1 == len(self._levels):
             self._levels.append(_Level())
         above = self._levels[number + 1]
-        size = len(first) + 16
+        size = len(first_key) + fmt.ELEMENT_BYTES
         if above.size + size > _ROOM and len(above.items) > 1:
             self._flush(number + 1)
-        above.items.append((first, page, 0))
+        above.items.append((first_key, page, 0))
         above.size += size
 
     def _write(self, level: _Level, *, leaf: bool) -> int:
         """Encode the page that `level` has collected, queue it for `take`, and return its page ID."""
-        at = 16 * len(level.items)  # the distance from an element to its key
+        at = fmt.ELEMENT_BYTES * len(level.items)  # the distance from an element to its key
         heads: list[bytes] = []
         bodies: list[bytes] = []
         for key, value, flags in level.items:
             if isinstance(value, int):
                 heads.append(BRANCH_ELEMENT.pack(at, len(key), value))
                 bodies.append(key)
-                at += len(key) - 16
+                at += len(key) - fmt.ELEMENT_BYTES
             else:
                 heads.append(LEAF_ELEMENT.pack(flags, at, len(key), len(value)))
                 bodies += (key, value)
-                at += len(key) + len(value) - 16
-        pages = -(-(PAGE.size + level.size) // PAGE_BYTES)
+                at += len(key) + len(value) - fmt.ELEMENT_BYTES
+
+        pages = math.ceil((PAGE.size + level.size) / PAGE_BYTES)
         id_ = self._pages
         self._pages += pages
         kind = PageKind.LEAF if leaf else PageKind.BRANCH
