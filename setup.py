@@ -31,7 +31,7 @@ MODULES: Final = {
     "raft/storage": "cache directory disk_log file_system record recovery segment",
     "kvstore/auth": "changes ranges requests table tokens",
     "kvstore/common": "histogram key_ranges transactions",
-    "kvstore/mvcc/reads": "counts lookahead page_counts past range search sources versions",
+    "kvstore/mvcc/reads": "counts lookahead page_counts past range search sorting sources versions",
     "kvstore/mvcc": "deletes encoding events latest live receipts scans schema store transaction ttls",
     "kvstore/mvcc/history": "records ttl_records",
     "kvstore/mvcc/watch": "catch_up encoding hub index",

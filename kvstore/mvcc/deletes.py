@@ -32,27 +32,32 @@ FILE_BYTES: Final = 16 << 20  # the size of one table file; its keys take about 
 _DELETION_BYTES: Final = 45  # the approximate size of a deletion's two rows, not counting the deleted key
 _CHUNK: Final = 256
 
-_Found = tuple[list[bytes], list[bytes]]  # a chunk of keys, and their KeyValues
+_Chunk = tuple[list[bytes], list[bytes]]  # a chunk of keys, and their KeyValues
 
 
 async def delete_keys(
-    group: WriteGroup, low: bytes, high: bytes | None, found: Callable[[list[bytes]], None] | None
+    group: WriteGroup, low: bytes, high: bytes | None, on_deleted: Callable[[list[bytes]], None] | None
 ) -> int:
-    """Delete the live keys of [low, high), and return their number. Their KeyValues are passed to `found` in chunks."""
+    """Delete the live keys of [low, high), and return their number. `on_deleted` gets their KeyValues in chunks."""
     budget = group.budget()
     scan = _KeyScan(group, low, high)
-    waiting: list[_Found] = []  # keys buffered until it is known whether the delete is big
-    count, size, before = 0, group.deleted_bytes, max(group.request_changes, len(group.died))
-    unseen, is_big = _UnseenRows(group, budget), False
+    waiting: list[_Chunk] = []  # keys buffered until it is known whether the delete is big
+    count = 0
+    size = group.deleted_bytes
+    earlier_changes = max(group.request_changes, len(group.died))
+    unseen = _UnseenRows(group, budget)
+    is_big = False
+
     while not scan.done:
         keys, kvs = scan.next()
         waiting.append((keys, kvs))
         count += len(keys)
-        if found is not None:
-            found(kvs)
+        if on_deleted is not None:
+            on_deleted(kvs)
+
         if keys and not is_big:
             size += sum(map(len, kvs))
-            is_big = before + count > BIG_DELETE or size > BIG_DELETE_BYTES
+            is_big = earlier_changes + count > BIG_DELETE or size > BIG_DELETE_BYTES
         if is_big:
             for keys, kvs in waiting:
                 for lease in leases_of(kvs):
@@ -60,6 +65,7 @@ async def delete_keys(
                 await unseen.add(keys, kvs)
             waiting = []
         await budget.pause_if_spent()
+
     group.skip_stored(low, high)
     if is_big:
         await unseen.write()
@@ -74,10 +80,12 @@ async def revoke(group: WriteGroup, lease: int) -> None:
     budget = group.budget()
     keys: list[bytes] = []  # keys buffered until it is known whether the revoke is big
     kvs: list[bytes] = []
+    size = 0
+    unseen = _UnseenRows(group, budget)
     # An earlier revoke of the same lease ID may have left stale rows. Only a big revoke keeps those hidden from
     # readers, so treat this revoke as big in that case.
-    unseen, is_big = _UnseenRows(group, budget), bool(group.ended.get(lease))
-    size = 0
+    is_big = bool(group.ended.get(lease))
+
     for key in _read_ahead(group, group.leases.keys(lease)):
         kv = group.get_latest(key)
         if kv is not None and lease_of(kv) == lease:
@@ -85,28 +93,35 @@ async def revoke(group: WriteGroup, lease: int) -> None:
             kvs.append(kv)
             size += len(kv)
             group.deletes += 1
+
         # Count the whole write group, since revoking many small leases is as much work as revoking a large one.
-        is_big = is_big or group.deleted_bytes + size > BIG_DELETE_BYTES or group.changed_keys + len(keys) > BIG_DELETE
-        if is_big and (size > BIG_DELETE_BYTES or len(keys) >= _CHUNK):
+        if group.deleted_bytes + size > BIG_DELETE_BYTES or group.changed_keys + len(keys) > BIG_DELETE:
+            is_big = True
+        is_chunk_full = size > BIG_DELETE_BYTES or len(keys) >= _CHUNK
+        if is_big and is_chunk_full:
             group.hide_keys(keys)
             await unseen.add(keys, kvs)
-            keys, kvs, size = [], [], 0
+            keys = []
+            kvs = []
+            size = 0
         if budget.spent():
             await budget.pause()
+
     if is_big:
         group.hide_keys(keys)
         await unseen.add(keys, kvs)
         await unseen.write()
         group.hide_lease(lease)
+        group.leases.end(lease, group.ended[lease])
     else:
         await _delete_each(group, keys, kvs, budget)
-    group.leases.end(lease, group.ended[lease] if is_big else 0)
+        group.leases.end(lease, 0)
 
 
 def _read_ahead(group: WriteGroup, keys: Iterator[bytes]) -> Iterator[bytes]:
-    while some := list(islice(keys, _CHUNK)):
-        group.read_ahead(some)
-        yield from some
+    while chunk := list(islice(keys, _CHUNK)):
+        group.read_ahead(chunk)
+        yield from chunk
 
 
 async def _delete_each(group: WriteGroup, keys: list[bytes], kvs: list[bytes], budget: Budget) -> None:
@@ -134,7 +149,7 @@ class _KeyScan:
     def done(self) -> bool:
         return self._scan.done
 
-    def next(self) -> _Found:
+    def next(self) -> _Chunk:
         """Return the next keys and their KeyValues. An empty result does not mean that the scan is done."""
         if self._unchecked is not None:
             return self._next_unchecked(self._unchecked)
@@ -144,7 +159,7 @@ class _KeyScan:
             self._unchecked = self._engine.unchecked_rows(self._at, self._high)
         return [row[1:] for row, _ in rows], [kv for _, kv in rows]
 
-    def _next_unchecked(self, rows: Iterator[tuple[bytes, bytes]]) -> _Found:
+    def _next_unchecked(self, rows: Iterator[tuple[bytes, bytes]]) -> _Chunk:
         keys: list[bytes] = []
         kvs: list[bytes] = []
         size = 0
@@ -155,12 +170,14 @@ class _KeyScan:
             size += len(kv)
             if size >= CHUNK_BYTES:
                 break
+
         if keys:
             self._at = schema.LATEST + keys[-1] + b"\0"
-        # An unchecked scan also stops on a read error. Continue with a checked scan, which raises in that case.
         else:
+            # An unchecked scan also stops on a read error. Continue with a checked scan, which raises in that case.
             self._scan = StoredScan(self._engine.scan(self._at, self._high), {})
-            self._unchecked, self._may_skip_checks = None, False
+            self._unchecked = None
+            self._may_skip_checks = False
         return keys, kvs
 
 
@@ -181,10 +198,11 @@ class _UnseenRows:
 
     async def add(self, keys: list[bytes], kvs: list[bytes]) -> None:
         for at in range(0, len(keys), _CHUNK):
-            some = keys[at : at + _CHUNK]
-            self._chunks.append((some, self._group.count_deletions(some, kvs[at : at + _CHUNK])))
-            self._count += len(some)
-            self._size += _DELETION_BYTES * len(some) + 2 * sum(map(len, some))
+            chunk = keys[at : at + _CHUNK]
+            first_sub = self._group.count_deletions(chunk, kvs[at : at + _CHUNK])
+            self._chunks.append((chunk, first_sub))
+            self._count += len(chunk)
+            self._size += _DELETION_BYTES * len(chunk) + 2 * sum(map(len, chunk))
             if self._size >= FILE_BYTES:
                 await self.write()
             await self._group.spill_if_large(self._budget)  # writes the TTL records of keys that had expired
@@ -192,7 +210,8 @@ class _UnseenRows:
 
     async def write(self) -> None:
         """Write the rows of all deletions that were added."""
-        group, engine = self._group, self._group.store.engine
+        group = self._group
+        engine = group.store.engine
         if self._count >= FILE_KEYS_MIN and engine.has_few_files():
             await self._write_file()
         else:
@@ -201,10 +220,13 @@ class _UnseenRows:
                 group.put_deletions(keys, first_sub)
                 await group.spill_if_large(self._budget)
                 await self._budget.pause_if_spent()
-        self._chunks, self._count, self._size = [], 0, 0
+        self._chunks = []
+        self._count = 0
+        self._size = 0
 
     async def _write_file(self) -> None:
-        group, store = self._group, self._group.store
+        group = self._group
+        store = group.store
         await store.engine.hold_compactions()
         # Ingesting the file makes its rows durable at once. Flush all earlier rows first, so that a crash cannot keep
         # the file and lose them.

@@ -11,6 +11,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 from raft.varint import varint, varint_at
 
 _UNSIGNED: Final = (1 << 64) - 1  # masks a negative int64 to the unsigned number that protobuf encodes
+_TYPE_TAG: Final = 0x08  # Event.type, which only a deletion has. With it, the size of Event.kv is at byte 3, not 1.
 _LEASE_TAG: Final = 0x30
 _LEASE_FIELD_BYTES_MAX: Final = 11
 
@@ -28,20 +29,25 @@ def field(tag: bytes, content: bytes) -> bytes:
 
 def key_value(key: bytes, create: bytes, mod: bytes, version: int, value: bytes, lease: int) -> bytes:
     """Encode a KeyValue. `create` and `mod` are revisions as varints, so that a request encodes its revision once."""
+    # The tags: 0a key, 10 create_revision, 18 mod_revision, 20 version, 2a value, 30 lease.
+    key_size = varint(len(key))
     if value:
-        key_size, count, size = varint(len(key)), varint(version), varint(len(value))
-        kv = b"\x0a%b%b\x10%b\x18%b\x20%b\x2a%b%b" % (key_size, key, create, mod, count, size, value)
+        value_size = varint(len(value))
+        kv = b"\x0a%b%b\x10%b\x18%b\x20%b\x2a%b%b" % (key_size, key, create, mod, varint(version), value_size, value)
     else:
-        kv = b"\x0a%b%b\x10%b\x18%b\x20%b" % (varint(len(key)), key, create, mod, varint(version))
-    return b"%b\x30%b" % (kv, varint(lease & _UNSIGNED)) if lease else kv
+        kv = b"\x0a%b%b\x10%b\x18%b\x20%b" % (key_size, key, create, mod, varint(version))
+    if lease:
+        return b"%b\x30%b" % (kv, varint(lease & _UNSIGNED))
+    return kv
 
 
 def put_event(kv: bytes) -> bytes:
+    """Encode the Event of a put."""
     return b"\x12" + varint(len(kv)) + kv
 
 
 def delete_event(key: bytes, mod: bytes) -> bytes:
-    """An encoded Event{DELETE, kv{key, mod_revision}}. mod: the revision as a varint."""
+    """Encode the Event of a deletion. `mod` is its revision as a varint."""
     kv = b"\x0a%b%b\x18%b" % (varint(len(key)), key, mod)
     return b"\x08\x01\x12%b%b" % (varint(len(kv)), kv)
 
@@ -49,23 +55,26 @@ def delete_event(key: bytes, mod: bytes) -> bytes:
 def delete_events(keys: list[bytes], mod: bytes) -> list[bytes]:
     """Return a delete event for each key. Keys of equal length share their leading bytes, which are encoded once."""
     tail = b"\x18" + mod
-    heads = {size: delete_event(bytes(size), mod)[: -size - len(tail)] for size in set(map(len, keys))}
+    heads: dict[int, bytes] = {}
+    for key_size in set(map(len, keys)):
+        template = delete_event(bytes(key_size), mod)
+        heads[key_size] = template[: -key_size - len(tail)]
     return [heads[len(key)] + key + tail for key in keys]
 
 
 def is_delete(event: bytes) -> bool:
-    return event[0] == 0x08
+    return event[0] == _TYPE_TAG
 
 
 def event_kv(event: bytes) -> bytes:
     """The encoded KeyValue in an event that this module has written."""
-    _, at = varint_at(event, 3 if event[0] == 0x08 else 1)
+    _, at = varint_at(event, 3 if event[0] == _TYPE_TAG else 1)
     return event[at:]
 
 
 def event_key(event: bytes) -> bytes:
     """The key in an event that this module has written."""
-    _, at = varint_at(event, 3 if event[0] == 0x08 else 1)
+    _, at = varint_at(event, 3 if event[0] == _TYPE_TAG else 1)
     return key_of(event, at)
 
 
@@ -73,14 +82,18 @@ def key_of(kv: bytes, at: int = 0) -> bytes:
     """The key of the encoded KeyValue that begins at `at`. It is always the first field, since keys are never empty."""
     size = kv[at + 1]
     at += 2
-    if size >= 128:
+    if size >= 128:  # the varint has more than one byte
         size, at = varint_at(kv, at - 1)
     return kv[at : at + size]
 
 
 def leases_of(kvs: list[bytes]) -> set[int]:
     """Return the lease IDs in encoded KeyValues. For speed, parse a KeyValue only if a lease tag is near its end."""
-    return {KeyValue.FromString(kv).lease for kv in kvs if _LEASE_TAG in kv[-_LEASE_FIELD_BYTES_MAX:]} - {0}
+    leases: set[int] = set()
+    for kv in kvs:
+        if _LEASE_TAG in kv[-_LEASE_FIELD_BYTES_MAX:]:
+            leases.add(KeyValue.FromString(kv).lease)
+    return leases - {0}
 
 
 def without_value(kv: bytes) -> bytes:
@@ -99,7 +112,8 @@ def erased_event(event: bytes) -> bytes | None:
     message = KeyValue.FromString(event_kv(event))
     if not message.value:
         return None
-    message.value, message.erased = b"", True
+    message.value = b""
+    message.erased = True
     return put_event(message.SerializeToString())
 
 
@@ -130,4 +144,6 @@ def range_response(header: bytes, kvs: list[bytes], count: int, more: bool) -> b
 
 def point_response(header: bytes, kv: bytes | None) -> bytes:
     """Return an encoded RangeResponse for a single key, which may not exist."""
-    return header if kv is None else b"".join((header, KVS_TAG, varint(len(kv)), kv, b"\x20\x01"))
+    if kv is None:
+        return header
+    return b"".join((header, KVS_TAG, varint(len(kv)), kv, b"\x20\x01"))

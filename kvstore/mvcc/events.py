@@ -64,16 +64,20 @@ def version_at(reader: Reader, key: bytes, revision: int) -> tuple[int, int, boo
     rows = reader.scan(schema.version_from(key, revision), schema.version_end(prefix)).rows(1)
     if not rows:
         return None
-    _, found, sub = schema.split_version(rows[0][0])
-    return found, sub, rows[0][1] == schema.TOMBSTONE
+    row, mark = rows[0]
+    _, changed_at, sub = schema.split_version(row)
+    return changed_at, sub, mark == schema.TOMBSTONE
 
 
 def kv_at(reader: Reader, key: bytes, revision: int) -> bytes | None:
     """The encoded KeyValue of `key` as of `revision`; None if it did not exist then."""
     version = version_at(reader, key, revision)
-    if version is None or version[2]:
+    if version is None:
         return None
-    return stored_kv(reader, version[0], version[1])
+    changed_at, sub, is_deletion = version
+    if is_deletion:
+        return None
+    return stored_kv(reader, changed_at, sub)
 
 
 def stored_kv(reader: Reader, revision: int, sub: int) -> bytes:

@@ -21,21 +21,22 @@ from kvstore.mvcc.store import Reader
 async def hash_kv(reader: Reader, revision: int) -> tuple[int, int, int]:
     """Return (hash, compact revision, revision). Revision 0 means the latest. Raises FUTURE_REVISION or COMPACTED."""
     check_revision(reader, revision)
-    high = revision if revision > 0 else reader.current_revision
+    last_revision = revision if revision > 0 else reader.current_revision
     compact = reader.compact_revision
     budget = reader.budget()
-    versions = Versions(reader, b"", None, compact, high)
-    value = crc32(b"key")
+    versions = Versions(reader, b"", None, compact, last_revision)
+
+    checksum = crc32(b"key")
     while not versions.done:
         for version in versions.next():
-            if version.gone and version.revision <= compact:
+            if version.is_deletion and version.revision <= compact:
                 continue
             event = _event(reader, version)
             assert event is not None, f"there is a version without its event: {version.row!r}"
-            value = crc32(event, crc32(version.row, value))
+            checksum = crc32(event, crc32(version.row, checksum))
             await budget.pause_if_spent()
         await budget.pause_if_spent()
-    return value, compact, high
+    return checksum, compact, last_revision
 
 
 async def corrupt_key(reader: Reader) -> bytes | None:
@@ -49,9 +50,10 @@ async def corrupt_key(reader: Reader) -> bytes | None:
     live = LiveRows(reader.scan_latest(b"", None))
     while not versions.done:
         for version in versions.next():
-            if version.gone:
+            if version.is_deletion:
                 continue
-            key, event = schema.version_user_key(version.prefix), _event(reader, version)
+            key = schema.version_user_key(version.prefix)
+            event = _event(reader, version)
             if event is None or live.take(key) != event_kv(event):
                 return key
             await budget.pause_if_spent()

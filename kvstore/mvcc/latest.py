@@ -41,7 +41,7 @@ def hides(ended: Ended, kv: bytes) -> bool:
 
 
 def load_ended(engine: Engine) -> Ended:
-    rows = engine.scan(schema.META_ENDED, schema.META_ENDED[:-1] + b"0").rest()
+    rows = engine.scan(schema.META_ENDED, schema.after(schema.META_ENDED)).rest()
     return {schema.row_lease(row): schema.unpack_u64(value) for row, value in rows}
 
 
@@ -79,7 +79,11 @@ class StoredScan(LatestScan):
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
         rows = self._scan.rows(count)
-        return rows if self.is_unfiltered else [row for row in rows if not hides(self._ended, row[1])]
+        if self.is_unfiltered:
+            return rows
+        return [(row, kv) for row, kv in rows if not hides(self._ended, kv)]
 
     def count(self, count: int) -> int:
-        return len(self._scan.keys(count)) if self.is_unfiltered else len(self.rows(count))
+        if self.is_unfiltered:
+            return len(self._scan.keys(count))
+        return len(self.rows(count))

@@ -69,15 +69,15 @@ async def read_leases(reader: Reader) -> AsyncIterator[list[tuple[int, LeaseRow]
 async def keys_of(reader: EngineReader, lease: int) -> list[bytes]:
     """Return the keys bound to a lease, in key order. Raises KvError if they exceed the memory for responses."""
     budget = reader.budget()
-    found: list[bytes] = []
+    keys: list[bytes] = []
     with Meter(reader.responses) as meter:
         for key in _stored_keys(reader.scan(*schema.leased_rows(lease))):
             kv = reader.get_latest(key)
             if kv is not None and lease_of(kv) == lease:
                 meter.keep([key])
-                found.append(key)
+                keys.append(key)
             await budget.pause_if_spent()
-    return found
+    return keys
 
 
 class LeaseChange(NamedTuple):
@@ -97,7 +97,7 @@ class LeaseOverlay:
         self._rows: dict[int, LeaseRow | None] = {}
         self._bound: dict[int, dict[bytes, bool]] = {}  # lease -> key -> True to bind the key, False to unbind it
         self._dropped: set[int] = set()  # leases whose bindings are all to be deleted
-        self._untidy: set[int] = set()  # leases with stale index rows for LeaseSweeper to remove
+        self._with_stale_rows: set[int] = set()  # leases with stale index rows for LeaseSweeper to remove
         self._ended: Ended = {}
         self.changes: list[LeaseChange] = []
 
@@ -108,18 +108,21 @@ class LeaseOverlay:
         return None if row is None else decode_row(row)
 
     def grant(self, lease: int, ttl: int) -> None:
-        row = self._rows[lease] = LeaseRow(ttl, 0)
+        row = LeaseRow(ttl, 0)
+        self._rows[lease] = row
         self.changes.append(LeaseChange(lease, row, True))
 
     def checkpoint(self, lease: int, before: LeaseRow, remaining: int) -> None:
-        row = self._rows[lease] = LeaseRow(before.ttl, remaining)
+        row = LeaseRow(before.ttl, remaining)
+        self._rows[lease] = row
         self.changes.append(LeaseChange(lease, row, False))
 
     def bind(self, lease: int, key: bytes, bound: bool) -> None:
         self._bound.setdefault(lease, {})[key] = bound
 
     def deleted_unseen(self, lease: int) -> None:
-        self._untidy.add(lease)
+        """Note that a big delete has removed keys of this lease without unbinding them."""
+        self._with_stale_rows.add(lease)
 
     def keys(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
         """Keys from `start` on that may be bound to the lease at this moment, in key order."""
@@ -145,11 +148,13 @@ class LeaseOverlay:
         """Add all changes to the last batch of the group."""
         if not self._is_touched:
             return
+
         for lease, row in self._rows.items():
             if row is None:
                 batch.delete(schema.lease_row(lease))
             else:
                 batch.put(schema.lease_row(lease), row.encode())
+
         for lease in self._dropped:
             batch.delete_range(*schema.leased_rows(lease))
         for lease, keys in self._bound.items():
@@ -158,19 +163,24 @@ class LeaseOverlay:
                     batch.put(schema.leased_row(lease, key), b"")
                 else:
                     batch.delete(schema.leased_row(lease, key))
+
         for lease, revision in self._new_marks().items():
             batch.put(schema.ended_row(lease), schema.pack_u64(revision))
 
     @property
     def _is_touched(self) -> bool:
-        return bool(self._rows or self._bound or self._dropped or self._untidy or self._ended)
+        return bool(self._rows or self._bound or self._dropped or self._with_stale_rows or self._ended)
 
     def _new_marks(self) -> Ended:
-        before = self._store.ended
-        return {lease: before.get(lease, 0) for lease in sorted(self._untidy - self._dropped)} | self._ended
+        """Return the leases that this group leaves to LeaseSweeper, each with the revision of its revoke or 0."""
+        leases = sorted(self._with_stale_rows - self._dropped)
+        marks = {lease: self._store.ended.get(lease, 0) for lease in leases}
+        return marks | self._ended
 
     def committed(self) -> None:
-        marks = self._new_marks() if self._is_touched else None
+        if not self._is_touched:
+            return
+        marks = self._new_marks()
         if marks:
             self._store.ended = self._store.ended | marks
             self._store.newly_marked.update(marks)
@@ -209,13 +219,15 @@ class LeaseSweeper:
     async def _sweep_all(self) -> None:
         """Sweep all leases with stale rows. One time budget covers all, since there may be thousands of tiny ones."""
         store = self._store
-        engine, budget = store.engine, store.background_budget()
+        engine = store.engine
+        budget = store.background_budget()
         store.newly_marked.clear()
         for lease, revision in store.ended.items():
             await self._sweep(lease, revision, budget)
             await budget.pause_if_spent()
             if store.engine is not engine:
                 return  # a snapshot has replaced the state, so these leases are out of date
+
         newer = {lease: store.ended[lease] for lease in sorted(store.newly_marked)}
         batch = engine.batch()
         batch.delete_range(schema.META_ENDED, schema.after(schema.META_ENDED))
@@ -227,21 +239,23 @@ class LeaseSweeper:
             store.hidden = NOWHERE
 
     async def _sweep(self, lease: int, revision: int, budget: Budget) -> None:
-        store, engine = self._store, self._store.engine
+        store = self._store
+        engine = store.engine
         scan = store.scan(*schema.leased_rows(lease))
         while rows := scan.keys(_CHUNK):
             await engine.settle(budget)
             if store.engine is not engine:
                 return
+
             # Nothing awaits from here to the write, so no key can change between its check and its deletion.
             batch = engine.batch()
             for row in rows:
                 key = row[_HEAD_BYTES:]
                 kv = engine.get_latest(key)
-                found = None if kv is None else KeyValue.FromString(kv)
-                if found is None or found.lease != lease:
+                message = None if kv is None else KeyValue.FromString(kv)
+                if message is None or message.lease != lease:
                     batch.delete(row)
-                elif found.mod_revision <= revision:
+                elif message.mod_revision <= revision:
                     batch.delete(row)
                     batch.delete(schema.LATEST + key)
             store.write(batch)

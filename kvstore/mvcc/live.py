@@ -50,7 +50,10 @@ class LiveBytes(NamedTuple):
 
     def compacted(self, mark: tuple[int, int]) -> "LiveBytes":
         """Return the sizes after a compaction. `mark` is (`keys`, `written`) as of the compact revision."""
-        return self if mark[1] < self.base_written else self._replace(base_keys=mark[0], base_written=mark[1])
+        keys, written = mark
+        if written < self.base_written:
+            return self
+        return self._replace(base_keys=keys, base_written=written)
 
     def put(self, batch: WriteBatch, before: "LiveBytes", revision: int) -> None:
         """Add these sizes to the batch that commits `revision`. Also store a size mark for every MARK_BYTES written."""
@@ -69,8 +72,10 @@ def load_live(engine: Engine) -> LiveBytes:
     row = engine.get(schema.META_LIVE)
     if row is not None:
         return LiveBytes(*_LIVE.unpack(row))
+
     # The store was written by a release without a quota, so add up the sizes. The next commit stores them.
-    keys, scan = 0, engine.scan(*schema.latest_rows(b"", None))
+    keys = 0
+    scan = engine.scan(*schema.latest_rows(b"", None))
     while rows := scan.rows(_CHUNK):
         keys += sum([len(kv) + KEY_BYTES for _, kv in rows])
     return LiveBytes(keys=keys, base_keys=keys)
@@ -94,5 +99,6 @@ def mark_at(scan: Scan) -> tuple[int, int]:
     rows = scan.rows(1)
     if not rows:
         return NO_MARK
-    keys, written = _MARK.unpack(rows[0][1])
+    _, mark = rows[0]
+    keys, written = _MARK.unpack(mark)
     return keys, written

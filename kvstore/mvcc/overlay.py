@@ -21,9 +21,19 @@ _ROW_NS: Final = 10_000
 
 
 def add_interval(intervals: list[bytes], low: bytes, high: bytes) -> None:
-    if low < high:
-        first, last = bisect_left(intervals, low), bisect_right(intervals, high)
-        intervals[first:last] = ([] if first % 2 else [low]) + ([] if last % 2 else [high])
+    """Add [low, high) to a set of intervals, and join it with those that it touches."""
+    if low >= high:
+        return
+    first = bisect_left(intervals, low)
+    last = bisect_right(intervals, high)
+
+    # An odd position lies within an existing interval, whose own bound then stays.
+    bounds = []
+    if first % 2 == 0:
+        bounds.append(low)
+    if last % 2 == 0:
+        bounds.append(high)
+    intervals[first:last] = bounds
 
 
 def covers(intervals: list[bytes], row: bytes) -> bool:
@@ -64,51 +74,79 @@ class OverlayScan(LatestScan):
 
     @property
     def done(self) -> bool:
-        return self._at >= self._high and not self._ahead and self._next_written >= self._written_end
+        has_stored_rows = self._at < self._high or bool(self._ahead)
+        has_written_keys = self._next_written < self._written_end
+        return not has_stored_rows and not has_written_keys
+
+    def _open_scan(self) -> LatestScan | None:
+        """Return a scan of the stored rows up to the next obsolete interval, or None if no rows are left."""
+        index = bisect_right(self._obsolete, self._at)
+        if index % 2:  # `_at` is within an obsolete interval, so skip to its end
+            self._at = self._obsolete[index]
+            index += 1
+        if self._at >= self._high:
+            return None
+
+        self._scan_end = self._high
+        if index < len(self._obsolete):
+            self._scan_end = min(self._obsolete[index], self._high)
+        return self._scan_stored(self._at, self._scan_end)
 
     def _refill(self, count: int) -> None:
+        """Read the next stored rows into `_ahead`, and note the intervals that later scans can skip."""
         if self._scan is None:
-            index = bisect_right(self._obsolete, self._at)
-            if index % 2:
-                self._at = self._obsolete[index]
-                index += 1
-            if self._at >= self._high:
-                return
-            self._scan_end = min(self._obsolete[index], self._high) if index < len(self._obsolete) else self._high
-            self._scan = self._scan_stored(self._at, self._scan_end)
+            self._scan = self._open_scan()
+        if self._scan is None:
+            return
+
         began = self._clock()
         rows = self._scan.rows(count)
         is_slow = self._clock() - began > _STEP_NS + _ROW_NS * len(rows)
         # Fewer rows than requested may mean that the scan skipped the stale rows of a revoked lease.
         is_short = len(rows) < count and not self._scan.is_unfiltered
+        notes_all_gaps = is_short or is_slow
+
         for row, kv in rows:
             if row[1:] in self._overlay:
                 self._has_skipped = True
                 continue
-            if self._has_skipped or is_short or is_slow:
+            if self._has_skipped or notes_all_gaps:
                 add_interval(self._obsolete, self._at, row)
             self._ahead.append((row, kv))
-            self._at, self._has_skipped = row + b"\0", False
-        self._has_skipped = self._has_skipped or is_short
+            self._at = row + b"\0"
+            self._has_skipped = False
+        if is_short:
+            self._has_skipped = True
+
         if self._scan.done:
             add_interval(self._obsolete, self._at, self._scan_end)
-            self._at, self._scan, self._has_skipped = self._scan_end, None, False
+            self._at = self._scan_end
+            self._scan = None
+            self._has_skipped = False
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
         if not self._ahead and self._at < self._high:
             self._refill(count)
+
         # To keep the result sorted, merge in the group's keys only up to the last stored row read so far.
-        found = self._ahead[:count]
-        limit = self._ahead[count][0] if len(self._ahead) > count else self._at
-        for key in self._written[self._next_written : min(self._next_written + count, self._written_end)]:
+        limit = self._at
+        if len(self._ahead) > count:
+            limit, _ = self._ahead[count]
+        rows = self._ahead[:count]
+        written_end = min(self._next_written + count, self._written_end)
+        for key in self._written[self._next_written : written_end]:
             kv = self._overlay[key]
             assert kv is not None
-            if schema.LATEST + key >= limit:
+            row = schema.LATEST + key
+            if row >= limit:
                 break
-            found.append((schema.LATEST + key, kv))
-        found.sort()
-        del found[count:]
-        stored = bisect_right(self._ahead, found[-1]) if found else 0
-        del self._ahead[:stored]
-        self._next_written += len(found) - stored
-        return found
+            rows.append((row, kv))
+        rows.sort()
+        del rows[count:]
+
+        # Advance both sources past the rows that are returned.
+        if rows:
+            stored_count = bisect_right(self._ahead, rows[-1])
+            del self._ahead[:stored_count]
+            self._next_written += len(rows) - stored_count
+        return rows

@@ -70,7 +70,9 @@ class QuotaTable:
         self.replace(prefixes, users)
 
     def replace(self, prefixes: dict[bytes, PrefixQuota], users: dict[str, UserQuota]) -> None:
-        self.prefixes, self.users, self.lengths = prefixes, users, _lengths(prefixes)
+        self.prefixes = prefixes
+        self.users = users
+        self.lengths = _lengths(prefixes)
         self.refusals = {prefix: self.refusals.get(prefix, 0) for prefix in prefixes}
         for changed in self.on_change:
             changed()
@@ -96,37 +98,46 @@ class QuotaChanges:
         """Return the quota of a prefix as a message that may be modified."""
         quota = self._edited.get(prefix)
         if quota is None:
-            quota = self._edited[prefix] = PrefixQuota()
+            quota = PrefixQuota()
+            self._edited[prefix] = quota
             quota.CopyFrom(self.prefixes[prefix])
         return quota
 
     def covering(self, key: bytes) -> list[bytes]:
         """Return the prefixes of `key` for which a quota is set, shortest first."""
-        return [key[:length] for length in self._lengths if length <= len(key) and key[:length] in self.prefixes]
+        prefixes = []
+        for length in self._lengths:
+            if length <= len(key) and key[:length] in self.prefixes:
+                prefixes.append(key[:length])
+        return prefixes
 
     # Usage
 
     def put(self, key: bytes, value: bytes, prev: bytes | None) -> None:
         """Count a put. `prev` is the KeyValue that it replaces."""
         prefixes = self.covering(key)
-        if prefixes:
-            size = len(key) + len(value)
-            self._add(prefixes, key, 1 if prev is None else 0, size if prev is None else size - stored_bytes(prev))
+        if not prefixes:
+            return
+        size = len(key) + len(value)
+        if prev is None:
+            self._add(prefixes, key, 1, size)
+        else:
+            self._add(prefixes, key, 0, size - stored_bytes(prev))
 
     def delete(self, key: bytes, prev: bytes) -> None:
         prefixes = self.covering(key)
         if prefixes:
             self._add(prefixes, key, -1, -stored_bytes(prev))
 
-    def _add(self, prefixes: list[bytes], key: bytes, keys: int, size: int) -> None:
-        if not (keys or size):
+    def _add(self, prefixes: list[bytes], key: bytes, added_keys: int, added_bytes: int) -> None:
+        if not (added_keys or added_bytes):
             return
         for prefix in prefixes:
             quota = self.edit(prefix)
             if not quota.HasField("uncounted") or key < quota.uncounted:
                 # Stop at 0: the fields are unsigned, and a corrupt row must not make apply fail.
-                quota.used_keys = max(0, quota.used_keys + keys)
-                quota.used_bytes = max(0, quota.used_bytes + size)
+                quota.used_keys = max(0, quota.used_keys + added_keys)
+                quota.used_bytes = max(0, quota.used_bytes + added_bytes)
 
     def count_refusal(self, prefix: bytes) -> None:
         self._table.refusals[prefix] = self._table.refusals.get(prefix, 0) + 1

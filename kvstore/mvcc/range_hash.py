@@ -20,6 +20,7 @@ from kvstore.mvcc.encoding import event_kv
 from kvstore.mvcc.latest import LatestScan
 from kvstore.mvcc.reads.range import check_revision
 from kvstore.mvcc.reads.versions import Version, Versions
+from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import ReadView
 
 RANGE_VERSIONS: Final = 1000  # once a range has this many versions, it ends at the next key boundary
@@ -32,8 +33,8 @@ class KeyHash(NamedTuple):
     key: bytes
     hash: int
     damaged: bool
-    versions: int
-    bytes: int
+    versions: int  # how many versions the hash covers
+    bytes: int  # the size of their events
 
 
 class RangeHash(NamedTuple):
@@ -52,53 +53,119 @@ async def hash_keys(
     check_revision(view, revision)
     if view.compact_revision > compact:
         raise COMPACTED.fresh()
+
+    end = high or None
     budget = view.background_budget()
-    live = LiveRows(view.scan_latest(low, high or None))
-    versions = Versions(view, low, high or None, compact, view.current_revision)
-    for prefix, of_key in groupby(_each(versions), key=attrgetter("prefix")):
+    live = LiveRows(view.scan_latest(low, end))
+    versions = Versions(view, low, end, compact, view.current_revision)
+    hasher = _KeyHasher(view, compact, revision, budget)
+
+    for prefix, key_versions in groupby(_each(versions), key=attrgetter("prefix")):
         key = schema.version_user_key(prefix)
-        for lost in live.before(key):
-            yield KeyHash(lost, 0, True, 0, 0)
-        value = count = size = 0
-        damaged, is_newest = False, True
-        for version in of_key:
-            is_counted = version.revision <= revision and not (version.gone and version.revision <= compact)
-            if is_newest or is_counted:
-                event = view.get(schema.event_row(version.revision, version.sub))
-                if is_newest:
-                    kv = None if event is None or version.gone else event_kv(event)
-                    damaged = live.take(key) != kv
-                damaged = damaged or event is None
-                if is_counted and event is not None:
-                    value, count, size = crc32(event, crc32(version.row, value)), count + 1, size + len(event)
-            is_newest = False
-            await budget.pause_if_spent()
-        yield KeyHash(key, value, damaged, count, size)
-    for lost in live.before(None):
-        yield KeyHash(lost, 0, True, 0, 0)
+        for orphan in live.before(key):
+            yield _orphan_hash(orphan)
+        yield await hasher.hash_key(key, key_versions, live.take(key))
+    for orphan in live.before(None):
+        yield _orphan_hash(orphan)
+
+
+def _orphan_hash(key: bytes) -> KeyHash:
+    """Return the result for a live key that has no versions."""
+    return KeyHash(key, hash=0, damaged=True, versions=0, bytes=0)
+
+
+@final
+class _KeyHasher:
+    """Hashes what can be read of a key between two revisions."""
+
+    def __init__(self, view: ReadView, compact: int, revision: int, budget: Budget) -> None:
+        self._view = view
+        self._compact = compact
+        self._revision = revision
+        self._budget = budget
+
+    async def hash_key(self, key: bytes, versions: Iterator[Version], live_kv: bytes | None) -> KeyHash:
+        """Hash the key's versions, which come newest first. `live_kv` is the key's row of `latest`."""
+        checksum = 0
+        count = 0
+        size = 0
+        damaged = False
+        for position, version in enumerate(versions):
+            await self._budget.pause_if_spent()
+            is_newest = position == 0
+            is_readable = self._is_readable(version)
+            if not is_newest and not is_readable:
+                continue
+
+            event = self._view.get(schema.event_row(version.revision, version.sub))
+            if event is None:
+                damaged = True
+                continue
+            if is_newest:
+                expected_kv = None if version.is_deletion else event_kv(event)
+                damaged = live_kv != expected_kv
+            if is_readable:
+                checksum = crc32(event, crc32(version.row, checksum))
+                count += 1
+                size += len(event)
+        return KeyHash(key, checksum, damaged, count, size)
+
+    def _is_readable(self, version: Version) -> bool:
+        if version.is_deletion and version.revision <= self._compact:
+            return False
+        return version.revision <= self._revision
+
+
+@final
+class _RangeHasher:
+    """Combines the hashes of the keys of one range."""
+
+    def __init__(self) -> None:
+        self._checksum = 0
+        self._damaged = False
+        self._versions = 0
+        self._bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self._versions >= RANGE_VERSIONS or self._bytes >= RANGE_BYTES
+
+    def add(self, key_hash: KeyHash) -> None:
+        if key_hash.damaged:
+            self._damaged = True
+        elif not key_hash.versions:
+            return  # other members may already have deleted the rows of a key without a readable version
+        self._checksum = crc32(_HASH.pack(key_hash.hash, key_hash.damaged), self._checksum)
+        self._versions += key_hash.versions
+        self._bytes += key_hash.bytes
+
+    def result(self, end: bytes) -> RangeHash:
+        return RangeHash(end, self._checksum, self._damaged)
 
 
 async def hash_ranges(
     view: ReadView, low: bytes, ends: list[bytes], compact: int, revision: int
 ) -> AsyncGenerator[RangeHash, None]:
     """Hash consecutive ranges, starting at `low`. `ends` lists their exclusive ends; if empty, split by size."""
-    given = iter(ends)
-    end = next(given, None)
-    value, damaged, versions, size = 0, False, 0, 0
-    async for one in hash_keys(view, low, ends[-1] if ends else b"", compact, revision):
-        while end and one.key >= end:
-            yield RangeHash(end, value, damaged)
-            end, value, damaged = next(given), 0, False
-        # Skip keys without a readable version, because other members may already have deleted their rows.
-        if one.versions or one.damaged:
-            value = crc32(_HASH.pack(one.hash, one.damaged), value)
-        damaged, versions, size = damaged or one.damaged, versions + one.versions, size + one.bytes
-        if end is None and (versions >= RANGE_VERSIONS or size >= RANGE_BYTES):
-            yield RangeHash(one.key + b"\0", value, damaged)
-            value, damaged, versions, size = 0, False, 0, 0
-    yield RangeHash(end or b"", value, damaged)
-    for end in given:
-        yield RangeHash(end, 0, False)
+    high = ends[-1] if ends else b""
+    later_ends = iter(ends)
+    end = next(later_ends, b"")
+    hasher = _RangeHasher()
+
+    async for key_hash in hash_keys(view, low, high, compact, revision):
+        while end and key_hash.key >= end:
+            yield hasher.result(end)
+            hasher = _RangeHasher()
+            end = next(later_ends)
+
+        hasher.add(key_hash)
+        if not ends and hasher.is_full:
+            yield hasher.result(key_hash.key + b"\0")
+            hasher = _RangeHasher()
+
+    yield hasher.result(end)
+    for end in later_ends:  # these ranges have no keys
+        yield RangeHash(end, hash=0, damaged=False)
 
 
 def _each(versions: Versions) -> Iterator[Version]:
@@ -115,15 +182,25 @@ class LiveRows:
         self._rows: list[tuple[bytes, bytes]] = []  # rows that are read but not consumed, in reverse order
 
     def peek(self) -> bytes | None:
+        """Return the next live key without consuming it, or None at the end."""
         while not self._rows and not self._scan.done:
             self._rows = self._scan.rows(_CHUNK)[::-1]
-        return self._rows[-1][0][1:] if self._rows else None
+        if not self._rows:
+            return None
+        row, _ = self._rows[-1]
+        return row.removeprefix(schema.LATEST)
 
     def before(self, key: bytes | None) -> Iterator[bytes]:
         """Yield the live keys that sort before `key` and are missing from `versions`."""
-        while (found := self.peek()) is not None and (key is None or found < key):
+        while (live_key := self.peek()) is not None:
+            if key is not None and live_key >= key:
+                return
             self._rows.pop()
-            yield found
+            yield live_key
 
     def take(self, key: bytes) -> bytes | None:
-        return self._rows.pop()[1] if self.peek() == key else None
+        """Consume and return the KeyValue of `key`, or return None if it is not the next live key."""
+        if self.peek() != key:
+            return None
+        _, kv = self._rows.pop()
+        return kv

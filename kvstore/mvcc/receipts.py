@@ -35,6 +35,15 @@ _SIZES: Final = Struct(">4sQQ")
 
 
 @final
+class _Sizes:
+    """The bytes that one generation's receipts and responses take."""
+
+    def __init__(self, receipts: int, responses: int) -> None:
+        self.receipts = receipts
+        self.responses = responses
+
+
+@final
 class ReceiptRows:
     """The stored receipts, plus the current write group's changes. A `name` is a generation + an idempotency key."""
 
@@ -44,9 +53,9 @@ class ReceiptRows:
         self._shared: dict[bytes, bytes] = {}
         self._receipts: dict[bytes, bytes] = {}  # receipts that did not fit into their shared row, by row key
         self._responses: dict[bytes, bytes] = {}
-        self._forgotten: list[bytes] = []  # the generations to delete at the commit
+        self._expired: list[bytes] = []  # the generations to delete at the commit
         self._drops_responses = False
-        self._sizes: dict[bytes, list[int]] = {}  # by generation: the size of its receipts and of its responses
+        self._sizes: dict[bytes, _Sizes] = {}  # by generation
         self.changed_bytes = 0
         self._load()
         store.on_swap.append(self._load)
@@ -54,23 +63,28 @@ class ReceiptRows:
     def _load(self) -> None:
         self._shared = {}
         row = self._store.get(schema.RECEIPT) or b""
-        self._sizes = {generation: [receipts, responses] for generation, receipts, responses in _SIZES.iter_unpack(row)}
-        self._count()
+        self._sizes = {}
+        for generation, receipts, responses in _SIZES.iter_unpack(row):
+            self._sizes[generation] = _Sizes(receipts, responses)
+        self._update_total()
 
-    def _count(self) -> None:
-        self._store.receipt_bytes = sum([sizes[0] + sizes[1] for sizes in self._sizes.values()])
+    def _update_total(self) -> None:
+        self._store.receipt_bytes = sum([sizes.receipts + sizes.responses for sizes in self._sizes.values()])
 
     def has_generation(self, generation: bytes) -> bool:
         return generation in self._sizes
 
     def response_bytes(self, generation: bytes) -> int:
-        return self._sizes[generation][1] if generation in self._sizes else 0
+        return self._sizes[generation].responses if generation in self._sizes else 0
 
     def receipt(self, name: bytes) -> bytes | None:
-        start, end = name[:_END_AT], name[_END_AT:]
+        start = name[:_END_AT]
+        end = name[_END_AT:]
         shared = self._shared.get(start)
         if shared is None:
-            shared = self._shared[start] = self._store.get(SHARED + start) or b""
+            shared = self._store.get(SHARED + start) or b""
+            self._shared[start] = shared
+
         receipt = _find(shared, end) if end in shared else None
         if receipt is not None or len(shared) < FULL_BYTES:
             return receipt
@@ -84,12 +98,16 @@ class ReceiptRows:
 
     def has_any(self, names: list[bytes]) -> bool:
         """Whether any of these names has a receipt. This is much faster than calling `receipt` for each."""
-        starts, shared = {name[:_END_AT] for name in names}, self._shared
+        starts = {name[:_END_AT] for name in names}
+        shared = self._shared
         unread = [start for start in starts if start not in shared]
         for at, row in enumerate(self._store.engine.rows([SHARED + start for start in unread])):
             shared[unread[at]] = row or b""
+
         used = {start for start in starts if shared[start]}
-        return bool(used) and any(self.receipt(name) for name in names if name[:_END_AT] in used)
+        if not used:
+            return False
+        return any(self.receipt(name) for name in names if name[:_END_AT] in used)
 
     def response(self, name: bytes) -> bytes | None:
         row = RESPONSES + name
@@ -99,50 +117,61 @@ class ReceiptRows:
 
     def put_receipts(self, names: list[bytes], receipts: list[bytes]) -> None:
         """Store receipts. Each name must have been looked up in this write group."""
-        shared, pack = self._shared, _LENGTHS.pack
-        generation, size = names[0][:GENERATION_BYTES], 0
+        shared = self._shared
+        pack = _LENGTHS.pack
+        generation = names[0][:GENERATION_BYTES]
+        size = 0
         for at, name in enumerate(names):
             if not name.startswith(generation):
-                self._grow(generation, 0, size)
-                generation, size = name[:GENERATION_BYTES], 0
-            start, end, receipt = name[:_END_AT], name[_END_AT:], receipts[at]
+                self._grow(generation, receipt_bytes=size)
+                generation = name[:GENERATION_BYTES]
+                size = 0
+
+            start = name[:_END_AT]
+            end = name[_END_AT:]
+            receipt = receipts[at]
             row = shared[start]
             if len(row) < FULL_BYTES:
                 shared[start] = b"".join((row, pack(len(end), len(receipt)), end, receipt))
             else:
                 self._receipts[RECEIPTS + name] = receipt
             size += len(name) + len(receipt)
-        self._grow(generation, 0, size)
+        self._grow(generation, receipt_bytes=size)
 
     def put_response(self, name: bytes, response: bytes) -> None:
         row = RESPONSES + name
         self._responses[row] = response
-        self._grow(name[:GENERATION_BYTES], 1, len(row) + len(response))
+        self._grow(name[:GENERATION_BYTES], response_bytes=len(row) + len(response))
 
-    def _grow(self, generation: bytes, kind: int, size: int) -> None:
+    def _grow(self, generation: bytes, receipt_bytes: int = 0, response_bytes: int = 0) -> None:
         sizes = self._sizes.get(generation)
         if sizes is None:
-            sizes = self._sizes[generation] = [0, 0]
-        sizes[kind] += size
-        self.changed_bytes += size
+            sizes = _Sizes(0, 0)
+            self._sizes[generation] = sizes
+        sizes.receipts += receipt_bytes
+        sizes.responses += response_bytes
+        self.changed_bytes += receipt_bytes + response_bytes
 
     def keep_only(self, generations: list[bytes]) -> None:
-        for generation in [one for one in self._sizes if one not in generations]:
-            del self._sizes[generation]
-            self._forgotten.append(generation)
+        for generation in list(self._sizes):
+            if generation not in generations:
+                del self._sizes[generation]
+                self._expired.append(generation)
 
     def drop_responses(self) -> None:
         for sizes in self._sizes.values():
-            if sizes[1]:
-                sizes[1] = 0
+            if sizes.responses:
+                sizes.responses = 0
                 self._drops_responses = True
         self._responses = {}
 
     def write(self, batch: WriteBatch) -> None:
         """Move the changes into the batch that commits the write group."""
-        shared, self._shared = self._shared, {}
-        if not (self.changed_bytes or self._forgotten or self._drops_responses):
+        shared = self._shared
+        self._shared = {}
+        if not (self.changed_bytes or self._expired or self._drops_responses):
             return
+
         if self._drops_responses:
             batch.delete_range(RESPONSES, schema.after(RESPONSES))
         put = batch.put
@@ -152,14 +181,24 @@ class ReceiptRows:
         for rows in (self._receipts, self._responses):
             for row, value in rows.items():
                 put(row, value)
+
         # Delete expired generations last, since this write group may just have written rows in them.
-        for generation in self._forgotten:
+        for generation in self._expired:
             for kind in (SHARED, RECEIPTS, RESPONSES):
                 batch.delete_range(kind + generation, schema.after(kind + generation))
-        put(schema.RECEIPT, b"".join([_SIZES.pack(one, *sizes) for one, sizes in sorted(self._sizes.items())]))
-        self._receipts, self._responses, self._forgotten = {}, {}, []
-        self._drops_responses, self.changed_bytes = False, 0
-        self._count()
+
+        encoded_sizes = b""
+        for generation in sorted(self._sizes):
+            sizes = self._sizes[generation]
+            encoded_sizes += _SIZES.pack(generation, sizes.receipts, sizes.responses)
+        put(schema.RECEIPT, encoded_sizes)
+
+        self._receipts = {}
+        self._responses = {}
+        self._expired = []
+        self._drops_responses = False
+        self.changed_bytes = 0
+        self._update_total()
 
 
 def _find(shared: bytes, end: bytes) -> bytes | None:

@@ -33,7 +33,9 @@ def cost_of(rows: list[tuple[bytes, bytes]]) -> int:
 
 def _lost_seconds(began: int, rows: int, size: int) -> float:
     """Return by how much a step has taken longer than its rows explain, which may be due to tombstones."""
-    return (MONOTONIC() - began) / 1e9 - _STEP_SECONDS - _ROW_SECONDS * (rows + size // _COST_BYTES)
+    elapsed = (MONOTONIC() - began) / 1e9
+    expected = _STEP_SECONDS + _ROW_SECONDS * (rows + size // _COST_BYTES)
+    return elapsed - expected
 
 
 def large_kv(engine: Database, event_row: bytes, iterator: RdictIter | None = None) -> bytes:
@@ -78,16 +80,22 @@ class Scan:
 
     def rows(self, count: int) -> list[tuple[bytes, bytes]]:
         """Return the next rows, at most `count` and about 256 KiB. An empty result means that the scan is done."""
-        found: list[tuple[bytes, bytes]] = []
+        rows: list[tuple[bytes, bytes]] = []
         if self.done:
-            return found
-        iterator, high, of_latest = self._iterator, self._high, self._of_latest
-        key_of, value_of, move = iterator.key, iterator.value, iterator.next
+            return rows
+
+        iterator = self._iterator
+        high = self._high
+        of_latest = self._of_latest
+        key_of = iterator.key
+        value_of = iterator.value
+        move = iterator.next
+
         began = MONOTONIC()
         iterator.seek(self._at)
         size = 0
         for _ in range(count):
-            if found:  # a move after the last row could cross many tombstones for nothing
+            if rows:  # a move after the last row could cross many tombstones for nothing
                 move()
             key = key_of()
             if key is None or key >= high:  # None: after the last row
@@ -95,44 +103,54 @@ class Scan:
             value = value_of()
             if of_latest and value[0] == LARGE:
                 value = large_kv(self._engine, value, iterator)
-            found.append((key, value))
+            rows.append((key, value))
             size += len(value)
             if size >= CHUNK_BYTES:
                 break
-        self._report_if_slow(began, len(found), size)
-        self._advance(found[-1][0] if found else None, len(found) == count or size >= CHUNK_BYTES)
-        return found
+
+        self._report_if_slow(began, len(rows), size)
+        last_row = rows[-1][0] if rows else None
+        is_step_full = len(rows) == count or size >= CHUNK_BYTES
+        self._advance(last_row, is_step_full)
+        return rows
 
     def rest(self) -> list[tuple[bytes, bytes]]:
         """Return all remaining rows at once. Use this only for small sets of rows."""
-        found: list[tuple[bytes, bytes]] = []
+        all_rows: list[tuple[bytes, bytes]] = []
         while rows := self.rows(1024):
-            found += rows
-        return found
+            all_rows += rows
+        return all_rows
 
     def keys(self, count: int) -> list[bytes]:
         """Like `rows`, but only the keys, which is much cheaper."""
-        found: list[bytes] = []
+        keys: list[bytes] = []
         if self.done:
-            return found
-        iterator, high = self._iterator, self._high
-        key_of, move = iterator.key, iterator.next
+            return keys
+
+        iterator = self._iterator
+        high = self._high
+        key_of = iterator.key
+        move = iterator.next
+
         began = MONOTONIC()
         iterator.seek(self._at)
         size = 0
         for _ in range(count):
-            if found:
+            if keys:
                 move()
             key = key_of()
             if key is None or key >= high:
                 break
-            found.append(key)
+            keys.append(key)
             size += len(key)
             if size >= _KEYS_BYTES:
                 break
-        self._report_if_slow(began, len(found), size)
-        self._advance(found[-1] if found else None, len(found) == count or size >= _KEYS_BYTES)
-        return found
+
+        self._report_if_slow(began, len(keys), size)
+        last_row = keys[-1] if keys else None
+        is_step_full = len(keys) == count or size >= _KEYS_BYTES
+        self._advance(last_row, is_step_full)
+        return keys
 
     def first(self) -> bytes | None:
         """Return the next key, or None if the scan is done."""
@@ -155,11 +173,11 @@ class Scan:
             # The iterator of a view has no bounds, so it may have moved beyond `_high`.
             self._engine.note_slow_scan(self._at, self._iterator.key() or self._high, rows, lost_seconds)
 
-    def _advance(self, last: bytes | None, more: bool) -> None:
+    def _advance(self, last_row: bytes | None, may_have_more: bool) -> None:
         # The scans of a view share one iterator, so save the position for the next call to seek to.
-        if last is not None:
-            self._at = last + b"\0"
-        if not more:
+        if last_row is not None:
+            self._at = last_row + b"\0"
+        if not may_have_more:
             self.done = True
             self._engine.check(self._iterator, self._at)
 
@@ -183,11 +201,13 @@ class ScanBack:
         rows: list[tuple[bytes, bytes]] = []
         if self.done:
             return rows
+
         began = MONOTONIC()
         iterator = self._iterator
         iterator.seek_for_prev(self._end)
         if iterator.key() == self._end:
             iterator.prev()
+
         size = 0
         while len(rows) < count and size < CHUNK_BYTES:
             if rows:
@@ -200,11 +220,12 @@ class ScanBack:
             value = iterator.value()
             rows.append((key, value))
             size += len(key) + len(value)
+
         lost_seconds = _lost_seconds(began, len(rows), size)
         if lost_seconds > 0:
             self._engine.note_slow_scan(iterator.key() or self._low, self._end, len(rows) + 1, lost_seconds)
         if rows:
-            self._end = rows[-1][0]
+            self._end, _ = rows[-1]
         return rows
 
     def keys(self, count: int) -> list[bytes]:

@@ -42,15 +42,17 @@ LEVEL_NEWEST: Final = levels.NEWEST
 REVISION_MAX: Final = 2**63 - 1
 RESTORED_REVISION_MAX: Final = REVISION_MAX - 2**50  # leaves room for 35 years of a million writes a second
 _SUB_MAX: Final = 2**32 - 1
+SUB_BYTES: Final = 4
+POSITION_BYTES: Final = 12  # the revision and sub-revision with which a row of `versions` or `events` ends
 
 AUTH: Final = b"a"  # + a row of kvstore/auth/table.py: users and roles
 LATEST: Final = b"l"  # + key: its KeyValue, or from LARGE_BYTES up, the row key of the event that holds it
 LARGE_BYTES: Final = 4 << 10
-VERSION: Final = b"v"
-EVENT: Final = b"e"
-RECORD: Final = b"r"
-META: Final = b"m"
-CLUSTER: Final = b"c"
+VERSION: Final = b"v"  # + escaped key + inverted revision and sub: the index from a key to its changes
+EVENT: Final = b"e"  # + revision + sub: the Event of a change
+RECORD: Final = b"r"  # + the last revision of a log entry: its EntryRecord (history/records.py)
+META: Final = b"m"  # + a name: the store's own bookkeeping
+CLUSTER: Final = b"c"  # + a name: members, alarms and settings
 LEASE: Final = b"g"  # + id
 # + lease id + key: the index from a lease to its keys. An entry is valid only while the key's KeyValue names that lease
 # (leases.py).
@@ -108,7 +110,9 @@ def unpack_pair(row: bytes) -> tuple[int, int]:
 
 
 def latest_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
-    return LATEST + low, b"m" if high is None else LATEST + high
+    """Return the bounds of the rows of `latest` for the keys [low, high)."""
+    end = b"m" if high is None else LATEST + high  # "m" is the first byte after LATEST
+    return LATEST + low, end
 
 
 def escape(key: bytes) -> bytes:
@@ -130,7 +134,9 @@ def version_keys(keys: list[bytes], revision: int, first_sub: int) -> list[bytes
     """Return `version_key` for consecutive changes of one revision."""
     if 0 in b"".join(keys):
         keys = [key.replace(b"\0", b"\0\xff") for key in keys]
-    tails = _numbered(b"\0\x01" + _U64.pack(REVISION_MAX - revision), _SUB_MAX - first_sub - len(keys) + 1, len(keys))
+    head = b"\0\x01" + _U64.pack(REVISION_MAX - revision)
+    last_sub = first_sub + len(keys) - 1
+    tails = _numbered(head, _SUB_MAX - last_sub, len(keys))
     return [b"v" + key + tail for key, tail in zip(keys, reversed(tails), strict=True)]
 
 
@@ -173,11 +179,12 @@ def version_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
 
 def split_version(row: bytes) -> tuple[bytes, int, int]:
     """Split a row of `versions` into the key's version_prefix, the revision and the sub-revision."""
-    revision, sub = _REVISION_SUB.unpack_from(row, len(row) - 12)
-    return row[:-12], REVISION_MAX - revision, _SUB_MAX - sub
+    revision, sub = _REVISION_SUB.unpack_from(row, len(row) - POSITION_BYTES)
+    return row[:-POSITION_BYTES], REVISION_MAX - revision, _SUB_MAX - sub
 
 
 def version_user_key(prefix: bytes) -> bytes:
+    """Return the key that has this `version_prefix`."""
     return prefix[1:-2].replace(b"\0\xff", b"\0")
 
 

@@ -43,7 +43,7 @@ from kvstore.mvcc.slices import (
     Budget,
     Clock,
 )
-from kvstore.mvcc.ttls import Deadlines, deadline_in, deadline_row, split_deadline, ttl_rows
+from kvstore.mvcc.ttls import Deadlines, deadline_in, deadline_keys, deadline_row, ttl_rows
 from kvstore.pb.command_pb2 import HistoryState
 from kvstore.pb.history_pb2 import HistoryBudget
 
@@ -171,8 +171,12 @@ class Reader(ABC):
     def get_unexpired(self, key: bytes) -> bytes | None:
         """Like `get_latest`, but returns None for an expired key that has not been deleted yet, as clients expect."""
         kv = self.get_latest(key)
-        until = 0 if kv is None else self.expired_until()
-        return None if until and kv is not None and self.deadline_of(key, kv) <= until else kv
+        if kv is None:
+            return None
+        until = self.expired_until()
+        if until and self.deadline_of(key, kv) <= until:
+            return None
+        return kv
 
     def count_expired(self, low: bytes, high: bytes | None) -> int | None:
         """Return how many live keys of [low, high) have expired, or None if that would need a long scan."""
@@ -209,10 +213,14 @@ class EngineReader(Reader):
 
     def get_latest(self, key: bytes) -> bytes | None:
         kv = self.engine.get_latest(key)
-        return None if self.ended and kv is not None and hides(self.ended, kv) else kv
+        if kv is None or not self.ended:
+            return kv
+        return None if hides(self.ended, kv) else kv
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
-        return StoredScan(self.scan(*schema.latest_rows(low, high)), self.ended if self.may_hide(low, high) else {})
+        scan = self.scan(*schema.latest_rows(low, high))
+        ended = self.ended if self.may_hide(low, high) else {}
+        return StoredScan(scan, ended)
 
     def may_hide(self, low: bytes, high: bytes | None) -> bool:
         """Whether a large revoke may have left stale rows of `latest` in the key range [low, high)."""
@@ -237,11 +245,18 @@ class EngineReader(Reader):
         if not until or not self.scan(*ttl_rows(low, high)).keys(1):
             return 0
         scan = self.scan(self.deadlines_from(), deadline_row(until + 1))
-        due = [split_deadline(row)[1] for row in scan.keys(EXPIRED_COUNTED_MAX)]
+        due_keys = deadline_keys(scan.keys(EXPIRED_COUNTED_MAX))
         if not scan.done:
             return None
-        kvs = [(key, self.get_latest(key)) for key in due if contains(low, high, key)]
-        return sum([kv is not None and self.deadline_of(key, kv) <= until for key, kv in kvs])
+
+        count = 0
+        for key in due_keys:
+            if not contains(low, high, key):
+                continue
+            kv = self.get_latest(key)
+            if kv is not None and self.deadline_of(key, kv) <= until:
+                count += 1
+        return count
 
     def get(self, row: bytes) -> bytes | None:
         return self.engine.get(row)
@@ -288,7 +303,7 @@ class ReadView(EngineReader):
         self.erasures = store.erasures
         self.cold = store.engine.cold
         self._store = store
-        self._writes = store.writes
+        self._writes = store.writes  # while the store still has this count, the view may read the store directly
         self._expired_until = store.expired_until()
         self._deadlines_from = store.deadlines_from()
         self.page_counts = store.page_counts
@@ -323,11 +338,12 @@ class ReadView(EngineReader):
         return bool(self.scan(row, row + b"\0").keys(1))
 
     def get(self, row: bytes) -> bytes | None:
-        found = super().get(row)
-        is_stale = self._store.writes != self._writes
-        if is_stale and self._iterator is not None and (found is None or found.endswith(ERASED_TAIL)):
+        value = super().get(row)
+        if self._store.writes == self._writes or self._iterator is None:
+            return value
+        if value is None or value.endswith(ERASED_TAIL):
             return value_in(self._iterator, row)  # the row may have been pruned or erased after the view was made
-        return found
+        return value
 
     def scan(self, low: bytes, high: bytes) -> Scan:
         if self._store.writes == self._writes:
@@ -390,25 +406,33 @@ class MvccStore(EngineReader):
             engine.close()
             raise
 
-    def _load(self) -> None:
+    def _load_format(self) -> int:
+        """Return the store's format. An empty database gets the initial one. Raises UnknownStoreFormat."""
         engine = self.engine
-        found = engine.get(schema.META_FORMAT)
-        if found is None:
+        row = engine.get(schema.META_FORMAT)
+        if row is None:
             if engine.scan(b"\0", b"\xff").keys(1):
                 raise UnknownStoreFormat(f"{engine.path} holds a database that is not a store of kvstore")
             batch = engine.batch()
             batch.put(schema.META_FORMAT, schema.pack_u64(schema.FORMAT_INITIAL))
             self.write(batch)
-        elif int.from_bytes(found, "big") not in schema.FORMATS:
+            return schema.FORMAT_INITIAL
+
+        number = int.from_bytes(row, "big")
+        if number not in schema.FORMATS:
             raise UnknownStoreFormat(
-                f"the store in {engine.path} has format {int.from_bytes(found, 'big')}, this version knows "
+                f"the store in {engine.path} has format {number}, this version knows "
                 f"{schema.FORMATS[-1]}: start it with the version that wrote it, or a newer one"
             )
-        self.format = schema.FORMAT_INITIAL if found is None else int.from_bytes(found, "big")
+        return number
+
+    def _load(self) -> None:
+        engine = self.engine
+        self.format = self._load_format()
         self.feature_level = int.from_bytes(engine.get(schema.FEATURE_LEVEL) or b"", "big")
         row = engine.get(schema.META_STATE)
         try:
-            self._show(StateRow() if row is None else StateRow(*_STATE.unpack(row)))
+            self._make_visible(StateRow() if row is None else StateRow(*_STATE.unpack(row)))
             self.seen = self._load_seen()
             self.ended = load_ended(engine)
             self.hidden = ANYWHERE if any(self.ended.values()) else NOWHERE
@@ -426,22 +450,27 @@ class MvccStore(EngineReader):
         compacted = self.engine.get(schema.META_COMPACTED)
         self.history = history_state(self.engine.get(schema.HISTORY))
         self.first_revision = self.history.first_revision
-        # How many erasures were requested
+
+        # `erasures` were requested, and `erased` of them have finished rewriting their rows.
         self.erasures = int.from_bytes(self.engine.get(schema.ERASURES) or b"", "big")
-        # How many of these erasures have finished rewriting their rows.
-        self.erased = int.from_bytes((self.engine.get(schema.META_ERASED) or b"")[:8], "big")
+        erasure_progress = self.engine.get(schema.META_ERASED) or b""
+        self.erased = int.from_bytes(erasure_progress[:8], "big")
+
         self.horizon = Horizon.decode(self.history.horizon, self.first_revision)
         self.pruned = Horizon.decode(self.history.pruned).raised(self.horizon)
+
         # Non-zero while history/pruning.py rebuilds the rows of `versions` that an earlier release deleted. Until then,
         # nothing before the compact revision can be read.
         self.compacted_revision = 0 if compacted is None else schema.unpack_u64(compacted)
-        self.indexed_revision = max(self.first_revision, self.compacted_revision and self.compacted_revision + 1)
+        self.indexed_revision = self.first_revision
+        if self.compacted_revision:
+            self.indexed_revision = max(self.first_revision, self.compacted_revision + 1)
 
     def _load_seen(self) -> dict[int, tuple[int, int]]:
-        rows = self.engine.scan(schema.META_SEEN, schema.META_SEEN[:-1] + b"0").rest()
+        rows = self.engine.scan(schema.META_SEEN, schema.after(schema.META_SEEN)).rest()
         return {schema.unpack_u64(key[-8:]): schema.unpack_pair(value) for key, value in rows}
 
-    def _show(self, state: StateRow) -> None:
+    def _make_visible(self, state: StateRow) -> None:
         self.state = state
         self.current_revision = state.revision
         self.compact_revision = state.compact_revision
@@ -455,20 +484,24 @@ class MvccStore(EngineReader):
 
     def read_ahead(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
         """Like `get_latest` for a batch of keys. The result omits keys for which batching would not be faster."""
-        found: dict[bytes, bytes | None] = {}
+        kvs: dict[bytes, bytes | None] = {}
         keys = list(dict.fromkeys(keys))  # the messages of a topic often share one key
         if len(keys) > 1 and not self.ended:
             for at, row in enumerate(self.engine.latest_rows(keys)):
                 if row is None or row[0] != LARGE:
-                    found[keys[at]] = row
-        return found
+                    kvs[keys[at]] = row
+        return kvs
 
     def read_unexpired(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
         """Like `read_ahead`, for `get_unexpired`."""
-        found, until = self.read_ahead(keys), self.expired_until()
+        kvs = self.read_ahead(keys)
+        until = self.expired_until()
         if not until:
-            return found
-        return {key: None if kv is None or self.deadline_of(key, kv) <= until else kv for key, kv in found.items()}
+            return kvs
+        for key, kv in kvs.items():
+            if kv is not None and self.deadline_of(key, kv) <= until:
+                kvs[key] = None
+        return kvs
 
     def log_time(self) -> int:
         return max(self.last_entry_time, self.estimate_time())
@@ -505,12 +538,14 @@ class MvccStore(EngineReader):
         self.write(batch)
         if state.compact_revision > self.compact_revision:
             self.engine.note_compaction()
-        self._show(state)
+        self._make_visible(state)
 
     def count_latest(self, low: bytes, high: bytes | None) -> int | None:
         rows = schema.latest_rows(low, high)
-        found = next((one for one in self._counts if one.covers(*rows)), None)
-        return None if found is None else found.count(self.engine, *rows)
+        for counts in self._counts:
+            if counts.covers(*rows):
+                return counts.count(self.engine, *rows)
+        return None
 
     def begin_counts(self, low: bytes, high: bytes | None) -> KeyCounts | None:
         if self._counting is not None or self.may_hide(low, high):
@@ -518,26 +553,34 @@ class MvccStore(EngineReader):
         self._counting = KeyCounts(*schema.latest_rows(low, high), self._counted)
         return self._counting
 
-    def _counted(self, counts: KeyCounts, passed: int) -> None:
-        if counts is self._counting:
-            self._counting = None
-            if passed >= self.options.count_walked_min and not counts.dropped:
-                counts.use()
-                others = [one for one in self._counts if not counts.covers(one.low, one.high)]
-                self._counts = [counts, *others[: COUNTS_MAX - 1]]
+    def _counted(self, counts: KeyCounts, rows_scanned: int) -> None:
+        """Cache the result of a counting scan, if it is still valid and the scan was long."""
+        if counts is not self._counting:
+            return
+        self._counting = None
+        if counts.dropped or rows_scanned < self.options.count_walked_min:
+            return
+
+        counts.use()
+        others = [cached for cached in self._counts if not counts.covers(cached.low, cached.high)]
+        self._counts = [counts, *others[: COUNTS_MAX - 1]]
 
     def update_counts(self, born: list[bytes], died: list[bytes]) -> None:
         """Update the cached counts after a commit that created the keys `born` and deleted the keys `died`."""
         walks = [] if self._counting is None else [self._counting]
         if not self._counts and not walks:
             return
-        changes = [(schema.LATEST + key, 1) for key in born] + [(schema.LATEST + key, -1) for key in died]
+        changes = [(schema.LATEST + key, 1) for key in born]
+        changes += [(schema.LATEST + key, -1) for key in died]
         for counts in self._counts + walks:
             counts.commit(self.engine, changes)
 
     def drop_counts(self, low: bytes, high: bytes) -> None:
         """Discard the counts of the rows [low, high). Call this for changes of `latest` that bypass `update_counts`."""
-        self._counts = [part for one in self._counts for part in one.outside(low, high)][:COUNTS_MAX]
+        remaining: list[KeyCounts] = []
+        for counts in self._counts:
+            remaining += counts.outside(low, high)
+        self._counts = remaining[:COUNTS_MAX]
         if self._counting is not None and self._counting.overlaps(low, high):
             self._counting = None
 
@@ -558,11 +601,13 @@ class MvccStore(EngineReader):
         assert other.current_revision >= self.current_revision, (
             f"revision went back {self.current_revision} -> {other.current_revision}"
         )
+
         old = self.engine
         self.engine = other.engine
         self.writes += 1  # earlier views no longer show the current state
         self.drop_counts(*schema.latest_rows(b"", None))
         self.page_counts = PageCounts()
+
         self.format = other.format
         self.feature_level = other.feature_level
         self.seen = other.seen
@@ -573,7 +618,8 @@ class MvccStore(EngineReader):
         self.auth = other.auth
         self.quotas.replace(other.quotas.prefixes, other.quotas.users)
         self.load_history()
-        self._show(other.state)
+        self._make_visible(other.state)
+
         for reload in self.on_swap:
             reload()
         return old

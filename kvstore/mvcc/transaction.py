@@ -47,13 +47,25 @@ _NEVER_SEEN: Final = (-1, -1)
 class WriteGroup(Reader):
     """The uncommitted changes of some log entries. Only one group may be in use at a time."""
 
-    def __init__(self, store: MvccStore, *, emit_events: bool = True) -> None:
+    def __init__(self, store: MvccStore, *, emit_events: bool = True) -> None:  # noqa: PLR0915
         """`emit_events` says whether to collect `events` for watchers."""
         self.store = store
-        self._emit_events = emit_events
+        self.current_revision = store.current_revision
+        self.compact_revision = store.compact_revision
+        self.entry_time = store.last_entry_time
+        self.feature_level = store.feature_level
+        self.revision_varint = b""  # the encoded revision of the last request that changed something
+        self._mod = varint(self.current_revision + 1)  # the encoded revision that the next change gets
+        self._expired_until = 0
+
+        # Caches of reads. A txn usually compares a key and then reads or writes it, so `_look_up` keeps its result.
         self._ahead: dict[bytes, bytes | None] = {}  # rows of `latest` that `read_ahead` has prefetched
-        # The last key and result of `_look_up`. A txn usually compares a key and then reads or writes the same key.
-        self._last: tuple[bytes, bytes | None] = (b"", None)
+        self._last_key = b""
+        self._last_kv: bytes | None = None
+        self._obsolete: list[bytes] = []  # key intervals that scans skip, since they have no live stored rows
+        self._has_scanned = False
+
+        # Changes of keys.
         self._rows = store.engine.batch()
         self._versions: list[bytes] = []  # `versions` rows of puts, buffered since RocksDB inserts them faster together
         self._overlay: dict[bytes, bytes | None] = {}
@@ -61,46 +73,51 @@ class WriteGroup(Reader):
         self._large: dict[bytes, bytes] = {}  # keys whose newest KeyValue is large -> the row of its event
         self._sorted: list[bytes] | None = None  # the overlay's live keys in order; built by the first scan
         self._cleared: list[bytes] = []  # the key intervals that big deletes have removed (overlay.py)
-        self._obsolete: list[bytes] = []  # key intervals that scans skip, since they have no live stored rows
-        self._has_scanned = False
-        self.deleted_bytes = 0  # the total size of the KeyValues that were deleted one by one
-        self._events_bytes = 0
-        self._cost: EntryCost | None = None
-        self._meters: list[Meter] = []
-        self.is_metered = True  # False disables the memory limit for a response that every member must build
-        self.txn_succeeded: bool | None = None  # whether the compares of the last txn held
-        self.write_receipts: Callable[[WriteBatch], None] | None = None
-        self._born: list[bytes] = []  # keys that were created; `died` has those that were deleted one by one
-        self.died: list[bytes] = []
-        self._live = store.live  # sizes counted by the quota at the start; the next two fields are running totals
-        self._live_keys = store.live.keys
-        self._written = store.live.written
-        self._permanent_bytes = self.spills = 0
+        self._born: list[bytes] = []  # keys that were created
+        self.died: list[bytes] = []  # keys that were deleted one by one
+        self.ended = store.ended
+        self._hidden = NOWHERE  # the range of stale rows from this group's revokes
+
+        # Changes of other rows.
         self.leases = LeaseOverlay(store)
         self.ttls = TtlChanges(store.engine, store.deadlines)
         self.ttl_records = TtlRecords(store.engine, store.deadlines)
-        self.user = ""  # the user of the current request
-        self._expired_until = 0
         self.auth = AuthChanges(store.auth)
         self.quotas = QuotaChanges(store.quotas) if store.quotas.prefixes else None  # None if no prefix has a quota
-        # `_hidden` is the range of stale rows from this group's revokes
-        self.ended, self._hidden = store.ended, NOWHERE
-        self._cluster: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
         self.tasks: dict[bytes, bytes | None] = {}  # changed rows, without `schema.TASK`; None: deleted
         self.has_subscriptions = False  # whether the tasks include a subscription
+        self.write_receipts: Callable[[WriteBatch], None] | None = None
+        self._cluster: dict[bytes, bytes | None] = {}  # changed rows of the member table; None: deleted
         self._seen: dict[int, tuple[int, int]] = {}
-        self.current_revision = store.current_revision
-        self.compact_revision = store.compact_revision
-        self.entry_time = store.last_entry_time
-        self.feature_level = store.feature_level
+
+        # Events for watchers.
+        self._emit_events = emit_events
         self.events: list[RevisionEvents] = []
-        # The current request's changes. `_sub` counts them, and `_stored` says whether they include a big delete.
+        self._events_bytes = 0
+
+        # The current request.
+        self.user = ""
+        self.is_metered = True  # False disables the memory limit for a response that every member must build
+        self.txn_succeeded: bool | None = None  # whether the compares of the last txn held
         self._changes: list[AppliedEvent] = []
         self._before: dict[bytes, bytes | None] = {}  # each changed key's KeyValue at the previous revision
-        self._sub, self._stored = 0, False
-        self._mod = varint(self.current_revision + 1)
-        self.revision_varint = b""  # the encoded revision of the last request that changed something
-        self.deletes = self.txns = self._puts = 0  # for Totals
+        self._sub = 0  # the number of its changes
+        self._has_big_delete = False
+
+        # Costs and sizes.
+        self._cost: EntryCost | None = None
+        self._meters: list[Meter] = []
+        self._live = store.live  # sizes counted by the quota at the start; the next two fields are running totals
+        self._live_keys = store.live.keys
+        self._written = store.live.written
+        self._permanent_bytes = 0
+        self.deleted_bytes = 0  # the total size of the KeyValues that were deleted one by one
+        self.spills = 0
+
+        # Counters for Totals.
+        self._puts = 0
+        self.deletes = 0
+        self.txns = 0
 
     # -- reading -------------------------------------------------------------------------------------
 
@@ -118,32 +135,44 @@ class WriteGroup(Reader):
 
         Large values are left until they are needed, because together they could take hundreds of megabytes.
         """
-        is_useful = len(keys) > 1 and not self.store.ended
-        self._ahead = dict(zip(keys, self.store.engine.latest_rows(keys), strict=True)) if is_useful else {}
+        if len(keys) > 1 and not self.store.ended:
+            self._ahead = dict(zip(keys, self.store.engine.latest_rows(keys), strict=True))
+        else:
+            self._ahead = {}
 
     def _get_stored(self, key: bytes) -> bytes | None:
         if self._cleared and covers(self._cleared, schema.LATEST + key):
             return None
-        if key not in self._ahead:
+
+        if key in self._ahead:
+            kv = self._ahead[key]
+            if kv is not None and kv[0] == LARGE:
+                kv = self._look_up(key, kv)
+        else:
             kv = self._look_up(key, None)
-        elif (kv := self._ahead[key]) is not None and kv[0] == LARGE:
-            kv = self._look_up(key, kv)
-        return None if self.ended and kv is not None and hides(self.ended, kv) else kv
+
+        if kv is None or not self.ended:
+            return kv
+        return None if hides(self.ended, kv) else kv
 
     def _look_up(self, key: bytes, event_row: bytes | None) -> bytes | None:
         """Read a KeyValue from the database. Pass `event_row` if the row that holds it is already known."""
-        if key != self._last[0]:
+        if key != self._last_key:
             engine = self.store.engine
-            self._last = key, engine.get_latest(key) if event_row is None else large_kv(engine, event_row)
-        return self._last[1]
+            self._last_kv = engine.get_latest(key) if event_row is None else large_kv(engine, event_row)
+            self._last_key = key
+        return self._last_kv
 
     def _scan_stored(self, low_row: bytes, high_row: bytes) -> LatestScan:
         """Scan the live keys in the database, ignoring this group's uncommitted changes."""
         return StoredScan(self.store.scan(low_row, high_row), self.ended)
 
     def scan_latest(self, low: bytes, high: bytes | None) -> LatestScan:
-        is_first, self._has_scanned = not self._has_scanned, True
-        if is_first and not (self._obsolete or self.ended or any(contains(low, high, key) for key in self._overlay)):
+        is_first = not self._has_scanned
+        self._has_scanned = True
+        has_stale_rows = bool(self._obsolete or self.ended)
+        may_scan_directly = is_first and not has_stale_rows
+        if may_scan_directly and not any(contains(low, high, key) for key in self._overlay):
             return self._scan_stored(*schema.latest_rows(low, high))
         clock = self.store.options.clock
         return OverlayScan(self._scan_stored, self._overlay, self._written_keys(), self._obsolete, low, high, clock)
@@ -209,10 +238,12 @@ class WriteGroup(Reader):
         self._seen[member] = identity
 
     def _set(self, key: bytes, kv: bytes | None) -> None:
-        if self._sorted is not None and (kv is None) != (self._overlay.get(key) is None):
-            if kv is None:
+        """Change a key in the overlay, and keep the sorted list of its live keys up to date."""
+        if self._sorted is not None:
+            was_live = self._overlay.get(key) is not None
+            if kv is None and was_live:
                 del self._sorted[bisect_left(self._sorted, key)]
-            else:
+            elif kv is not None and not was_live:
                 insort(self._sorted, key)
         self._overlay[key] = kv
 
@@ -226,7 +257,9 @@ class WriteGroup(Reader):
         self._events_bytes += size
         if self._events_bytes > EVENTS_BYTES_MAX:
             self._emit_events = False
-            self.events, self._changes, self._before = [], [], {}
+            self.events = []
+            self._changes = []
+            self._before = {}
 
     def put(self, key: bytes, value: bytes, lease: int, prev: bytes | None) -> None:
         """Put a key. `prev` is what get_latest(key) returns now."""
@@ -245,14 +278,17 @@ class WriteGroup(Reader):
             self.leases.bind(lease, key, True)
         if self.quotas is not None:
             self.quotas.put(key, value, prev)
+
         event = put_event(kv)
-        revision, sub = self.current_revision + 1, self._sub
+        revision = self.current_revision + 1
+        sub = self._sub
         self._versions.append(schema.version_key(key, revision, sub))
         row = schema.event_row(revision, sub)
         self._rows.put(row, event)
         if len(kv) >= self._large_bytes:
             self._large[key] = row
         self._set(key, kv)
+
         if self._emit_events:
             self._add_event(key, event, False, prev)
         self._sub = sub + 1
@@ -266,6 +302,7 @@ class WriteGroup(Reader):
         prev = overlay[key] if key in overlay else self._get_stored(key)
         if self._expired_until and prev is not None and self.delete_expired([key]):
             prev = None
+
         mod = self._mod
         revision = self.current_revision + 1
         if prev is None:
@@ -280,6 +317,7 @@ class WriteGroup(Reader):
                 self.leases.bind(before.lease, key, False)
         if self.quotas is not None:
             self.quotas.put(key, value, prev)
+
         event = put_event(kv)
         self._versions.append(schema.version_key(key, revision, 0))
         row = schema.event_row(revision, 0)
@@ -290,10 +328,12 @@ class WriteGroup(Reader):
             overlay[key] = kv
         else:
             self._set(key, kv)
+
         if self._emit_events:
             self.events.append(RevisionEvents(revision, [AppliedEvent(key, event, False, prev)]))
             if prev is not None and len(prev) >= self._large_bytes:
                 self._count_event_bytes(len(prev))
+
         self.current_revision = revision
         self.revision_varint = mod
         self._mod = varint(revision + 1)
@@ -303,7 +343,9 @@ class WriteGroup(Reader):
         """Set the deadline of a key that was just put. `kept` is True if the put preserved an existing deadline."""
         if self.feature_level >= schema.LEVEL_TRANSACTIONS:
             old = self.ttls.get(key) if kept else None
-            user = self.user if old is None else self.ttl_records.current(key, old)[1]
+            user = self.user
+            if old is not None:
+                _, user = self.ttl_records.current(key, old)
             ttl_ms = max((deadline - self.entry_time) // MILLISECOND, 1)
             self.ttl_records.add_put(key, self.latest_revision, ttl_ms, user)
         self.ttls.set(key, deadline, self.latest_revision)
@@ -321,16 +363,19 @@ class WriteGroup(Reader):
         if self._expired_until:
             self._record_expiries([key], [prev])
         event = delete_event(key, self._mod)
-        revision, sub = self.current_revision + 1, self._sub
+        revision = self.current_revision + 1
+        sub = self._sub
         self._rows.put(schema.version_key(key, revision, sub), schema.TOMBSTONE)
         self._rows.put(schema.event_row(revision, sub), event)
         self._sub = sub + 1
+
         self._live_keys -= len(prev) + KEY_BYTES
         if self.quotas is not None:
             self.quotas.delete(key, prev)
         self._set(key, None)
         self.died.append(key)
         self.deleted_bytes += len(prev)
+
         lease = lease_of(prev)
         if lease:
             self.leases.bind(lease, key, False)
@@ -368,7 +413,9 @@ class WriteGroup(Reader):
 
     def put_deletions(self, keys: list[bytes], first_sub: int) -> list[bytes]:
         """Write the rows of `versions` and `events` for deletions passed to `count_deletions`. Returns the events."""
-        revision, batch, events = self.current_revision + 1, self._rows, delete_events(keys, self._mod)
+        revision = self.current_revision + 1
+        batch = self._rows
+        events = delete_events(keys, self._mod)
         # RocksDB inserts rows faster if those of one kind follow each other.
         for row in schema.version_keys(keys, revision, first_sub):
             batch[row] = schema.TOMBSTONE
@@ -382,7 +429,10 @@ class WriteGroup(Reader):
         The deletions get their own revision, because a mirror replays each revision as a txn, and a txn cannot change a
         key twice.
         """
-        for key in keys if self._expired_until else []:
+        if not self._expired_until:
+            return self.end_request()
+
+        for key in keys:
             ttl = self.ttls.get(key)
             kv = None if ttl is None else self.get_latest(key)
             if kv is not None and deadline_in(ttl, kv) <= self._expired_until:
@@ -392,10 +442,11 @@ class WriteGroup(Reader):
 
     def clear(self, low: bytes, high: bytes | None) -> None:
         """Remove all keys of [low, high) from `latest`. The commit does it by one range tombstone."""
-        self._stored = True
+        self._has_big_delete = True
         add_interval(self._cleared, *schema.latest_rows(low, high))
         written = self._written_keys()
-        first, end = bisect_left(written, low), len(written) if high is None else bisect_left(written, high)
+        first = bisect_left(written, low)
+        end = len(written) if high is None else bisect_left(written, high)
         for key in written[first:end]:
             del self._overlay[key]
         del written[first:end]
@@ -414,7 +465,7 @@ class WriteGroup(Reader):
 
     def hide_lease(self, lease: int) -> None:
         """Hide the stored keys of a lease. Their rows of `latest` stay until they are swept (leases.py)."""
-        self._stored = self._sub > 0
+        self._has_big_delete = self._sub > 0
         # A revoke without keys creates no revision, so use `latest_revision` and not the next one. The next revision
         # could attach keys to a new lease with the same ID, and those keys must stay visible.
         self.ended = self.ended | {lease: self.latest_revision}
@@ -481,11 +532,12 @@ class WriteGroup(Reader):
             return False
         self.current_revision += 1
         if self._emit_events:
-            changes = [] if self._stored else self._changes
-            self.events.append(RevisionEvents(self.current_revision, changes, self._stored))
-            self._changes, self._before = [], {}
+            changes = [] if self._has_big_delete else self._changes
+            self.events.append(RevisionEvents(self.current_revision, changes, self._has_big_delete))
+            self._changes = []
+            self._before = {}
         self._sub = 0
-        self._stored = False
+        self._has_big_delete = False
         self.revision_varint = self._mod
         self._mod = varint(self.current_revision + 1)
         return True
@@ -500,7 +552,9 @@ class WriteGroup(Reader):
     def size_bytes(self) -> int:
         """The size of the group's rows, including the spilled ones, without the overlay."""
         size: int = self._rows.size_in_bytes()
-        return size + self._written - self.store.live.written if self.spills else size
+        if self.spills:
+            size += self._written - self.store.live.written
+        return size
 
     async def spill(self, budget: Budget) -> None:
         """Write the rows collected so far. They stay invisible until the commit."""
@@ -532,7 +586,7 @@ class WriteGroup(Reader):
         if self._rows.size_in_bytes() >= SPILL_BYTES:
             await self.spill(budget)
 
-    def _count(self, totals: Totals) -> None:
+    def _add_to_totals(self, totals: Totals) -> None:
         totals.puts += self._puts
         totals.deletes += self.deletes
         totals.txns += self.txns
@@ -569,7 +623,8 @@ class WriteGroup(Reader):
         for at in range(0, len(self._cleared), 2):
             batch.delete_range(self._cleared[at], self._cleared[at + 1])
         # Write single keys after the range deletions. Any overlay key in a deleted range was put after that deletion.
-        put, large_bytes = batch.put, self._large_bytes
+        put = batch.put
+        large_bytes = self._large_bytes
         for key, kv in self._overlay.items():
             if kv is None:
                 batch.delete(b"l" + key)
@@ -584,18 +639,24 @@ class WriteGroup(Reader):
         if self.write_receipts is not None:
             self.write_receipts(batch)
         self.ttls.write(batch)
+
         auth_rows = [(schema.AUTH + row, value) for row, value in self.auth.rows.items()]
         for row, value in (*self._cluster.items(), *auth_rows, *self.ttl_records.rows.items()):
             if value is None:
                 batch.delete(row)
             else:
                 batch.put(row, value)
-        tasks, put, prefix = self.tasks, batch.put, schema.TASK
+
+        tasks = self.tasks
+        put = batch.put
+        prefix = schema.TASK
         for row in sorted(tasks):  # RocksDB inserts a row much faster if it follows the previous one
-            if (value := tasks[row]) is None:
+            value = tasks[row]
+            if value is None:
                 batch.delete(prefix + row)
             else:
                 put(prefix + row, value)
+
         for member, (boot, sequence) in self._seen.items():
             batch.put(schema.seen_row(member), schema.pack_pair(boot, sequence))
 
@@ -603,16 +664,21 @@ class WriteGroup(Reader):
         """Make everything visible. Do not use the group afterwards."""
         batch = self._rows_so_far()
         self._written += rows_bytes(batch)
-        self._count(self.store.totals)
+        self._add_to_totals(self.store.totals)
         self._put_latest(batch)
         self._put_other_rows(batch)
+
         self._written += self._permanent_bytes + self.ttls.added_bytes + self.ttl_records.added_bytes
         self._live_keys += self.ttls.added_bytes - self.ttls.removed_bytes
         for change in self.leases.changes:
-            self._written += LEASE_BYTES * change.granted
-            self._live_keys += LEASE_BYTES * (change.granted - (change.row is None))
+            if change.granted:
+                self._written += LEASE_BYTES
+                self._live_keys += LEASE_BYTES
+            if change.row is None:
+                self._live_keys -= LEASE_BYTES
         live = self._live._replace(keys=self._live_keys, written=self._written)
         live.put(batch, self.store.live, self.current_revision)
+
         self.store.commit(
             batch,
             StateRow(
@@ -623,12 +689,15 @@ class WriteGroup(Reader):
                 entry_time=self.entry_time,
             ),
         )
+
+        # Bring what the store keeps in memory up to date with the batch.
         if self._hidden is not NOWHERE:
             self.store.hidden = self.store.hidden.union(self._hidden)
             self.store.drop_counts(self._hidden.low, self._hidden.high)
         if self._cleared:
             self.store.drop_counts(self._cleared[0], self._cleared[-1])
         self.store.update_counts(self._born, self.died)
+
         self.leases.committed()
         if self.quotas is not None:
             self.quotas.committed()

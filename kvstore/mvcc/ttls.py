@@ -24,8 +24,8 @@ MILLISECOND: Final = 1_000_000
 NEVER: Final = 1 << 63  # later than every deadline
 LOOK_AHEAD_NS: Final = 1_000_000_000
 CHANGES_MAX: Final = 8  # maximum number of TTL changes per record; the first and the most recent ones are kept
-_ROWS_BYTES: Final = 64
-_KEY_AT: Final = 9
+_ROWS_BYTES: Final = 64  # what the quota counts for the two rows of a TTL, without the key
+_KEY_AT: Final = 9  # where the key begins in a row `t`
 
 
 def deadline_row(deadline: int, key: bytes = b"") -> bytes:
@@ -42,7 +42,8 @@ def deadline_keys(rows: list[bytes]) -> list[bytes]:
 
 def ttl_rows(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
     """Return the bounds of the rows that store the TTLs of the keys in [low, high)."""
-    return schema.TTL + low, schema.after(schema.TTL) if high is None else schema.TTL + high
+    end = schema.after(schema.TTL) if high is None else schema.TTL + high
+    return schema.TTL + low, end
 
 
 def ttl_bytes(key: bytes) -> int:
@@ -71,7 +72,7 @@ class Deadlines:
         self.is_used = bool(first)  # False if the store has no TTL
         self.has_records = bool(engine.scan(schema.ttl_record_row(0), schema.after(schema.TTL_RECORD)).keys(1))
         self.floor = first[0] if first else deadline_row(NEVER)  # no deadline is stored before this row key
-        self._earliest = split_deadline(self.floor)[0]
+        self._earliest, _ = split_deadline(self.floor)
         self._is_exact = True  # False if `floor` may be earlier than the first stored deadline
         # How many keys have been given a TTL since the store was opened. The leader uses this count to choose how fast
         # it deletes expired keys.
@@ -82,18 +83,23 @@ class Deadlines:
         if self._earliest <= now and not self._is_exact:
             end = deadline_row(now + LOOK_AHEAD_NS)
             first = self._engine.scan(self.floor, end).keys(1)
-            self._move(first[0] if first else end, bool(first))
+            if first:
+                self._move_floor(first[0], is_exact=True)
+            else:
+                self._move_floor(end, is_exact=False)
         return self._earliest
 
-    def _move(self, floor: bytes, is_exact: bool) -> None:
-        self.floor, self._earliest, self._is_exact = floor, split_deadline(floor)[0], is_exact
+    def _move_floor(self, floor: bytes, is_exact: bool) -> None:
+        self.floor = floor
+        self._earliest, _ = split_deadline(floor)
+        self._is_exact = is_exact
 
     def changed(self, rows: dict[bytes, bool]) -> None:
         """Update the earliest deadline after a commit. `rows` maps deadline rows to True (added) or False (removed)."""
         for row, is_added in rows.items():
             if is_added and row < self.floor:
                 self.is_used = True
-                self._move(row, True)
+                self._move_floor(row, is_exact=True)
             elif row == self.floor:
                 self._is_exact = is_added
 
@@ -120,7 +126,9 @@ class TtlChanges:
     def get_many(self, keys: list[bytes]) -> list[bytes | None]:
         """Return `get` of each key, read in one batch for speed."""
         stored = self._engine.rows([schema.TTL + key for key in keys])
-        return list(map(self._ttls.get, keys, stored)) if self._ttls else stored
+        if not self._ttls:
+            return stored
+        return [self._ttls.get(key, ttl) for key, ttl in zip(keys, stored, strict=True)]
 
     def may_be_due(self, now: int) -> bool:
         return self._earliest <= now or self._stored.earliest(now) <= now
@@ -128,15 +136,18 @@ class TtlChanges:
     def set(self, key: bytes, deadline: int, revision: int) -> None:
         """Make the key expire at `deadline`. The TTL applies only while the key's mod revision is `revision`."""
         old = self.get(key)
-        before = NEVER if old is None else schema.unpack_pair(old)[0]
+        old_deadline = NEVER
+        if old is not None:
+            old_deadline, _ = schema.unpack_pair(old)
         self._ttls[key] = schema.pack_pair(deadline, revision)
-        if before == deadline:
+        if old_deadline == deadline:
             return
+
         if old is None:
             self.added_bytes += ttl_bytes(key)
             self._created += 1
         else:
-            self._deadlines[deadline_row(before, key)] = False
+            self._deadlines[deadline_row(old_deadline, key)] = False
         self._deadlines[deadline_row(deadline, key)] = True
         self._earliest = min(self._earliest, deadline)
 
@@ -144,12 +155,14 @@ class TtlChanges:
         """Remove the rows of a key's TTL, if it has any. `ttl` is what get(key) returns now."""
         if ttl is not None:
             self._ttls[key] = None
-            self._deadlines[deadline_row(schema.unpack_pair(ttl)[0], key)] = False
+            deadline, _ = schema.unpack_pair(ttl)
+            self._deadlines[deadline_row(deadline, key)] = False
             self.removed_bytes += ttl_bytes(key)
 
     def due(self, now: int, count: int) -> list[bytes]:
         """Return the rows of the first `count` deadlines that have passed. Some may belong to cancelled TTLs."""
-        end, changed = deadline_row(now + 1), self._deadlines
+        end = deadline_row(now + 1)
+        changed = self._deadlines
         scan = self._engine.scan(self._stored.floor, end)
         rows: list[bytes] = []
         while len(rows) < count and not scan.done:
@@ -199,7 +212,8 @@ class TtlRecords:
 
     def current(self, key: bytes, ttl: bytes) -> tuple[int, str]:
         """Return the duration in milliseconds of a live key's TTL, and the user who set it. `ttl` is the stored TTL."""
-        return _last_set(self._get(schema.ttl_record_row(schema.unpack_pair(ttl)[1], key)))
+        _, revision = schema.unpack_pair(ttl)
+        return _last_set(self._get(schema.ttl_record_row(revision, key)))
 
     def add_put(self, key: bytes, revision: int, ttl_ms: int, user: str) -> None:
         row = schema.ttl_record_row(revision, key)
@@ -212,11 +226,14 @@ class TtlRecords:
         record = self._get(row)
         if change.ttl_ms and _last_set(record) == (change.ttl_ms, change.user):
             return
+
         if len(record.changes) == CHANGES_MAX:
             del record.changes[1]
             record.changes[1].follows_gap = marks_gap
         else:
-            self.added_bytes += change.ByteSize() + (0 if record.ByteSize() else len(row))
+            self.added_bytes += change.ByteSize()
+            if not record.ByteSize():  # the row is new
+                self.added_bytes += len(row)
         record.changes.append(change)
         self.rows[row] = self._encode(record)
 

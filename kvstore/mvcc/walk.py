@@ -21,10 +21,12 @@ async def walk(
         rows = scan.rows(count)
         if not rows:
             return
+
+        last_row, _ = rows[-1]
         if isinstance(scan, ScanBack):
-            high = rows[-1][0]
+            high = last_row
         else:
-            low = rows[-1][0] + b"\0"
+            low = last_row + b"\0"
         del scan  # an open iterator keeps RocksDB's files, also those of a store that a snapshot replaces
         yield rows
         await budget.pause_if_spent()

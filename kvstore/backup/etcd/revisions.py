@@ -27,14 +27,17 @@ class RevisionSet:
         self._blocks: dict[int, bytearray] = {}
 
     def add(self, revision: int) -> None:
-        block = self._blocks.get(revision // _BLOCK)
-        if block is None:
-            block = self._blocks[revision // _BLOCK] = bytearray(_BLOCK // 8)
-        block[revision % _BLOCK >> 3] |= 1 << (revision & 7)
+        number, bit = divmod(revision, _BLOCK)
+        if number not in self._blocks:
+            self._blocks[number] = bytearray(_BLOCK // 8)
+        self._blocks[number][bit // 8] |= 1 << (bit % 8)
 
     def __contains__(self, revision: int) -> bool:
-        block = self._blocks.get(revision // _BLOCK)
-        return block is not None and bool(block[revision % _BLOCK >> 3] & 1 << (revision & 7))
+        number, bit = divmod(revision, _BLOCK)
+        if number not in self._blocks:
+            return False
+        byte = self._blocks[number][bit // 8]
+        return bool(byte & (1 << (bit % 8)))
 
     def __iter__(self) -> Iterator[int]:
         """Yield the revisions in ascending order."""
@@ -46,7 +49,8 @@ class RevisionSet:
 
     def intervals(self) -> Iterator[tuple[int, int]]:
         """Yield intervals [low, high) that cover the set. They may also include short gaps between its revisions."""
-        low = high = -1
+        low = -1
+        high = -1
         for revision in self:
             if low < 0:
                 low = revision
@@ -76,9 +80,13 @@ class Survivors:
         versions = Versions(self._reader, b"", None, self._compact, self._compact)
         while not versions.done:
             for version in versions.next():
-                if not version.gone:
-                    (self._later if version.sub else self._first).add(version.revision)
-                    self.revisions.add(version.revision)
+                if version.is_deletion:
+                    continue
+                self.revisions.add(version.revision)
+                if version.sub:
+                    self._later.add(version.revision)
+                else:
+                    self._first.add(version.revision)
             await budget.pause_if_spent()
         self.revisions.add(self._compact)
 

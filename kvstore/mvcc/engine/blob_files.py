@@ -8,6 +8,7 @@ suspect value, which belongs to the given row or to the next row.
     record   sizes of key and value, expiration, CRC of these, CRC of key and value; key; value
 """
 
+from collections.abc import Iterator
 from pathlib import Path
 from struct import Struct
 from typing import Final
@@ -16,6 +17,7 @@ import google_crc32c
 
 _HEAD_BYTES: Final = 30
 _RECORD: Final = Struct("<QQQII")
+_CHECKED_BYTES: Final = 24  # the part of a record's header that its first CRC covers
 _MAGIC: Final = b"\x37\x8f\x24\x00"
 
 
@@ -26,28 +28,49 @@ def _masked(crc: int) -> int:
 
 def corrupt_blob(folder: Path, row: bytes) -> str:
     """Return the file and offset of the corrupt value of `row`, or of the next row; "" if the values are intact."""
-    nearest, locations = b"", list[tuple[Path, int]]()  # after a compaction, several files may hold the same value
+    nearest_key = b""
+    suspects: list[tuple[Path, int]] = []  # after a compaction, several files may hold the same value
     for path in sorted(folder.glob("*.blob")):
-        size, at = path.stat().st_size, _HEAD_BYTES
-        with path.open("rb") as file:
-            while at + _RECORD.size <= size:
-                file.seek(at)
-                head = file.read(_RECORD.size)
-                if head.startswith(_MAGIC) and at + _RECORD.size == size:
-                    break
-                key_bytes, value_bytes, _, head_crc, _ = _RECORD.unpack(head)
-                if _masked(google_crc32c.value(head[:24])) != head_crc:
-                    return f"{path} offset {at}"
-                key = file.read(key_bytes)
-                if key >= row and (not locations or key <= nearest):
-                    locations = [*locations, (path, at)] if key == nearest else [(path, at)]
-                    nearest = key
-                at += _RECORD.size + key_bytes + value_bytes
-    return next((f"{path} offset {at}" for path, at in locations if not _is_whole(path, at)), "")
+        for offset, key in _record_keys(path):
+            if key is None:
+                return f"{path} offset {offset}"
+            if key < row:
+                continue
+            if not suspects or key < nearest_key:
+                nearest_key = key
+                suspects = []
+            if key == nearest_key:
+                suspects.append((path, offset))
+
+    for path, offset in suspects:
+        if not _is_intact(path, offset):
+            return f"{path} offset {offset}"
+    return ""
 
 
-def _is_whole(path: Path, at: int) -> bool:
+def _record_keys(path: Path) -> Iterator[tuple[int, bytes | None]]:
+    """Yield the offset and key of each record. A record with a corrupt header has the key None, and is the last."""
+    size = path.stat().st_size
+    offset = _HEAD_BYTES
     with path.open("rb") as file:
-        file.seek(at)
+        while offset + _RECORD.size <= size:
+            file.seek(offset)
+            head = file.read(_RECORD.size)
+            is_footer = head.startswith(_MAGIC) and offset + _RECORD.size == size
+            if is_footer:
+                return
+
+            key_bytes, value_bytes, _, head_crc, _ = _RECORD.unpack(head)
+            if _masked(google_crc32c.value(head[:_CHECKED_BYTES])) != head_crc:
+                yield offset, None
+                return
+            yield offset, file.read(key_bytes)
+            offset += _RECORD.size + key_bytes + value_bytes
+
+
+def _is_intact(path: Path, offset: int) -> bool:
+    with path.open("rb") as file:
+        file.seek(offset)
         key_bytes, value_bytes, _, _, crc = _RECORD.unpack(file.read(_RECORD.size))
-        return bool(_masked(google_crc32c.value(file.read(key_bytes + value_bytes))) == crc)
+        content = file.read(key_bytes + value_bytes)
+    return bool(_masked(google_crc32c.value(content)) == crc)

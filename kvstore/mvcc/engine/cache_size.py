@@ -16,5 +16,7 @@ _MEMORY_FRACTION: Final = 16
 
 def default_cache_bytes(quota_bytes: int) -> int:
     """Return the size for a member with this `--quota-backend-bytes`, which is negative if there is no quota."""
-    wanted = _CACHE_BYTES_MAX if quota_bytes < 0 else quota_bytes // _QUOTA_FRACTION
-    return max(min(wanted, usable_bytes() // _MEMORY_FRACTION, _CACHE_BYTES_MAX), CACHE_BYTES_MIN)
+    size = min(usable_bytes() // _MEMORY_FRACTION, _CACHE_BYTES_MAX)
+    if quota_bytes >= 0:
+        size = min(size, quota_bytes // _QUOTA_FRACTION)
+    return max(size, CACHE_BYTES_MIN)

@@ -48,7 +48,11 @@ def _usage() -> tuple[int, int]:
 
 def _fetched(before: tuple[int, int], after: tuple[int, int]) -> int:
     """Return the disk blocks read between two `_usage` results. Return 0 after a page fault, which may load code."""
-    return max(after[0] - before[0], 0) if after[1] == before[1] else 0
+    blocks_before, faults_before = before
+    blocks_after, faults_after = after
+    if faults_after != faults_before:
+        return 0
+    return max(blocks_after - blocks_before, 0)
 
 
 @final
@@ -61,6 +65,8 @@ class _Allowance:
 
 @final
 class ColdReads:
+    """Decides when prefetching is worth its cost, and prefetches rows in threads."""
+
     def __init__(self, db: Rdict) -> None:
         self._db: Any = db  # the type stub does not distinguish the results of its overloads
         # Apply has its own thread pool, because every write and every linearizable read waits for apply.
@@ -82,15 +88,19 @@ class ColdReads:
 
     def note_slow_read(self, seconds: float) -> None:
         """Record a read that blocked the event loop for over SLOW_READ_SECONDS. Only disk reads count."""
-        before, self._usage = self._usage, _usage()
+        before = self._usage
+        self._usage = _usage()
         if _fetched(before, self._usage):
-            self._count(seconds * (_FAST_DISK_WEIGHT if seconds < _FAST_DISK_SECONDS else 1), 0)
+            weight = _FAST_DISK_WEIGHT if seconds < _FAST_DISK_SECONDS else 1
+            self._count(seconds * weight, 0)
 
     def _count(self, waited: float, blocks: int) -> None:
         """Add to this second's totals, and enable the threads if a total reaches its threshold. Races are harmless."""
         now = monotonic()
         if now >= self._count_until:
-            self._waited, self._blocks, self._count_until = 0.0, 0, now + 1
+            self._waited = 0.0
+            self._blocks = 0
+            self._count_until = now + 1
         self._waited += waited
         self._blocks += blocks
         if self._waited >= _WAITED_SECONDS_MIN or self._blocks >= _BLOCKS_MIN:
@@ -101,7 +111,9 @@ class ColdReads:
         may_exist, value = self._db.key_may_exist(row, fetch=True)
         if value is None:
             return not may_exist
-        return not _names_event(row, value) or self.is_in_memory(value)
+        if _points_to_event(row, value):
+            return self.is_in_memory(value)
+        return True
 
     async def warm_for_apply(self, keys: list[bytes]) -> None:
         """Bring the newest values of these keys into the caches."""
@@ -118,22 +130,26 @@ class ColdReads:
                 self._waiting -= len(rows)
 
     async def _warm(self, threads: ThreadPoolExecutor, rows: list[bytes], bytes_max: float) -> None:
-        if rows and not self._is_closed:
-            run = asyncio.get_running_loop().run_in_executor
-            size = min(len(rows) // _THREADS + 1, _JOB_ROWS_MAX)
-            jobs, allowance = [rows[at : at + size] for at in range(0, len(rows), size)], _Allowance(bytes_max)
-            await asyncio.gather(*[run(threads, self._read, job, allowance) for job in jobs])
+        if not rows or self._is_closed:
+            return
+        loop = asyncio.get_running_loop()
+        job_rows = min(len(rows) // _THREADS + 1, _JOB_ROWS_MAX)
+        jobs = [rows[at : at + job_rows] for at in range(0, len(rows), job_rows)]
+        allowance = _Allowance(bytes_max)
+        await asyncio.gather(*[loop.run_in_executor(threads, self._read, job, allowance) for job in jobs])
 
     def _read(self, rows: list[bytes], allowance: _Allowance) -> None:
         """Read rows in a thread. They are read as lists, because only a `get` of a list releases the GIL."""
         if self._is_closed:
             return
+
         before = _usage()
         with suppress(Exception):  # the caller's own read reports the error
             events = [row for row in rows if row[0] == LARGE]
             latest = [row for row in rows if row[0] != LARGE]
             values = self._db.get(latest) if latest else []
-            events += [value for row, value in zip(latest, values, strict=True) if _names_event(row, value)]
+            events += [value for row, value in zip(latest, values, strict=True) if _points_to_event(row, value)]
+
             for event in events:  # one at a time, since each may have megabytes
                 if allowance.bytes_left > 0:
                     size = len(self._db.get([event])[0] or b"")
@@ -147,5 +163,6 @@ class ColdReads:
         self._for_readers.shutdown()
 
 
-def _names_event(row: bytes, value: bytes | None) -> bool:
+def _points_to_event(row: bytes, value: bytes | None) -> bool:
+    """Whether this is a row of `latest` whose large value is stored in an event."""
     return value is not None and row.startswith(schema.LATEST) and value[0] == LARGE

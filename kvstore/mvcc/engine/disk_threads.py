@@ -34,12 +34,17 @@ class DiskThreads:
         """Read rows. If the first ones seem to come from the disk, the others are read in parallel."""
         if len(rows) < 3 * _ROWS_A_THREAD:
             return get(rows)
+
         began = perf_counter()
-        found, rest = get(rows[:_ROWS_A_THREAD]), rows[_ROWS_A_THREAD:]
+        values = get(rows[:_ROWS_A_THREAD])
+        rest = rows[_ROWS_A_THREAD:]
         if perf_counter() - began < _ROWS_A_THREAD * _FROM_DISK_SECONDS:
-            return found + get(rest)
+            return values + get(rest)
+
         parts = [rest[at : at + _ROWS_A_THREAD] for at in range(0, len(rest), _ROWS_A_THREAD)]
-        return found + [row for part in self._threads.map(get, parts) for row in part]
+        for part_values in self._threads.map(get, parts):
+            values += part_values
+        return values
 
     def write_back(self) -> None:
         """Start writing to the disk what RocksDB has added to its new files, without waiting.
@@ -47,21 +52,27 @@ class DiskThreads:
         Otherwise the kernel buffers each file until RocksDB syncs it, and the Raft log's next fsync waits behind 30 to
         60 MB. The option `bytes_per_sync` is meant for this, but rocksdict is built without its system call.
         """
-        if _sync_file_range is None or (self._under_way is not None and not self._under_way.done()):
+        if _sync_file_range is None:
             return
+        if self._under_way is not None and not self._under_way.done():
+            return
+
         with suppress(OSError):  # a file may have been deleted; RocksDB itself reports a failing disk
-            before, self._sizes = self._sizes, {name: (self._path / name).stat().st_size for name in self._newest()}
+            before = self._sizes
+            self._sizes = {name: (self._path / name).stat().st_size for name in self._newest()}
             grown = [self._path / name for name, size in self._sizes.items() if size > before.get(name, 0)]
             if grown:
                 self._under_way = self._threads.submit(_begin_writing, grown)
 
     def _newest(self) -> list[str]:
         """Return the names of the newest files. A large store has thousands, so they are listed only after a change."""
-        changed = self._path.stat().st_mtime_ns
-        if changed != self._listed:
+        modified_at = self._path.stat().st_mtime_ns
+        if modified_at != self._listed:
             # List the folder on the event loop, because another thread would wait for the GIL after each name.
             names = sorted([name for name in os.listdir(self._path) if name.endswith((".sst", ".blob"))])
-            self._listed, self._names = changed, sorted(names, key=lambda name: name.index("."))[-_GROWING:]
+            names.sort(key=lambda name: name.index("."))  # a number with more digits is higher
+            self._names = names[-_GROWING:]
+            self._listed = modified_at
         return self._names
 
     def close(self) -> None:

@@ -15,6 +15,7 @@ import asyncio
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 from kvstore.mvcc.engine import Engine
@@ -22,9 +23,10 @@ from kvstore.mvcc.store import MvccStore
 
 _LAST_LEVEL: Final = 6
 _POLL_SECONDS: Final = 0.1
-_LEVEL: Final = re.compile(r"--- level (\d+) ---")
-_TABLE: Final = re.compile(r" (\d+):\d+\[(\d+) \.\. \d+\]")
-_BLOB: Final = re.compile(r"blob_file_number: (\d+) .* garbage_blob_count: (\d+) ")
+# The lines of RocksDB's list of files.
+_LEVEL: Final = re.compile(r"--- level (?P<level>\d+) ---")
+_TABLE: Final = re.compile(r" (?P<number>\d+):\d+\[(?P<lowest_sequence>\d+) \.\. \d+\]")
+_BLOB: Final = re.compile(r"blob_file_number: (?P<number>\d+) .* garbage_blob_count: (?P<garbage>\d+) ")
 
 
 @dataclass(slots=True)
@@ -37,21 +39,22 @@ class _Files:
 
 
 def _files(engine: Engine) -> _Files:
-    found, level = _Files(), -1
+    files = _Files()
+    level = -1
     for line in engine.describe_files().splitlines():
         if match := _LEVEL.match(line):
-            level = int(match[1])
+            level = int(match["level"])
         elif match := _TABLE.match(line):
-            found.numbers.add(int(match[1]))
+            files.numbers.add(int(match["number"]))
             if level < _LAST_LEVEL:
-                found.unmerged.append(int(match[2]))
+                files.unmerged.append(int(match["lowest_sequence"]))
         elif match := _BLOB.match(line):
-            found.numbers.add(int(match[1]))
-            if int(match[2]):
-                found.with_garbage.add(int(match[1]))
+            files.numbers.add(int(match["number"]))
+            if int(match["garbage"]):
+                files.with_garbage.add(int(match["number"]))
         else:
             assert not line or line.startswith("--- blob files"), f"RocksDB lists a file in an unknown way: {line:.80}"
-    return found
+    return files
 
 
 async def scrub(store: MvccStore) -> bool:
@@ -69,7 +72,9 @@ async def scrub(store: MvccStore) -> bool:
     try:
         await engine.merge_all(blobs=False)
         await merge_until(lambda files: all(sequence > start for sequence in files.unmerged), blobs=False)
-        if with_garbage := _files(engine).with_garbage:
+
+        with_garbage = _files(engine).with_garbage
+        if with_garbage:
             await engine.merge_all(blobs=True)
             await merge_until(lambda files: not files.numbers & with_garbage, blobs=True)
     finally:
@@ -79,6 +84,10 @@ async def scrub(store: MvccStore) -> bool:
 
 def unused_files(engine: Engine) -> set[str]:
     """Return the files on disk that RocksDB does not list: unfinished files, and old ones held by an iterator."""
-    names = [path.name for path in engine.path.iterdir() if path.suffix in (".sst", ".blob") and path.stem.isdecimal()]
+    paths = [path for path in engine.path.iterdir() if _is_data_file(path)]
     used = _files(engine).numbers
-    return {name for name in names if int(name.partition(".")[0]) not in used}
+    return {path.name for path in paths if int(path.stem) not in used}
+
+
+def _is_data_file(path: Path) -> bool:
+    return path.suffix in (".sst", ".blob") and path.stem.isdecimal()

@@ -44,14 +44,12 @@ class Tombstones:
         self._is_closed = False
 
     def flush_if_many(self) -> None:
-        deletes = self._db.property_int_value("rocksdb.num-deletes-active-mem-table") or 0
-        if deletes >= MEMTABLE_MAX and self._may_start("flush"):
+        if self._count_in_memtable() >= MEMTABLE_MAX and self._may_start("flush"):
             self._start("flush", self._db.flush)
 
     def remove_recent(self) -> None:
         """Merge the memtable and level 0 downwards. They all have the state's row, so its range selects them."""
-        deletes = self._db.property_int_value("rocksdb.num-deletes-active-mem-table") or 0
-        if deletes >= _RECENT_MIN and self._may_start("compaction") and monotonic() >= self._rest_until:
+        if self._count_in_memtable() >= _RECENT_MIN and self._may_compact():
             self._start("compaction", lambda: self._compact(schema.META_STATE, schema.after(schema.META_STATE)))
 
     def note_slow_scan(self, low: bytes, high: bytes, rows: int, lost_seconds: float) -> None:
@@ -60,7 +58,7 @@ class Tombstones:
         if self._lost_seconds < LOST_SECONDS_MAX:
             return
         self._lost_seconds = 0.0
-        if self._may_start("compaction") and monotonic() >= self._rest_until and self.has_run(low, high, rows):
+        if self._may_compact() and self.has_run(low, high, rows):
             self._start("compaction", lambda: self._compact(low, high))
 
     def has_run(self, low: bytes, high: bytes, rows: int) -> bool:
@@ -68,19 +66,30 @@ class Tombstones:
         options = ReadOptions()
         options.set_iterate_upper_bound(high)
         options.set_max_skippable_internal_keys(_RUN_MIN)
+
         iterator = self._db.iter(options)
         iterator.seek(low)
         for _ in range(rows):
             if iterator.valid():
                 iterator.next()
+
         try:
             iterator.status()
         except Exception as error:  # rocksdict raises plain Exceptions
             return str(error).startswith("Result incomplete")
         return False
 
+    def _count_in_memtable(self) -> int:
+        return self._db.property_int_value("rocksdb.num-deletes-active-mem-table") or 0
+
+    def _is_running(self, name: str) -> bool:
+        return name in self._jobs and not self._jobs[name].done()
+
     def _may_start(self, name: str) -> bool:
-        return not self._is_closed and (name not in self._jobs or self._jobs[name].done())
+        return not self._is_closed and not self._is_running(name)
+
+    def _may_compact(self) -> bool:
+        return self._may_start("compaction") and monotonic() >= self._rest_until
 
     def _start(self, name: str, work: Callable[[], None]) -> None:
         self._jobs[name] = self._threads.submit(work)
@@ -97,6 +106,6 @@ class Tombstones:
     def close(self) -> None:
         """Cancel a compaction, and wait for the threads. Call this last, since RocksDB may then flush no more."""
         self._is_closed = True
-        if "compaction" in self._jobs and not self._jobs["compaction"].done():
+        if self._is_running("compaction"):
             self._db.cancel_all_background(False)
         self._threads.shutdown()

@@ -4,6 +4,7 @@ Members with the same history have the same digests, however far each has got wi
 of the changes is read, so corruption on the disk is detected too, and the error names the file.
 """
 
+from collections.abc import Iterator
 from hashlib import sha256
 from typing import Final
 
@@ -12,30 +13,46 @@ from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.erasing import comparable_view
 from kvstore.mvcc.history.records import check_known
 from kvstore.mvcc.history.ttl_records import event_fields, record_of
-from kvstore.mvcc.store import MvccStore
+from kvstore.mvcc.store import MvccStore, ReadView
 
 _CHUNK: Final = 256
 
 
 async def digest(store: MvccStore, first: int, last: int) -> bytes:
     """Return the SHA-256 of the revisions `first` to `last`, inclusive. Raises KvError if some are pruned."""
-    found = sha256()
+    hasher = sha256()
     with await comparable_view(store) as view:
         check_known(store, first)
         budget = view.background_budget()
-        whole = schema.event_from(view.pruned.highest())  # from this row on, no key has pruned events
+
         # An entry's record (author and time) is deleted once all its changes are pruned, and prefixes are pruned to
         # different revisions. So hash records only from the first revision at which no key is pruned.
-        recorded = max(first, view.pruned.highest()) if store.feature_level >= schema.LEVEL_TRANSACTIONS else first
-        for row_from, begin in ((schema.event_from, first), (schema.record_row, min(recorded, last + 1))):
-            scan = view.scan(row_from(begin), row_from(last + 1))
+        first_recorded = first
+        if store.feature_level >= schema.LEVEL_TRANSACTIONS:
+            first_recorded = max(first, view.pruned.highest())
+
+        end = last + 1
+        event_rows = (schema.event_from(first), schema.event_from(end))
+        record_rows = (schema.record_row(min(first_recorded, end)), schema.record_row(end))
+        for low, high in (event_rows, record_rows):
+            scan = view.scan(low, high)
             while rows := scan.rows(_CHUNK):
-                for row, value in rows:
-                    if row < whole and schema.split_event(row)[0] < view.pruned.at(event_key(value)):
-                        continue  # pruned, though this member has not deleted it yet
-                    found.update(b"%b%d " % (row, len(value)))
-                    found.update(value)
-                    if row.startswith(schema.EVENT):
-                        found.update(event_fields(record_of(view, schema.split_event(row)[0], value)))
+                for piece in _hashed_pieces(view, rows):
+                    hasher.update(piece)
                 await budget.pause_if_spent()
-    return found.digest()
+    return hasher.digest()
+
+
+def _hashed_pieces(view: ReadView, rows: list[tuple[bytes, bytes]]) -> Iterator[bytes]:
+    """Yield the bytes that these rows of events or records add to the digest."""
+    complete_from = max(view.pruned.revisions)  # from this revision on, no key has pruned events
+    for row, value in rows:
+        ttl_fields = b""
+        if row.startswith(schema.EVENT):
+            revision, _ = schema.split_event(row)
+            if revision < complete_from and revision < view.pruned.at(event_key(value)):
+                continue  # the event is pruned, though this member has not deleted it yet
+            ttl_fields = event_fields(record_of(view, revision, value))
+        yield b"%b%d " % (row, len(value))
+        yield value
+        yield ttl_fields

@@ -12,20 +12,21 @@ the key's value at R and is skipped here. That is harmless, because pruning dele
 """
 
 import asyncio
-from typing import Final
+from typing import Final, final
 
 from kvstore.common.failpoints import fail_async
 from kvstore.common.key_ranges import range_bounds
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import erased_event
 from kvstore.mvcc.slices import Budget
-from kvstore.mvcc.store import MvccStore, ReadView
+from kvstore.mvcc.store import MvccStore, Reader, ReadView
 from kvstore.pb.history_pb2 import EraseResponse, Erasure
 
 PREVIEW_VERSIONS_MAX: Final = 50_000
 PREVIEW_SECONDS: Final = 1.0  # well within a client's timeout
 PREVIEW_KEYS: Final = 10
 _SHOWN_KEY_BYTES: Final = 1024
+_COUNT_BYTES: Final = 8  # META_ERASED holds the number of finished erasures, and then the last row that was handled
 _CHUNK: Final = 256
 _POLL_SECONDS: Final = 0.05
 
@@ -45,14 +46,22 @@ async def comparable_view(store: MvccStore) -> ReadView:
 
 async def erase_rows(store: MvccStore) -> None:
     """Finish the oldest erasure that is not done, if there is one."""
-    budget, done = store.background_budget(), store.erased
-    while store.erased == done < store.erasures:
+    budget = store.background_budget()
+    number = store.erased + 1
+    while _is_next(store, number):
         await store.engine.settle(budget)
         await fail_async("eraseBeforeBatch")
         if store.compacted_revision:  # wait for pruning.py to finish rebuilding the rows of `versions`
             await asyncio.sleep(_POLL_SECONDS)
-        elif store.erased == done < store.erasures and not _erase_some(store, budget):
-            await budget.pause_if_spent()
+        elif _is_next(store, number):  # a snapshot may have replaced the state meanwhile
+            is_finished = _erase_some(store, budget)
+            if not is_finished:
+                await budget.pause_if_spent()
+
+
+def _is_next(store: MvccStore, number: int) -> bool:
+    """Whether the erasure with this number exists, and is the oldest one that is not finished."""
+    return number <= store.erasures and number == store.erased + 1
 
 
 def _erase_some(store: MvccStore, budget: Budget) -> bool:
@@ -62,62 +71,114 @@ def _erase_some(store: MvccStore, budget: Budget) -> bool:
     the state between any two calls.
     """
     erasure = read_erasure(store, store.erased + 1)
-    previous = (store.get(schema.META_ERASED) or b"")[8:]
-    low, high = schema.version_rows(*range_bounds(erasure.key, erasure.range_end))
-    rows = store.scan(previous + b"\0" if previous else low, high).rows(_CHUNK)
+    progress = store.get(schema.META_ERASED) or b""
+    previous = progress[_COUNT_BYTES:]
+    low, high = _version_rows(erasure)
+    if previous:
+        low = previous + b"\0"
+    rows = store.scan(low, high).rows(_CHUNK)
+
     batch = store.engine.batch()
+    if not rows:
+        batch.put(schema.META_ERASED, schema.pack_u64(erasure.number))
+        store.write(batch)
+        store.erased = erasure.number
+        return True
+
     for row, mark in rows:
         if mark != schema.TOMBSTONE and _is_replaced(row, previous, erasure.revision):
-            event_row = schema.event_row(*schema.split_version(row)[1:])
-            event = store.get(event_row)
-            if event is not None and (erased := erased_event(event)) is not None:
-                batch.put(event_row, erased)
+            _, revision, sub = schema.split_version(row)
+            event = _event_without_value(store, revision, sub)
+            if event is not None:
+                batch.put(schema.event_row(revision, sub), event)
         previous = row
         if budget.spent():
             break
-    done = store.erased if rows else erasure.number
-    batch.put(schema.META_ERASED, schema.pack_u64(done) + (previous if rows else b""))
+    batch.put(schema.META_ERASED, schema.pack_u64(store.erased) + previous)
     store.write(batch)
-    store.erased = done
-    return not rows
+    return False
+
+
+def _version_rows(erasure: Erasure) -> tuple[bytes, bytes]:
+    return schema.version_rows(*range_bounds(erasure.key, erasure.range_end))
+
+
+def _event_without_value(reader: Reader, revision: int, sub: int) -> bytes | None:
+    """Return the erased form of a put's event, or None if the event is pruned or has no value."""
+    event = reader.get(schema.event_row(revision, sub))
+    if event is None:
+        return None
+    return erased_event(event)
 
 
 def _is_replaced(row: bytes, previous: bytes, revision: int) -> bool:
     """Whether a key's version was replaced at or before `revision`. `previous` is the preceding row in the scan."""
-    return previous[:-12] == row[:-12] and schema.split_version(previous)[1] <= revision
+    if not previous:
+        return False
+    prefix, replaced_at, _ = schema.split_version(previous)
+    is_same_key = prefix == row[: -schema.POSITION_BYTES]
+    return is_same_key and replaced_at <= revision
 
 
 async def preview(store: MvccStore, erasure: Erasure) -> EraseResponse:
     """Count what an erasure would remove, and the values that it would keep. The work is bounded."""
-    found, previous, counted = EraseResponse(), b"", b""
-    now = asyncio.get_running_loop().time
-    versions, deadline = 0, now() + PREVIEW_SECONDS
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + PREVIEW_SECONDS
     with store.view() as view:
+        counter = _PreviewCounter(view, erasure)
         budget = view.budget()
-        scan = view.scan(*schema.version_rows(*range_bounds(erasure.key, erasure.range_end)))
-        for rows in iter(lambda: scan.rows(_CHUNK), []):
+        scan = view.scan(*_version_rows(erasure))
+        while rows := scan.rows(_CHUNK):
             for row, mark in rows:
-                if versions >= PREVIEW_VERSIONS_MAX or (versions >= _CHUNK and now() >= deadline):
-                    found.more = True
-                    return found
-                prefix, revision, sub = schema.split_version(row)
-                is_put = mark != schema.TOMBSTONE
-                if is_put and _is_replaced(row, previous, erasure.revision):
-                    event = view.get(schema.event_row(revision, sub))
-                    if event is not None and erased_event(event) is not None:
-                        found.values += 1
-                        if prefix != counted:
-                            found.keys, counted = found.keys + 1, prefix
-                            if found.keys <= PREVIEW_KEYS:
-                                found.first_keys.append(_shown(prefix))
-                elif is_put and revision <= erasure.revision:
-                    found.kept += 1
-                    if found.kept <= PREVIEW_KEYS:
-                        found.first_kept.append(_shown(prefix))
-                previous, versions = row, versions + 1
+                is_out_of_time = counter.versions >= _CHUNK and loop.time() >= deadline
+                if is_out_of_time or counter.versions >= PREVIEW_VERSIONS_MAX:
+                    counter.response.more = True
+                    return counter.response
+                counter.add(row, mark)
                 await budget.pause_if_spent()
-    return found
+    return counter.response
 
 
-def _shown(prefix: bytes) -> bytes:
+@final
+class _PreviewCounter:
+    """Builds the response of a preview from consecutive rows of `versions`."""
+
+    def __init__(self, view: ReadView, erasure: Erasure) -> None:
+        self._view = view
+        self._revision = erasure.revision
+        self._previous_row = b""
+        self._counted_prefix = b""  # identifies the last key that would lose a value
+        self.versions = 0
+        self.response = EraseResponse()
+
+    def add(self, row: bytes, mark: bytes) -> None:
+        if mark != schema.TOMBSTONE:
+            self._add_put(row)
+        self._previous_row = row
+        self.versions += 1
+
+    def _add_put(self, row: bytes) -> None:
+        prefix, revision, sub = schema.split_version(row)
+        if _is_replaced(row, self._previous_row, self._revision):
+            if _event_without_value(self._view, revision, sub) is not None:
+                self._count_erased(prefix)
+        elif revision <= self._revision:
+            self._count_kept(prefix)
+
+    def _count_erased(self, prefix: bytes) -> None:
+        self.response.values += 1
+        if prefix == self._counted_prefix:
+            return
+        self._counted_prefix = prefix
+        self.response.keys += 1
+        if self.response.keys <= PREVIEW_KEYS:
+            self.response.first_keys.append(_shown_key(prefix))
+
+    def _count_kept(self, prefix: bytes) -> None:
+        self.response.kept += 1
+        if self.response.kept <= PREVIEW_KEYS:
+            self.response.first_kept.append(_shown_key(prefix))
+
+
+def _shown_key(prefix: bytes) -> bytes:
     return schema.version_user_key(prefix)[:_SHOWN_KEY_BYTES]

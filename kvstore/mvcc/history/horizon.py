@@ -35,7 +35,8 @@ class Horizon:
         """Build a horizon from (key, revision) steps. Earlier keys get revision 0, and equal neighbours are merged."""
         keys: list[bytes] = []
         revisions: list[int] = []
-        for key, revision in sorted(({b"": 0} | dict(steps)).items()):
+        revision_from = {b"": 0} | dict(steps)
+        for key, revision in sorted(revision_from.items()):
             if not revisions or revision != revisions[-1]:
                 keys.append(key)
                 revisions.append(revision)
@@ -44,13 +45,23 @@ class Horizon:
     @staticmethod
     def of_prefixes(revisions: Mapping[bytes, int]) -> "Horizon":
         """Build a horizon in which each key has the revision of its longest prefix. The empty prefix is required."""
-        edges = {*revisions, *(schema.after(prefix) for prefix in revisions if prefix.strip(b"\xff"))}
-        return Horizon.of((edge, revisions[max(filter(edge.startswith, revisions), key=len)]) for edge in edges)
+        edges = set(revisions)
+        for prefix in revisions:
+            if prefix.strip(b"\xff"):  # otherwise no key comes after the keys of this prefix
+                edges.add(schema.after(prefix))
+
+        steps = []
+        for edge in edges:
+            longest_prefix = max(filter(edge.startswith, revisions), key=len)
+            steps.append((edge, revisions[longest_prefix]))
+        return Horizon.of(steps)
 
     @staticmethod
     def decode(message: HistoryHorizon, least: int = 0) -> "Horizon":
-        rest = Horizon(revisions=(least,), topics={one.prefix: one.revision for one in message.topics})
-        return Horizon.of(zip(message.keys, message.revisions, strict=True)).raised(rest)
+        """Build a horizon from its message. No key gets a revision below `least`."""
+        steps = Horizon.of(zip(message.keys, message.revisions, strict=True))
+        topics = {topic.prefix: topic.revision for topic in message.topics}
+        return steps.raised(Horizon(revisions=(least,), topics=topics))
 
     def encode(self) -> HistoryHorizon:
         topics = [TopicStart(prefix=prefix, revision=revision) for prefix, revision in sorted(self.topics.items())]
@@ -62,24 +73,33 @@ class Horizon:
     def highest(self, low: bytes = b"", high: bytes | None = None) -> int:
         """Return the highest revision among the keys of [low, high)."""
         highest = max([self.revisions[step] for step in self._steps(low, high)])
-        topic = topic_prefix(low) if self.topics else b""
-        if topic and high is not None and high <= schema.after(topic):
+        if not self.topics or high is None:
+            return highest
+
+        topic = topic_prefix(low)
+        if topic and high <= schema.after(topic):  # the range lies within one topic
             return max(highest, self.topics.get(topic, 0))
         return highest
 
     def _steps(self, low: bytes, high: bytes | None) -> range:
+        """Return the positions of the steps that overlap [low, high). There is always at least one."""
         first = bisect_right(self.keys, low) - 1
-        return range(first, len(self.keys) if high is None else max(bisect_left(self.keys, high), first + 1))
+        if high is None:
+            return range(first, len(self.keys))
+        end = bisect_left(self.keys, high)
+        return range(first, max(end, first + 1))
 
     def beside(self, other: "Horizon") -> list[tuple[bytes, int, int]]:
         """Return the steps of both horizons as (first key, this horizon's revision, the other's revision)."""
         return [(key, self.at(key), other.at(key)) for key in sorted({*self.keys, *other.keys})]
 
     def raised(self, other: "Horizon") -> "Horizon":
+        """Return a horizon in which each key has the later of its two revisions."""
         steps = Horizon.of((key, max(ours, theirs)) for key, ours, theirs in self.beside(other))
         # Sort, so that the dict below keeps the later start of a topic that is in both horizons.
         starts = sorted([*self.topics.items(), *other.topics.items()])
-        return Horizon(steps.keys, steps.revisions, {topic: at for topic, at in starts if at > steps.at(topic)})
+        topics = {topic: start for topic, start in starts if start > steps.at(topic)}
+        return Horizon(steps.keys, steps.revisions, topics)
 
     def held(self, holds: Sequence[tuple[int, bytes, bytes | None]]) -> "Horizon":
         """Return a horizon that is lowered so that it prunes none of the history in `holds`.
@@ -93,4 +113,5 @@ class Horizon:
         return Horizon.of(zip(self.keys, revisions, strict=True))
 
     def capped(self, revision: int) -> "Horizon":
+        """Return a horizon in which no key has a later revision than `revision`."""
         return Horizon.of((key, min(ours, revision)) for key, ours in zip(self.keys, self.revisions, strict=True))

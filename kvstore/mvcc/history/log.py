@@ -40,35 +40,43 @@ async def events_of(
         first = schema.event_from(reader.horizon.highest(low, high))
     search = EventSearch(low, high, first, end, backwards)
     _check_retained(reader, low, high, search.first_revision)
-    count = enough if 0 < enough < LIST_EVENTS else LIST_EVENTS
+
+    events_max = enough if 0 < enough < LIST_EVENTS else LIST_EVENTS
     budget = reader.budget()
     slices = 0
+
     while not search.done:
         events: list[StoredEvent] = []
         size = 0
-        while not search.done and size < LIST_BYTES and len(events) < count:
+        while not search.done and size < LIST_BYTES and len(events) < events_max:
             if budget.spent():
                 slices += 1
                 if slices == _FREE_SLICES:
                     budget = reader.background_budget()
                 await budget.pause()
+
             if not from_oldest:
                 _check_retained(reader, low, high, search.first_revision)
-            step = _unpruned(reader, search.step(reader))
-            events += step
-            size += sum([len(event) for _, event in step])
+            step_events = _unpruned(reader, search.step(reader))
+            events += step_events
+            size += sum([len(event) for _, event in step_events])
+
         if from_oldest:  # the oldest revision moves with the pruning, as long as that leaves no gap
             first = schema.event_from(reader.horizon.highest(low, high))
-            events = [event for event in events if event[0] >= first]
+            events = [(row, event) for row, event in events if row >= first]
         if events:
-            from_oldest = from_oldest and backwards
+            if not backwards:
+                from_oldest = False  # from here on, pruning would leave a gap after these events
             yield events
 
 
 def _unpruned(reader: EngineReader, events: list[StoredEvent]) -> list[StoredEvent]:
     """Drop pruned events, so that the response is the same whether or not this member has deleted them yet."""
+    if not events:
+        return events
     pruned = reader.pruned
-    if not events or min(events[0][0], events[-1][0]) >= schema.event_from(max(pruned.revisions)):
+    oldest_row, _ = min(events[0], events[-1])  # the events may be in either order
+    if oldest_row >= schema.event_from(max(pruned.revisions)):
         return events
     return [(row, event) for row, event in events if row >= schema.event_from(pruned.at(event_key(event)))]
 

@@ -13,8 +13,8 @@ The progress is stored in the same batch as the deletions, so a crash loses at m
 sweep. Nothing that clients or other members can see depends on the progress.
 
 Earlier releases deleted the rows of `versions` up to C and kept all events. In a store that such a release has used,
-these rows are first rebuilt from the events, newest first (`_index`). The rebuild keeps its progress in the row that
-those releases read. So if one of them opens the store in between, it deletes the rebuilt rows again.
+these rows are first rebuilt from the events, newest first (`_rebuild_versions`). The rebuild keeps its progress in the
+row that those releases read. So if one of them opens the store in between, it deletes the rebuilt rows again.
 
 After MvccStore.swap, the run restarts from the progress of the new state.
 """
@@ -60,14 +60,16 @@ class Compactor:
         self._store = store
         self.running = False
         self.removed = 0  # changes deleted since the process started
-        self._kept = b""  # the key and revision of the last put that pruning decided to keep
+        self._kept_put = b""  # the key and revision of the last put that pruning decided to keep
         self.reload()
         store.on_swap.append(self.reload)
 
     def reload(self) -> None:
+        """Read from the store how far the pruned history has been deleted."""
         row = self._store.get(schema.META_PRUNED)
-        by_key = HistoryHorizon.FromString(self._store.get(schema.META_HORIZON) or b"")
-        self._done = Horizon.decode(by_key, 0 if row is None else schema.unpack_u64(row))
+        done_for_all_keys = 0 if row is None else schema.unpack_u64(row)
+        done_by_key = HistoryHorizon.FromString(self._store.get(schema.META_HORIZON) or b"")
+        self._done = Horizon.decode(done_by_key, done_for_all_keys)
 
     @property
     def done_revision(self) -> int:
@@ -76,10 +78,10 @@ class Compactor:
 
     @property
     def pending(self) -> bool:
-        return not self.running and self._left
+        return not self.running and self._has_work
 
     @property
-    def _left(self) -> bool:
+    def _has_work(self) -> bool:
         store = self._store
         if store.compacted_revision:
             return True
@@ -91,30 +93,37 @@ class Compactor:
         assert not self.running, "one run at a time"
         self.running = True
         try:
-            while self._left:
+            while self._has_work:
                 with suppress(_Swapped):
                     if self._store.compacted_revision:
-                        await self._index()
+                        await self._rebuild_versions()
                     else:
                         await self._advance()
         finally:
             self.running = False
 
-    async def _index(self) -> None:
+    async def _rebuild_versions(self) -> None:
         """Rebuild the rows of `versions` that an earlier release has deleted, and the size records of live.py."""
-        store, engine, budget = self._store, self._store.engine, self._store.background_budget()
-        end, written = schema.event_from(store.compacted_revision + 1), store.live.base_written
+        store = self._store
+        engine = store.engine
+        budget = store.background_budget()
+        end = schema.event_from(store.compacted_revision + 1)
+        written = store.live.base_written
+
         while rows := store.scan_back(schema.event_from(0), end).rows(_EVENTS):
             batch = engine.batch()
             for row, event in rows:
                 revision, sub = schema.split_event(row)
                 version = schema.version_key(event_key(event), revision, sub)
                 batch.put(version, schema.TOMBSTONE if is_delete(event) else b"")
-                before, written = written, written - len(row) - len(event) - len(version)
+                before = written
+                written -= len(row) + len(event) + len(version)
                 if before // MARK_BYTES != written // MARK_BYTES:
                     put_mark(batch, revision - 1, 0, written)
-            end = rows[-1][0]
-            await self._write(engine, batch, schema.META_COMPACTED, schema.split_event(end)[0], budget)
+            end, _ = rows[-1]
+            revision, _ = schema.split_event(end)
+            await self._write(engine, batch, schema.META_COMPACTED, revision, budget)
+
         batch = engine.batch()
         put_mark(batch, 0, 0, written)
         await self._write(engine, batch, schema.META_COMPACTED, 0, budget)
@@ -122,28 +131,37 @@ class Compactor:
 
     async def _advance(self) -> None:
         """Delete what is pruned now, beginning with the keys that are furthest behind."""
-        store, engine, budget = self._store, self._store.engine, self._store.background_budget()
-        steps, checked = self._done.beside(store.pruned), store.first_revision
-        for begin, target in sorted({(done, due) for _, done, due in steps if done < due}):
+        store = self._store
+        engine = store.engine
+        budget = store.background_budget()
+        steps = self._done.beside(store.pruned)
+        checked = store.first_revision
+        intervals = {(done, due) for _, done, due in steps if done < due}
+
+        for begin, target in sorted(intervals):
             if store.feature_level >= schema.LEVEL_TRANSACTIONS:
                 await self._remove_records(engine, max(begin, checked), target, budget)
                 # A record (author and time) belongs to all keys, so each revision needs to be checked only once.
                 checked = max(checked, target)
-            goal = Horizon.of((key, target if (done, due) == (begin, target) else 0) for key, done, due in steps)
-            await self._reach(engine, goal, begin, target, budget)
+            goal = _goal_of(steps, begin, target)
+            await self._prune_to(engine, goal, begin, target, budget)
 
-    async def _reach(self, engine: Engine, goal: Horizon, begin: int, target: int, budget: Budget) -> None:
+    async def _prune_to(self, engine: Engine, goal: Horizon, begin: int, target: int, budget: Budget) -> None:
         """Prune the keys of `goal` from revision `begin` up to `target`, if they changed in these revisions."""
         # For topics, scan `versions` and not the events. Each topic is pruned over its own interval of revisions, so
         # the same events would be read again for each topic.
         only_topics = all(topic_prefix(key) for key in goal.keys if goal.at(key))
-        if only_topics or engine.estimated_rows() < (target - begin) * _SWEPT_ROWS_MAX:
+        has_many_changes = engine.estimated_rows() < (target - begin) * _SWEPT_ROWS_MAX
+        if only_topics or has_many_changes:
             await self._sweep(engine, goal, target, budget)
         else:
             await self._follow_events(engine, goal, begin, target, budget)
+
         await fail_async("compactBeforeFinish")
-        batch, reached = engine.batch(), self._done.raised(goal)
-        if (first := min(reached.revisions)) > begin:
+        batch = engine.batch()
+        reached = self._done.raised(goal)
+        first = min(reached.revisions)
+        if first > begin:
             batch.delete_range(schema.record_row(0), schema.record_row(first))
             delete_marks(batch, engine, first)
         await self._save_progress(engine, batch, reached, budget)
@@ -153,32 +171,44 @@ class Compactor:
 
         Without this, a busy prefix with a short retention would leave its records behind.
         """
-        store, horizon = self._store, self._store.pruned
-        while first < end and (rows := engine.scan(schema.record_row(first), schema.record_row(end)).rows(_EVENTS)):
-            lasts = [schema.unpack_u64(row[1:]) for row, _ in rows]
-            origins = EntryRecord.FromString(rows[0][1]).origins
-            first = origins[0].revision if origins else lasts[0]
+        store = self._store
+        horizon = store.pruned
+        while first < end:
+            rows = engine.scan(schema.record_row(first), schema.record_row(end)).rows(_EVENTS)
+            if not rows:
+                return
+            last_revisions = [schema.unpack_u64(row[1:]) for row, _ in rows]
+            _, first_record = rows[0]
+            origins = EntryRecord.FromString(first_record).origins
+            first = origins[0].revision if origins else last_revisions[0]
+
             # Keep the record at each revision where a key range's history begins, because the record holds that start
             # time.
-            kept = {bisect_left(lasts, revision) for revision in horizon.revisions if revision >= first}
-            async for revision, _ in retained(store, horizon, first, lasts[-1] + 1, budget):
-                kept.add(bisect_left(lasts, revision))
+            kept = {bisect_left(last_revisions, revision) for revision in horizon.revisions if revision >= first}
+            async for revision, _ in retained(store, horizon, first, last_revisions[-1] + 1, budget):
+                kept.add(bisect_left(last_revisions, revision))
+
             batch = engine.batch()
-            for at, (row, record) in enumerate(rows):
+            for position, (row, record) in enumerate(rows):
                 # A record without origins marks a restore from a snapshot file, and is kept.
-                if at not in kept and EntryRecord.FromString(record).origins:
+                if position not in kept and EntryRecord.FromString(record).origins:
                     batch.delete(row)
             await self._save_progress(engine, batch, self._done, budget)
-            first = lasts[-1] + 1
+            first = last_revisions[-1] + 1
 
     async def _sweep(self, engine: Engine, goal: Horizon, target: int, budget: Budget) -> None:
+        """Prune the keys of `goal` by scanning all their rows of `versions`."""
         batch = engine.batch()
-        for low, high, revision in zip(goal.keys, [*goal.keys[1:], None], goal.revisions, strict=True):
+        highs = [*goal.keys[1:], None]
+        for low, high, revision in zip(goal.keys, highs, goal.revisions, strict=True):
             if revision:
-                batch = await self._remove(engine, engine.scan(*schema.version_rows(low, high)), target, batch, budget)
+                batch = await self._remove_versions(
+                    engine, engine.scan(*schema.version_rows(low, high)), target, batch, budget
+                )
         await self._save_progress(engine, batch, self._done, budget)
 
     async def _follow_events(self, engine: Engine, goal: Horizon, begin: int, target: int, budget: Budget) -> None:
+        """Prune those keys of `goal` that the events from revision `begin` to `target` name."""
         store = self._store
         handled: set[bytes] = set()  # keys already pruned, whose later events can be skipped
         scan = store.scan(schema.event_from(begin), schema.event_from(target + 1))
@@ -187,41 +217,51 @@ class Compactor:
             if len(handled) > _HANDLED_MAX:
                 handled.clear()
             for _, event in rows:
-                if (key := event_key(event)) in handled or not goal.at(key) or _creates(event):
+                key = event_key(event)
+                if key in handled or not goal.at(key) or _creates(event):
                     continue
                 # Bound the scan to this key's versions, or RocksDB might step over many deleted rows after them.
                 versions = store.scan(schema.version_from(key, target), schema.version_end(schema.version_prefix(key)))
-                batch = await self._remove(engine, versions, target, batch, budget)
+                batch = await self._remove_versions(engine, versions, target, batch, budget)
                 handled.add(key)
+
             # The last revision may have more events, so it does not count as done yet.
-            reached = goal.capped(schema.split_event(rows[-1][0])[0] - 1)
+            last_row, _ = rows[-1]
+            last_revision, _ = schema.split_event(last_row)
+            reached = goal.capped(last_revision - 1)
             await self._save_progress(engine, batch, self._done.raised(reached), budget)
 
-    async def _remove(
+    async def _remove_versions(
         self, engine: Engine, versions: Scan, target: int, batch: WriteBatch, budget: Budget
     ) -> WriteBatch:
         """Add the removals for the keys of a scan of `versions` to the batch. Returns the batch to use next."""
-        at_target = schema.pack_u64(schema.REVISION_MAX - target)
+        inverted_target = schema.pack_u64(schema.REVISION_MAX - target)
         # Delete a key's newest tombstone last. Otherwise, a crash could leave an older version as the key's newest, and
         # no remaining event would make pruning revisit that key (see `_creates`).
-        prefix = deletion = b""
+        deletion = b""
+        prefix = b""  # identifies the key whose versions are being read
+
         while rows := versions.rows(_VERSIONS):
             for row, mark in rows:
-                if row[-12:-4] < at_target:  # this version is newer than `target`
+                inverted_revision = row[-schema.POSITION_BYTES : -schema.SUB_BYTES]
+                if inverted_revision < inverted_target:  # this version is newer than `target`
                     continue
-                if row[:-12] != prefix:  # the key's newest change up to `target`
+                if row[: -schema.POSITION_BYTES] != prefix:  # the key's newest change up to `target`
                     if deletion:
                         self._delete_change(batch, deletion, target)
-                    prefix, deletion = row[:-12], row if mark == schema.TOMBSTONE else b""
-                    self._kept = b"" if deletion else row[:-4]
+                    prefix = row[: -schema.POSITION_BYTES]
+                    deletion = row if mark == schema.TOMBSTONE else b""
+                    self._kept_put = b"" if deletion else row[: -schema.SUB_BYTES]
                 elif mark == schema.TOMBSTONE and not deletion:
                     deletion = row
                 else:
                     self._delete_change(batch, row, target)
+
             if batch.size_in_bytes() >= _BATCH_BYTES:
                 await self._save_progress(engine, batch, self._done, budget)
                 batch = engine.batch()
             await budget.pause_if_spent()
+
         if deletion:
             self._delete_change(batch, deletion, target)
         return batch
@@ -234,7 +274,7 @@ class Compactor:
             batch.delete(schema.event_row(revision, sub))
             # A txn may delete and put the same key, and both changes then share one TTL record. Keep that record if the
             # put is kept.
-            if self._store.has_ttl_records() and version[:-4] != self._kept:
+            if self._store.has_ttl_records() and version[: -schema.SUB_BYTES] != self._kept_put:
                 batch.delete(schema.ttl_record_row(revision, schema.version_user_key(prefix)))
             self.removed += 1
 
@@ -256,6 +296,15 @@ class Compactor:
         batch.put(progress, schema.pack_u64(revision))
         self._store.write(batch)
         await budget.pause_if_spent()
+
+
+def _goal_of(steps: list[tuple[bytes, int, int]], begin: int, target: int) -> Horizon:
+    """Return a horizon that is `target` for the keys that must be pruned from `begin` to `target`, and 0 for others."""
+    goals = []
+    for key, done, due in steps:
+        is_included = done == begin and due == target
+        goals.append((key, target if is_included else 0))
+    return Horizon.of(goals)
 
 
 def _creates(event: bytes) -> bool:

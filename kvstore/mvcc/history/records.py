@@ -22,11 +22,14 @@ from kvstore.mvcc.store import EngineReader, MvccStore
 from kvstore.pb.command_pb2 import EntryRecord, Origin
 
 _NO_ORIGIN: Final = Origin()
+_RECORDS_END: Final = schema.after(schema.RECORD)
 _PRUNED: Final = "the limit of a topic or the retention policy has pruned the history of some of these keys"
 
 
 @final
 class Records:
+    """Looks up the records of revisions. It caches the last record, which neighbouring revisions often share."""
+
     def __init__(self, reader: EngineReader) -> None:
         self.reader = reader
         self._corrections = read_corrections(reader)
@@ -38,24 +41,50 @@ class Records:
     def of(self, revision: int) -> tuple[EntryRecord, Origin]:
         """Return the record and the origin of an existing revision."""
         if not self._first <= revision <= self._last:
-            rows = self.reader.scan(schema.record_row(revision), b"s").rows(1)
-            assert rows, f"no record for revision {revision}"
-            self._last = schema.unpack_u64(rows[0][0][1:])
-            self._record = EntryRecord.FromString(rows[0][1])
-            if self._corrections and self._record.time:
-                self._record.time = date_of(self._corrections, self._last, self._record.time)
-            self._origins = self._record.origins
-            self._first = self._origins[0].revision if self._origins else 0
+            self._load(revision)
+
         # Origins are in the order of their revisions, and usually each revision has one.
-        origins, at = self._origins, revision - self._first
-        if 0 <= at < len(origins) and (origin := origins[at]).revision == revision:
-            return self._record, origin
-        return self._record, next((one for one in origins if one.revision == revision), _NO_ORIGIN)
+        position = revision - self._first
+        if 0 <= position < len(self._origins):
+            origin = self._origins[position]
+            if origin.revision == revision:
+                return self._record, origin
+
+        for origin in self._origins:
+            if origin.revision == revision:
+                return self._record, origin
+        return self._record, _NO_ORIGIN
+
+    def _load(self, revision: int) -> None:
+        stored = _read_record(self.reader, revision)
+        assert stored is not None, f"no record for revision {revision}"
+        self._last, self._record = stored
+        if self._corrections and self._record.time:
+            self._record.time = date_of(self._corrections, self._last, self._record.time)
+        self._origins = self._record.origins
+        self._first = self._origins[0].revision if self._origins else 0
+
+
+def _read_record(reader: EngineReader, revision: int) -> tuple[int, EntryRecord] | None:
+    """Return the last revision and the record of the entry that covers `revision`, or None if no entry does."""
+    rows = reader.scan(schema.record_row(revision), _RECORDS_END).rows(1)
+    if not rows:
+        return None
+    row, value = rows[0]
+    return schema.unpack_u64(row[1:]), EntryRecord.FromString(value)
+
+
+def _is_from_restore(record: EntryRecord) -> bool:
+    """Whether a restore wrote the record. Every other record names the members that received its requests."""
+    return not any(origin.member for origin in record.origins)
 
 
 def time_of(reader: EngineReader, revision: int) -> int:
     """Return when a revision was made, or 0 if that is unknown or the revision does not exist yet."""
-    return Records(reader).of(revision)[0].time if 1 < revision <= reader.current_revision else 0
+    if not 1 < revision <= reader.current_revision:
+        return 0
+    record, _ = Records(reader).of(revision)
+    return record.time
 
 
 def last_time(store: MvccStore) -> int:
@@ -65,10 +94,12 @@ def last_time(store: MvccStore) -> int:
 
 def first_known(reader: EngineReader) -> int:
     """Return the revision from which the history is complete. It is 1 unless the store was restored or pruned."""
-    rows = reader.scan(schema.record_row(reader.first_revision), b"s").rows(1)
-    if not rows or EntryRecord.FromString(rows[0][1]).origins:
-        return max(reader.first_revision, 1)
-    return schema.unpack_u64(rows[0][0][1:])
+    stored = _read_record(reader, reader.first_revision)
+    if stored is not None:
+        last_revision, record = stored
+        if not record.origins:  # the record of a snapshot file
+            return last_revision
+    return max(reader.first_revision, 1)
 
 
 def is_complete_after(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | None]) -> bool:
@@ -78,7 +109,8 @@ def is_complete_after(reader: EngineReader, revision: int, keys: tuple[bytes, by
     """
     if revision + 1 < reader.pruned.highest(*keys):
         return False
-    return any(origin.member for origin in Records(reader).of(revision)[0].origins)
+    record, _ = Records(reader).of(revision)
+    return not _is_from_restore(record)
 
 
 def revision_at(store: MvccStore, time: int) -> int:
@@ -86,12 +118,16 @@ def revision_at(store: MvccStore, time: int) -> int:
 
     Raises KvError if that revision is pruned, or predates the snapshot file that the cluster was restored from.
     """
-    found = newest_at(store, time)
-    if found == first_known(store) > 1 and time < (time_of(store, found) or last_time(store)):
-        if found == store.first_revision:
-            raise pruned_error(store, _moment(time))
-        raise _before_file(found, "the times of its changes are unknown")
-    return found
+    revision = newest_at(store, time)
+    if revision <= 1 or revision != first_known(store):
+        return revision
+
+    history_began = time_of(store, revision) or last_time(store)
+    if time >= history_began:
+        return revision
+    if revision == store.first_revision:
+        raise pruned_error(store, _shown_time(time))
+    raise _snapshot_file_error(revision, "the times of its changes are unknown")
 
 
 def revision_since(store: MvccStore, time: int) -> int:
@@ -99,14 +135,17 @@ def revision_since(store: MvccStore, time: int) -> int:
 
     Raises KvError if it may have been pruned.
     """
-    found = newest_at(store, time - 1)
-    if found == store.first_revision > 0 and time <= time_of(store, found):
-        raise pruned_error(store, _moment(time))
-    return found + 1
+    previous = newest_at(store, time - 1)
+    is_oldest_retained = store.first_revision > 0 and previous == store.first_revision
+    if is_oldest_retained and time <= time_of(store, previous):
+        raise pruned_error(store, _shown_time(time))
+    return previous + 1
 
 
 def newest_at(store: MvccStore, time: int) -> int:
-    low, high = first_known(store), store.current_revision
+    """Like `revision_at`, but return the first known revision for a time before the history."""
+    low = first_known(store)
+    high = store.current_revision
     if time >= last_time(store):
         return high
     return low + bisect_right(range(low + 1, high + 1), time, key=lambda revision: time_of(store, revision))
@@ -124,24 +163,30 @@ def check_known(reader: EngineReader, revision: int, keys: tuple[bytes, bytes | 
         raise pruned_error(reader, f"revision {revision}", begin)
     first = first_known(reader)
     if revision < min(first, reader.compact_revision):
-        raise _before_file(first, f"revision {revision} is older")
+        raise _snapshot_file_error(first, f"revision {revision} is older")
 
 
 def pruned_warning(reader: EngineReader, revision: int, parts: Sequence[tuple[bytes, bytes | None]]) -> str:
     """Return a warning if some keys of these ranges are pruned at `revision`, or "". 0 and 1 mean what is left."""
     first = max([reader.pruned.highest(*part) for part in parts], default=0)
-    return f"changes before revision {first} may be missing: {_PRUNED}" if 1 < revision < first else ""
+    if 1 < revision < first:
+        return f"changes before revision {first} may be missing: {_PRUNED}"
+    return ""
 
 
 def skipped_warning(reader: EngineReader, seen: int) -> str:
     """Return a warning if a client resumes after the revision `seen`, which a restore has skipped, or ""."""
     if not max(reader.first_revision, 2) <= seen < reader.compact_revision:  # a restore compacts what it skips
         return ""
-    rows = reader.scan(schema.record_row(seen), b"s").rows(1)
-    if not rows or any(origin.member for origin in EntryRecord.FromString(rows[0][1]).origins):
+    stored = _read_record(reader, seen)
+    if stored is None:
         return ""
-    last = schema.unpack_u64(rows[0][0][1:])
-    if last == seen or reader.scan(schema.event_from(seen), schema.event_from(last + 1)).rows(1):
+
+    last_revision, record = stored
+    if not _is_from_restore(record) or last_revision == seen:
+        return ""
+    restored_events = reader.scan(schema.event_from(seen), schema.event_from(last_revision + 1)).rows(1)
+    if restored_events:
         return ""
     return f"a restore has skipped revision {seen}, so changes that you have seen may be lost; read the keys again"
 
@@ -151,9 +196,16 @@ def snapshot_warning(store: MvccStore, revision: int, time: int, user: str = "")
 
     revision, time: the requested start, each 0 if it is not given.
     """
-    if not (time or user) or (last := first_known(store)) < max(revision, 2) or time_of(store, last):
+    if not time and not user:
         return ""
-    if 0 < (time_of(store, last + 1) or last_time(store)) < time:
+
+    last = first_known(store)
+    reaches_snapshot_file = last >= max(revision, 2) and not time_of(store, last)
+    if not reaches_snapshot_file:
+        return ""
+
+    first_known_time = time_of(store, last + 1) or last_time(store)
+    if 0 < first_known_time < time:
         return ""
     return (
         f"changes up to revision {last} are left out, because they come from a snapshot file, which has no times "
@@ -165,13 +217,15 @@ def pruned_error(reader: EngineReader, what: str, first: int = 0) -> KvError:
     """Return the error for pruned history. Pass `first` if these keys' history begins later than the store's."""
     first = max(first, reader.first_revision)
     whose = "the history" if first == reader.first_revision else "the history of some of these keys"
-    made = _moment(time_of(reader, first) + 999_999_999)  # round up, so that a query for the time shown succeeds
+    made = _shown_time(time_of(reader, first) + 999_999_999)  # round up, so that a query for the time shown succeeds
     return KvError(Code.OUT_OF_RANGE, f"{whose} begins at revision {first}, made {made}: {what} has been pruned")
 
 
-def _moment(time: int) -> str:
-    return f"{datetime.fromtimestamp(time // 10**9, UTC):%Y-%m-%d %H:%M:%S} UTC" if time else "at an unknown time"
+def _shown_time(time: int) -> str:
+    if not time:
+        return "at an unknown time"
+    return f"{datetime.fromtimestamp(time // 10**9, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
-def _before_file(first: int, what: str) -> KvError:
+def _snapshot_file_error(first: int, what: str) -> KvError:
     return KvError(Code.OUT_OF_RANGE, f"the history begins with a snapshot file, at revision {first}: {what}")

@@ -20,12 +20,17 @@ from kvstore.pb.history_pb2 import HistoryBudget
 # Pruning starts only when a limit is exceeded by the fraction 1/SLACK, so that it runs less often.
 SLACK: Final = 64
 SECOND_NS: Final = 1_000_000_000
+_DAY_SECONDS: Final = 86_400
 _FOR_EVER: Final = 2**64  # seconds
 
 
 def written_at(store: MvccStore, revision: int) -> int:
-    found = mark_at(store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
-    return 0 if found == NO_MARK else found[1]
+    """Return how many bytes had been written by the last size mark at or before `revision`."""
+    mark = mark_at(store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
+    if mark == NO_MARK:
+        return 0
+    _, written = mark
+    return written
 
 
 def history_bytes(store: MvccStore) -> int:
@@ -36,16 +41,24 @@ def history_bytes(store: MvccStore) -> int:
 
 def due_revision(store: MvccStore, budget: HistoryBudget, now: int) -> int:
     """Return the revision before which history must be pruned, or 0. `now` is in nanoseconds since 1970."""
-    first, compact = store.first_revision, store.compact_revision
+    first = store.first_revision
     due = first
-    if budget.HasField("bytes") and not budget.bytes:
-        due = compact
-    elif budget.HasField("bytes") and history_bytes(store) > budget.bytes + budget.bytes // SLACK:
-        due = first_with(store, store.live.base_written - budget.bytes, compact)
+    if budget.HasField("bytes"):
+        due = _due_by_size(store, budget.bytes)
     if budget.HasField("age_seconds"):
-        longest = max([budget.age_seconds, *(one.age_seconds for one in budget.prefixes)])
-        due = max(due, _aged(store, longest, first, now))
+        prefix_ages = [rule.age_seconds for rule in budget.prefixes]
+        longest_age = max([budget.age_seconds, *prefix_ages])
+        due = max(due, _due_by_age(store, longest_age, first, now))
     return due if due > max(first, 1) else 0
+
+
+def _due_by_size(store: MvccStore, limit: int) -> int:
+    """Return the revision to prune to, so that the history has at most about `limit` bytes."""
+    if not limit:
+        return store.compact_revision
+    if history_bytes(store) <= limit + limit // SLACK:
+        return store.first_revision
+    return first_with(store, store.live.base_written - limit, store.compact_revision)
 
 
 def first_with(store: MvccStore, written: int, last: int) -> int:
@@ -58,38 +71,60 @@ def floor_of(store: MvccStore, due: Horizon, extra_bytes: int) -> Horizon:
     """Return the oldest horizon at which slow subscriptions may hold pruning: `extra_bytes` of history before `due`."""
     if not extra_bytes:
         return due
-    floor = cache(lambda revision: first_with(store, written_at(store, revision) - extra_bytes, revision))
+
+    @cache
+    def floor(revision: int) -> int:
+        return first_with(store, written_at(store, revision) - extra_bytes, revision)
+
     return Horizon.of(zip(due.keys, map(floor, due.revisions), strict=True))
 
 
 def held_bytes(store: MvccStore, due: Horizon) -> int:
     """Return the bytes of history that are overdue for pruning, for the key range that is furthest behind `due`."""
-    steps = due.beside(store.horizon)
-    return max([0, *[written_at(store, wanted) - written_at(store, first) for _, wanted, first in steps]])
+    most = 0
+    for _, due_at, first in due.beside(store.horizon):
+        overdue = written_at(store, due_at) - written_at(store, first)
+        most = max(most, overdue)
+    return most
 
 
 def due_horizon(store: MvccStore, budget: HistoryBudget, now: int) -> Horizon:
     """Return the revision at which each key's history should begin, given the maximum age for its prefix."""
-    ages = {b"": budget.age_seconds if budget.HasField("age_seconds") else _FOR_EVER}
-    by_key = Horizon.of_prefixes(ages | {one.prefix: one.age_seconds for one in budget.prefixes})
-    aged = cache(lambda age, first: _aged(store, age, first, now))  # most steps have the same arguments
-    return Horizon.of((key, aged(age, first)) for key, age, first in by_key.beside(store.horizon))
+    default_age = budget.age_seconds if budget.HasField("age_seconds") else _FOR_EVER
+    prefix_ages = {rule.prefix: rule.age_seconds for rule in budget.prefixes}
+    ages = Horizon.of_prefixes({b"": default_age} | prefix_ages)  # holds ages in the place of revisions
+
+    @cache  # most steps have the same arguments
+    def due(age: int, first: int) -> int:
+        return _due_by_age(store, age, first, now)
+
+    return Horizon.of((key, due(age, first)) for key, age, first in ages.beside(store.horizon))
 
 
-def _aged(store: MvccStore, seconds: int, first: int, now: int) -> int:
+def _due_by_age(store: MvccStore, seconds: int, first: int, now: int) -> int:
     """Return the revision to prune to, so that the history is at most `seconds` old. `first` is its current start."""
+    if store.compact_revision <= max(first, 1):
+        return first
     age = seconds * SECOND_NS
-    if store.compact_revision > max(first, 1) and time_of(store, max(first, 2)) < now - age - age // SLACK:
-        newest = newest_at(store, now - age)
+    cutoff = now - age
+    oldest_time = time_of(store, max(first, 2))
+    if oldest_time >= cutoff - age // SLACK:
+        return first
+
+    newest = newest_at(store, cutoff)
+    if not time_of(store, newest):
         # Changes restored from a snapshot file have no time, so they are pruned only once a later change is too old.
-        if time_of(store, newest):
-            return max(first, min(newest, store.compact_revision))
-    return first
+        return first
+    return max(first, min(newest, store.compact_revision))
 
 
 def daily_bytes(store: MvccStore, now: int) -> int:
     """Estimate the bytes written per day from the last day, or from a shorter time if the history is younger."""
-    day = 86_400 * SECOND_NS
-    since = max(newest_at(store, now - day), store.first_revision)
-    seconds = (now - max(now - day, time_of(store, since + 1 if since == 1 else since))) // SECOND_NS
-    return (store.live.written - written_at(store, since)) * 86_400 // max(seconds, 1)
+    day_ago = now - _DAY_SECONDS * SECOND_NS
+    since = max(newest_at(store, day_ago), store.first_revision)
+    written = store.live.written - written_at(store, since)
+
+    first_change = 2 if since == 1 else since  # revision 1 is the empty store, which has no time
+    began = max(day_ago, time_of(store, first_change))
+    seconds = (now - began) // SECOND_NS
+    return written * _DAY_SECONDS // max(seconds, 1)

@@ -26,19 +26,31 @@ async def retained(
     """Yield the revision and the size of each change in the revisions [first, end) that `horizon` does not prune."""
     async for rows in walk(store.scan, schema.event_from(first), schema.event_from(end), budget):
         for row, event in rows:
-            key, revision = event_key(event), schema.split_event(row)[0]
+            key = event_key(event)
+            revision, _ = schema.split_event(row)
             if revision >= horizon.at(key):
                 yield revision, len(event) + len(key) + CHANGE_BYTES
 
 
 class _Part(NamedTuple):
+    """The size of the retained changes in the revisions [first, end)."""
+
     first: int
     end: int
     size: int
 
+    @property
+    def adds_no_revision(self) -> bool:
+        return self.first == self.end
+
+    def overlaps(self, first: int, end: int) -> bool:
+        return max(self.first, first) < min(self.end, end)
+
 
 @final
 class HistorySize:
+    """Measures the history for a horizon, and keeps the results for the next measurement."""
+
     def __init__(self, store: MvccStore) -> None:
         self._store = store
         self._horizon = Horizon()
@@ -47,34 +59,54 @@ class HistorySize:
     @property
     def bytes(self) -> int:
         """The size of the history before the compact revision, when pruned to the horizon that was measured last."""
-        # For the unpruned revisions, use the running totals of written bytes (live.py). Start at the first total after
-        # the pruned revisions, so that no pruned change is included.
+        partly_pruned_bytes = sum([part.size for part in self._parts])
+        return partly_pruned_bytes + self._unpruned_bytes()
+
+    def _unpruned_bytes(self) -> int:
+        """Return the size of the revisions in which no key is pruned, from the size marks (live.py)."""
         store = self._store
-        before = written_at(store, self._horizon.highest() - 1)
-        marked = written_at(store, first_with(store, before + 1, store.compact_revision))
-        whole = store.live.base_written - marked if marked > before else 0
-        return sum([part.size for part in self._parts]) + max(whole, 0)
+        last_pruned = self._horizon.highest() - 1
+        written_by_last_pruned = written_at(store, last_pruned)
+
+        # Start at the first mark after the pruned revisions, so that no pruned change is included.
+        next_mark = first_with(store, written_by_last_pruned + 1, store.compact_revision)
+        written_by_next_mark = written_at(store, next_mark)
+        if written_by_next_mark <= written_by_last_pruned:
+            return 0  # there is no such mark
+        return max(store.live.base_written - written_by_next_mark, 0)
 
     async def measure(self, horizon: Horizon) -> None:
-        at, last, budget = min(horizon.revisions), horizon.highest(), self._store.background_budget()
-        moved = {(min(old, new), max(old, new)) for _, old, new in self._horizon.beside(horizon) if old != new}
+        """Measure the revisions in which `horizon` prunes only some keys. Cached parts are reused if still valid."""
+        budget = self._store.background_budget()
+        changed_intervals = _changed_intervals(self._horizon, horizon)
+        end = horizon.highest()
+        sentinel = _Part(end, end, 0)  # makes the loop read the revisions after the last cached part
+
         parts: list[_Part] = []
-        for known in [*self._parts, _Part(last, last, 0)]:
+        measured_until = min(horizon.revisions)
+        for cached in [*self._parts, sentinel]:
             await budget.pause_if_spent()
-            if known.first < known.end and any(low < known.end and known.first < high for low, high in moved):
+            is_outdated = any(cached.overlaps(*interval) for interval in changed_intervals)
+            if is_outdated:
                 continue
-            async for revision, size in retained(self._store, horizon, at, known.first, budget):
-                _append(parts, _Part(at, revision + 1, size))
-                at = revision + 1
-            _append(parts, _Part(at, known.end, known.size))
-            at = known.end
-        self._horizon, self._parts = horizon, parts
+
+            # Read the gap before the cached part, and then reuse that part.
+            async for revision, size in retained(self._store, horizon, measured_until, cached.first, budget):
+                _append(parts, _Part(measured_until, revision + 1, size))
+                measured_until = revision + 1
+            _append(parts, _Part(measured_until, cached.end, cached.size))
+            measured_until = cached.end
+
+        self._horizon = horizon
+        self._parts = parts
 
     def due_revision(self, limit: int) -> int:
         """Return the revision before which all keys must be pruned for the history to fit, or 0."""
-        store, excess = self._store, self.bytes - limit
+        store = self._store
+        excess = self.bytes - limit
         if excess <= limit // SLACK:
             return 0
+
         for part in self._parts:
             excess -= part.size
             if excess <= 0:
@@ -84,7 +116,21 @@ class HistorySize:
 
 def _append(parts: list[_Part], part: _Part) -> None:
     """Append a part, or merge it into the last one if both are small. A revision is never split between parts."""
-    if parts and (part.first == part.end or parts[-1].size + part.size <= MARK_BYTES):
-        parts[-1] = _Part(parts[-1].first, part.end, parts[-1].size + part.size)
-    elif part.first < part.end:
+    if parts:
+        last = parts[-1]
+        merged = _Part(last.first, part.end, last.size + part.size)
+        if part.adds_no_revision or merged.size <= MARK_BYTES:
+            parts[-1] = merged
+            return
+    if part.first < part.end:
         parts.append(part)
+
+
+def _changed_intervals(old: Horizon, new: Horizon) -> set[tuple[int, int]]:
+    """Return the revisions [first, end) in which the two horizons retain different changes."""
+    intervals = set()
+    for _, old_revision, new_revision in old.beside(new):
+        if old_revision != new_revision:
+            first, end = sorted((old_revision, new_revision))
+            intervals.add((first, end))
+    return intervals

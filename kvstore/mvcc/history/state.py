@@ -13,6 +13,7 @@ from bisect import insort
 from collections.abc import AsyncGenerator
 from typing import Final
 
+from kvstore.common.key_ranges import contains
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, key_of
 from kvstore.mvcc.events import kv_at
@@ -44,27 +45,29 @@ async def state_at(
     """Yield the KeyValues of [low, high) at `revision`, in lists of limited size. A list may be empty."""
     ended = False
     while not ended:
-        found, ended = await _some_kvs(store, low, high, revision)
-        yield found
-        if found:
-            low = key_of(found[-1]) + b"\0"
+        kvs, ended = await _first_kvs(store, low, high, revision)
+        yield kvs
+        if kvs:
+            low = key_of(kvs[-1]) + b"\0"
 
 
-async def _some_kvs(store: MvccStore, low: bytes, high: bytes | None, revision: int) -> tuple[list[bytes], bool]:
+async def _first_kvs(store: MvccStore, low: bytes, high: bytes | None, revision: int) -> tuple[list[bytes], bool]:
     """Return the first KeyValues of [low, high), and whether the range ends with them."""
-    found: list[bytes] = []
+    kvs: list[bytes] = []
     size = 0
     with await _known_view(store, low, high, revision) as view:
-        source, budget = source_of(view, low, high, revision), view.budget()
+        source = source_of(view, low, high, revision)
+        budget = view.budget()
         is_partial = revision < view.pruned.highest(low, high)  # a topic's limits have pruned part of the range
-        while not source.ended and size < LIST_BYTES and len(found) < LIST_EVENTS:
-            kvs = source.kvs(min(_STEP, LIST_EVENTS - len(found)))
+
+        while not source.ended and size < LIST_BYTES and len(kvs) < LIST_EVENTS:
+            chunk = source.kvs(min(_STEP, LIST_EVENTS - len(kvs)))
             if is_partial:
-                kvs = [kv for kv in kvs if view.pruned.at(key_of(kv)) <= revision]
-            found += kvs
-            size += sum(map(len, kvs))
+                chunk = [kv for kv in chunk if view.pruned.at(key_of(kv)) <= revision]
+            kvs += chunk
+            size += sum(map(len, chunk))
             await budget.pause_if_spent()
-        return found, source.ended
+        return kvs, source.ended
 
 
 Difference = tuple[bytes | None, bytes | None]  # the KeyValue before and after
@@ -78,36 +81,41 @@ async def differences(
         async for kvs in state_at(store, low, high, new):
             yield [(None, kv) for kv in kvs]
         return
+
     while True:
-        keys, until = await _changed(store, low, high, old, new)
+        keys, covered_until = await _changed_keys(store, low, high, old, new)
         while keys:
-            if pairs := await _take_differences(await _known_view(store, low, high, old), keys, old, new):
+            pairs = await _take_differences(await _known_view(store, low, high, old), keys, old, new)
+            if pairs:
                 yield pairs
-        if until == high or until is None:
+        if covered_until == high or covered_until is None:
             return
-        low = until
+        low = covered_until
 
 
 async def _take_differences(view: ReadView, keys: list[bytes], old: int, new: int) -> list[Difference]:
     """Remove the first keys from the list, and return those that differ. Closes the view."""
     pairs: list[Difference] = []
-    size = done = 0
+    size = 0
+    compared = 0
     with view:
         budget = view.budget()
         for key in keys:
-            before, after = kv_at(view, key, old), kv_at(view, key, new)
-            if view.pruned.at(key) <= old and _value(before) != _value(after):
+            before = kv_at(view, key, old)
+            after = kv_at(view, key, new)
+            is_retained = view.pruned.at(key) <= old
+            if is_retained and _comparable_value(before) != _comparable_value(after):
                 pairs.append((before, after))
                 size += len(before or b"") + len(after or b"")
-            done += 1
+            compared += 1
             if size >= LIST_BYTES or len(pairs) >= LIST_EVENTS:
                 break
             await budget.pause_if_spent()
-    del keys[:done]
+    del keys[:compared]
     return pairs
 
 
-async def _changed(
+async def _changed_keys(
     store: MvccStore, low: bytes, high: bytes | None, old: int, new: int
 ) -> tuple[list[bytes], bytes | None]:
     """Return the sorted keys of [low, high) that changed in the revisions (old, new], and the end of the range covered.
@@ -122,18 +130,18 @@ async def _changed(
             # Insert key by key, because sorting fifty thousand keys at once would block the event loop.
             for _, event in events:
                 key = event_key(event)
-                if key in known or (high is not None and key >= high):
+                if key in known or not contains(low, high, key):
                     continue
                 insort(keys, key)
                 known.add(key)
                 if len(keys) > KEYS_MAX:
-                    high = keys.pop()
+                    high = keys.pop()  # the next pass begins with this key
                     known.remove(high)
                 await budget.pause_if_spent()
     return keys, high
 
 
-def _value(kv: bytes | None) -> bytes | int | None:
+def _comparable_value(kv: bytes | None) -> bytes | int | None:
     """Return the value to compare in a diff. An erased value is unknown, so it differs from every other version."""
     if kv is None:
         return None

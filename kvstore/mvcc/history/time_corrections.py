@@ -40,5 +40,6 @@ def date_of(corrections: Sequence[TimeCorrection], revision: int, log_time: int)
 
     The result is capped at the time of any later correction. This keeps times in revision order, which lookups need.
     """
-    offset = offset_of([one for one in corrections if one.revision < revision])
-    return min([log_time - offset, *[one.time for one in corrections if one.revision >= revision]])
+    earlier = [correction for correction in corrections if correction.revision < revision]
+    later_times = [correction.time for correction in corrections if correction.revision >= revision]
+    return min([log_time - offset_of(earlier), *later_times])

@@ -1,7 +1,5 @@
 """Reads what the history knows about TTLs. ../ttls.py describes the rows and writes them."""
 
-from math import inf
-
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key, is_delete
 from kvstore.mvcc.history.time_corrections import date_of, read_corrections
@@ -13,7 +11,9 @@ from kvstore.pb.kv_pb2 import Event, KeyValue
 
 def record_of(reader: EngineReader, revision: int, event: bytes) -> TtlRecord | None:
     """Return the TTL record of a stored event, or None if it has none."""
-    row = reader.get(schema.ttl_record_row(revision, event_key(event))) if reader.has_ttl_records() else None
+    if not reader.has_ttl_records():
+        return None
+    row = reader.get(schema.ttl_record_row(revision, event_key(event)))
     if row is None:
         return None
     record = TtlRecord.FromString(row)
@@ -43,13 +43,22 @@ def ttl_at(store: MvccStore, kv: KeyValue, revision: int, time: int) -> int | No
     record = TtlRecord.FromString(store.get(schema.ttl_record_row(kv.mod_revision, kv.key)) or b"")
     if store.feature_level < schema.LEVEL_TASK_INDEX and len(record.changes) == CHANGES_MAX:
         record.changes[1].follows_gap = True  # these levels do not mark gaps, so any full record may have one
+
     for change in reversed(dated_changes(store, record)):
-        if change.revision <= revision and (not time or change.time <= time):
+        if _was_made_by(change, revision, time):
             return change.ttl_ms
-        if change.follows_gap and record.changes[0].revision <= revision and record.changes[0].time <= (time or inf):
-            return None
-    unrecorded = int.from_bytes(store.get(schema.TTLS_UNRECORDED) or b"", "big")
+        if change.follows_gap and _was_made_by(record.changes[0], revision, time):
+            return None  # the TTL may have been set by one of the changes that the record has dropped
+
+    last_unrecorded = int.from_bytes(store.get(schema.TTLS_UNRECORDED) or b"", "big")
     # TTLs are not recorded at LEVEL_WRITES, and do not exist below that level.
-    if store.feature_level == schema.LEVEL_WRITES or kv.mod_revision <= unrecorded:
+    if store.feature_level == schema.LEVEL_WRITES or kv.mod_revision <= last_unrecorded:
         return None
     return record.ttl_ms
+
+
+def _was_made_by(change: TtlChange, revision: int, time: int) -> bool:
+    """Whether the change was made at or before `revision`, and at or before `time` unless that is 0."""
+    if time and change.time > time:
+        return False
+    return change.revision <= revision

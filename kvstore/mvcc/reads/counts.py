@@ -28,6 +28,8 @@ _CHUNK: Final = 256
 
 @final
 class KeyCounts:
+    """The number of live keys in each block of the interval [low, high)."""
+
     def __init__(self, low: bytes, high: bytes, ended: "Callable[[KeyCounts, int], None]") -> None:
         """`ended(self, rows_scanned)` is called when the counting scan finishes."""
         self._ended = ended
@@ -37,7 +39,7 @@ class KeyCounts:
         self._counts: list[int] = [0]
         self._waiting: list[tuple[bytes, int]] | None = []  # changes committed during the counting scan; None after it
         self._large: set[bytes] = set()  # the first rows of the blocks that must be split
-        self.dropped = False
+        self.dropped = False  # whether too much has changed during the counting scan for its result to be used
 
     def walked(self, rows: list[bytes]) -> None:
         """Add rows from the counting scan to the counts. The rows must be consecutive and in order."""
@@ -52,7 +54,8 @@ class KeyCounts:
 
     def use(self) -> None:
         """Apply the changes that were committed during the counting scan, so that the counts are current."""
-        waiting, self._waiting = self._waiting or [], None
+        waiting = self._waiting or []
+        self._waiting = None
         for row, change in waiting:
             self._add(row, change)
 
@@ -66,20 +69,35 @@ class KeyCounts:
         """Return the cached counts that lie entirely outside [low, high). The counting scan must have finished."""
         if not self.overlaps(low, high):
             return [self]
-        before, after = bisect_right(self._lows, low) - 1, bisect_left(self._lows, high)
-        return [self._blocks(first, end) for first, end in ((0, before), (after, len(self._lows))) if first < end]
+        before = bisect_right(self._lows, low) - 1
+        after = bisect_left(self._lows, high)
+        parts = []
+        if before > 0:
+            parts.append(self._blocks(0, before))
+        if after < len(self._lows):
+            parts.append(self._blocks(after, len(self._lows)))
+        return parts
 
     def _blocks(self, first: int, end: int) -> "KeyCounts":
-        part = KeyCounts(self._lows[first], self._lows[end] if end < len(self._lows) else self.high, self._ended)
-        part._lows, part._counts, part._waiting = self._lows[first:end], self._counts[first:end], None
+        """Return a copy that has only the blocks [first, end)."""
+        part = KeyCounts(self._lows[first], self._start_of(end), self._ended)
+        part._lows = self._lows[first:end]
+        part._counts = self._counts[first:end]
+        part._waiting = None
         return part
+
+    def _start_of(self, block: int) -> bytes:
+        """Return the row at which a block begins. The block after the last one begins at `high`."""
+        return self._lows[block] if block < len(self._lows) else self.high
 
     def commit(self, engine: Engine, changes: Sequence[tuple[bytes, int]]) -> None:
         """Update the counts. `changes` has a (row, 1) for each created row and a (row, -1) for each deleted row."""
         if self._waiting is not None:
             self._waiting += changes
-            self.dropped = self.dropped or len(self._waiting) > WAITING_MAX
+            if len(self._waiting) > WAITING_MAX:
+                self.dropped = True
             return
+
         for row, change in changes:
             self._add(row, change)
         for low in self._large:
@@ -89,29 +107,29 @@ class KeyCounts:
     def _add(self, row: bytes, change: int) -> None:
         if not self.low <= row < self.high:
             return
-        at = bisect_right(self._lows, row) - 1
-        self._counts[at] += change
-        if self._counts[at] > BLOCK_MAX:
-            self._large.add(self._lows[at])
-        elif not self._counts[at] and len(self._lows) > 1:
+        block = bisect_right(self._lows, row) - 1
+        self._counts[block] += change
+        if self._counts[block] > BLOCK_MAX:
+            self._large.add(self._lows[block])
+        elif not self._counts[block] and len(self._lows) > 1:
             # Merge an empty block into the previous block. The first block is merged into the next one instead.
-            del self._counts[at]
-            del self._lows[max(at, 1)]
+            del self._counts[block]
+            del self._lows[max(block, 1)]
 
     def _split(self, engine: Engine, low: bytes) -> None:
-        at = bisect_left(self._lows, low)
-        if at == len(self._lows) or self._lows[at] != low:
+        block = bisect_left(self._lows, low)
+        if block == len(self._lows) or self._lows[block] != low:
             return  # the same commit has emptied the block
-        high = self._lows[at + 1] if at + 1 < len(self._lows) else self.high
-        scan = engine.scan(low, high)
+
+        scan = engine.scan(low, self._start_of(block + 1))
         lows: list[bytes] = []
         counts: list[int] = []
         while rows := scan.keys(_CHUNK):
             lows.append(rows[0])
             counts.append(len(rows))
         lows[:1] = [low]
-        self._lows[at : at + 1] = lows
-        self._counts[at : at + 1] = counts
+        self._lows[block : block + 1] = lows
+        self._counts[block : block + 1] = counts
 
     def count(self, engine: Engine, low: bytes, high: bytes) -> int:
         """Return the current number of keys in [low, high), which must lie within the cached interval."""
@@ -120,16 +138,18 @@ class KeyCounts:
         end = len(lows) if high >= self.high else bisect_right(lows, high) - 1
         if first >= end:
             return _walk(engine, low, high)
+
+        before = _walk(engine, low, lows[first])
         between = sum(self._counts[first:end])
-        behind = _walk(engine, lows[end], high) if end < len(lows) else 0
-        return _walk(engine, low, lows[first]) + between + behind
+        after = _walk(engine, lows[end], high) if end < len(lows) else 0
+        return before + between + after
 
 
 def _walk(engine: Engine, low: bytes, high: bytes) -> int:
     if low >= high:
         return 0
     scan = engine.scan(low, high)
-    passed = 0
+    count = 0
     while rows := scan.keys(_CHUNK):
-        passed += len(rows)
-    return passed
+        count += len(rows)
+    return count

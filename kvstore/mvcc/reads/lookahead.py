@@ -24,34 +24,44 @@ class Lookahead:
 
     def __init__(self, reader: Reader, request: RangeRequest, source: Source, fetch_max: int) -> None:
         """`fetch_max` is the maximum number of keys that the range reads, or 0 for no limit."""
-        self._view = reader if isinstance(reader, ReadView) and not request.count_only else None
+        self._reader = reader
         self._request = request
         self._source = source
         self._fetch_max = fetch_max
-        self._last = b""  # the KeyValue that the range has read last
-        self._passed = 0  # how many keys the range has read
-        self._warmed = 0  # how many of the range's keys have had their values prefetched
+        self._last_kv = b""  # the KeyValue that the range has read last
+        self._keys_read = 0  # how many keys the range has read
+        self._keys_prefetched = 0  # how many of the range's keys have had their values prefetched
 
     async def advance(self, kvs: list[bytes]) -> None:
         """Prefetch values. Call this before the range's first step, and after each step with the KeyValues it read."""
-        self._passed += len(kvs)
-        self._last = kvs[-1] if kvs else self._last
-        view = self._view
-        if view is None or self._warmed >= self._passed + max(len(kvs), 1) or not view.cold.is_active():
+        if kvs:
+            self._keys_read += len(kvs)
+            self._last_kv = kvs[-1]
+
+        view = self._reader
+        if not isinstance(view, ReadView):
             return
-        count = min(_KEYS_AHEAD, self._fetch_max - self._passed) if self._fetch_max else _KEYS_AHEAD
-        self._warmed = self._passed + count
+        covers_next_step = self._keys_prefetched >= self._keys_read + max(len(kvs), 1)
+        if not covers_next_step and view.cold.is_active():
+            await self._prefetch(view, kvs)
+
+    async def _prefetch(self, view: ReadView, last_kvs: list[bytes]) -> None:
+        count = _KEYS_AHEAD
+        if self._fetch_max:
+            count = min(count, self._fetch_max - self._keys_read)
+        self._keys_prefetched = self._keys_read + count
+
         low, high = range_bounds(self._request.key, self._request.range_end)
-        if self._last:
-            low = key_of(self._last) + b"\0"
+        if self._last_kv:
+            low = key_of(self._last_kv) + b"\0"
+
         if self._source.reads_versions:
-            rows = await _event_rows(
-                view, Versions(view, low, high, self._request.revision, self._request.revision), count
-            )
-        elif not kvs or max(map(len, kvs)) >= schema.LARGE_BYTES:
-            rows = view.scan(*schema.latest_rows(low, high)).keys(count)
+            revision = self._request.revision
+            rows = await _event_rows(view, Versions(view, low, high, revision, revision), count)
+        elif last_kvs and max(map(len, last_kvs)) < schema.LARGE_BYTES:
+            return  # small values lie side by side, so the range's own iterator reads them efficiently
         else:
-            return
+            rows = view.scan(*schema.latest_rows(low, high)).keys(count)
         await view.cold.warm([row for row in rows if not view.cold.is_in_memory(row)])
 
 
@@ -60,6 +70,8 @@ async def _event_rows(view: ReadView, versions: Versions, count: int) -> list[by
     rows: list[bytes] = []
     budget = view.budget()
     while len(rows) < count and not versions.done and versions.cost < _COST_MAX:
-        rows += [schema.event_row(version.revision, version.sub) for version in versions.next() if not version.gone]
+        for version in versions.next():
+            if not version.is_deletion:
+                rows.append(schema.event_row(version.revision, version.sub))
         await budget.pause_if_spent()
     return rows[:count]

@@ -19,21 +19,22 @@ T = TypeVar("T")
 class Allowance:
     """A budget of keys and bytes that requests may examine. A request spends its own share, then the common pool."""
 
-    __slots__ = ("_common", "_error", "_share", "keys", "size")
+    __slots__ = ("_common_keys", "_common_size", "_error", "_share_keys", "_share_size", "keys", "size")
 
     def __init__(self, common: tuple[int, int], share: tuple[int, int], error: KvError) -> None:
         """`common` is for all requests together, and `share` for each request. Both are (keys, bytes)."""
-        self._common = common
-        self._share = share
+        self._common_keys, self._common_size = common
+        self._share_keys, self._share_size = share
         self._error = error
-        self.keys = common[0] + share[0]
-        self.size = common[1] + share[1]
+        self.keys = self._common_keys + self._share_keys
+        self.size = self._common_size + self._share_size
 
     def begin_request(self) -> None:
-        keys, size = max(0, min(self._common[0], self.keys)), max(0, min(self._common[1], self.size))
-        self._common = (keys, size)
-        self.keys = keys + self._share[0]
-        self.size = size + self._share[1]
+        """Give the next request a fresh share, and what earlier requests have left of the common pool."""
+        self._common_keys = max(0, min(self._common_keys, self.keys))
+        self._common_size = max(0, min(self._common_size, self.size))
+        self.keys = self._common_keys + self._share_keys
+        self.size = self._common_size + self._share_size
 
     def charge(self, keys: int, size: int) -> None:
         """Deduct keys and bytes from the allowance. Raises KvError if it is exceeded."""

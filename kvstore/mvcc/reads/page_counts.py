@@ -32,6 +32,7 @@ class PageCounts:
     def count(self, revision: int, low: bytes, high: bytes | None) -> int | None:
         """Return the number of keys in [low, high) at `revision`, or None if no cached page ends just before `low`."""
         for end in self._ends:
-            if end.revision == revision and end.high == high and end.last_key < low <= end.next_key:
+            is_same_listing = end.revision == revision and end.high == high
+            if is_same_listing and end.last_key < low <= end.next_key:
                 return end.left
         return None

@@ -30,8 +30,11 @@ def source_of(reader: Reader, low: bytes, high: bytes | None, revision: int, may
     """The keys of [low, high) at `revision`, which must be readable; 0 is the newest."""
     if revision <= 0 or revision == reader.latest_revision:
         return Latest(reader, low, high)
+    is_single_key = high == low + b"\0"
+    if is_single_key or not may_rewind:
+        return _Versioned(reader, low, high, revision)
     # Within a write, or among the stale rows of a revoke, counting the live keys would read all their values.
-    if may_rewind and high != low + b"\0" and isinstance(reader, ReadView) and not reader.may_hide(low, high):
+    if isinstance(reader, ReadView) and not reader.may_hide(low, high):
         return _AtRevision(reader, low, high, revision)
     return _Versioned(reader, low, high, revision)
 
@@ -45,10 +48,10 @@ class _Changes:
         self.high = high  # it is lowered to limit the memory
         self._scan = reader.scan(schema.event_from(revision + 1), schema.event_from(reader.latest_revision + 1))
         self.revision = revision
-        self.before: set[bytes] = set()  # those that existed at the revision
-        self.now: set[bytes] = set()  # those that are live
-        self.size = 0
-        self.cost = 0
+        self.before: set[bytes] = set()  # the changed keys that existed at the revision
+        self.now: set[bytes] = set()  # the changed keys that are live
+        self.size = 0  # the approximate memory of both sets
+        self.cost = 0  # the cost of the events that were read (scans.py)
 
     def read(self, count: int) -> bool:
         """Read the next events, and return whether they were the last."""
@@ -71,10 +74,12 @@ class _Changes:
         self.size = sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES
 
     def _add(self, key: bytes, event: bytes) -> None:
-        if key not in self.before and key not in self.now:
+        is_first_change = key not in self.before and key not in self.now
+        if is_first_change:
             self.size += len(key) + _KEY_OVERHEAD_BYTES
             if is_delete(event) or KeyValue.FromString(event_kv(event)).create_revision <= self.revision:
                 self.before.add(key)
+
         if not is_delete(event):
             self.now.add(key)
             return
@@ -103,15 +108,19 @@ class _Rewound(Source):
         """Read the next live keys, and undo the changes among them. Past values may be large, so they wait."""
         rows = self._scan.rows(count)
         if rows:
-            self._low = rows[-1][0][1:] + b"\0"
+            last_row, _ = rows[-1]
+            self._low = last_row[1:] + b"\0"
+
         due = len(self._changed) if self._scan.done else bisect_left(self._changed, self._low)
         for key in self._changed[:due]:
-            at = bisect_left(rows, (schema.LATEST + key, b""))
-            if at < len(rows) and rows[at][0][1:] == key:
+            row = schema.LATEST + key
+            at = bisect_left(rows, (row, b""))
+            is_live = at < len(rows) and rows[at][0] == row
+            if is_live:
                 del rows[at]
                 self.passed_over += 1
             if key in self._changes.before:
-                rows.insert(at, (schema.LATEST + key, b""))
+                rows.insert(at, (row, b""))
                 self._restored.append(key)
         del self._changed[:due]
         self._ahead = [kv for _, kv in rows]
@@ -147,9 +156,12 @@ class _Rewound(Source):
             live = len(self._scan.keys(count))
             if not self._scan.done:
                 return live
+
+        # The last step corrects the count for the changes that were not merged.
         self.ended = True
-        live -= len(self._changes.now.intersection(self._changed))
-        return live + len(self._changes.before.intersection(self._changed)) + len(self._ahead)
+        changed_now = len(self._changes.now.intersection(self._changed))
+        changed_before = len(self._changes.before.intersection(self._changed))
+        return live - changed_now + changed_before + len(self._ahead)
 
 
 @final
@@ -173,7 +185,7 @@ class _Versioned(Source):
         self.passed_over = 0
         if not self._live:
             versions = self._versions.next()
-            self._live = [version for version in versions if not version.gone]
+            self._live = [version for version in versions if not version.is_deletion]
             self.passed_over = len(versions) + _SEEK_ROWS
 
     def _pass(self, count: int) -> None:
@@ -204,6 +216,8 @@ class _Versioned(Source):
 
 @final
 class _AtRevision(Source):
+    """The keys at a revision. They come from `versions` until all changes since are read, and are then rewound."""
+
     def __init__(self, reader: Reader, low: bytes, high: bytes | None, revision: int) -> None:
         self._reader = reader
         self._high = high
@@ -223,11 +237,13 @@ class _AtRevision(Source):
         """Read some changes if it is their turn, and return whether it was."""
         if not self.reads_versions:
             return False
+
         changes = self._changes
         allowed = HEAD_START + self._versioned.wasted
         least_cost = self._reader.latest_revision - changes.revision
         if allowed <= max(changes.cost, least_cost):
             return False
+
         if changes.read(min(allowed - changes.cost, _EVENTS_MAX)):
             self._source = _Rewound(self._reader, self._latest, self._versioned.low, changes)
             self.reads_versions = False
@@ -249,11 +265,13 @@ class _AtRevision(Source):
         return passed
 
     def _note_step(self) -> None:
+        """Take over the result of the source's last step, and begin the next part of the range if this one is done."""
         self.passed_over = self._source.passed_over
         if not self._source.ended:
             return
         part_end = self._changes.high
-        if self.reads_versions or part_end is None or part_end == self._high:
+        is_last_part = self.reads_versions or part_end == self._high
+        if is_last_part or part_end is None:
             self.ended = True
         else:
             self._begin(max(part_end, self._versioned.low))

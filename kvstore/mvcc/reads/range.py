@@ -8,11 +8,7 @@ has to count the rest, but without reading the values.
 a view.
 """
 
-from collections.abc import Iterator
-from heapq import merge
-from itertools import islice
-from operator import itemgetter
-from typing import Any, Final, final
+from typing import Final, final
 
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
@@ -22,6 +18,7 @@ from kvstore.mvcc.reads.lookahead import Lookahead
 from kvstore.mvcc.reads.meter import Meter, unmetered
 from kvstore.mvcc.reads.page_counts import PageEnd
 from kvstore.mvcc.reads.past import source_of
+from kvstore.mvcc.reads.sorting import needs_sort, sorted_kvs
 from kvstore.mvcc.reads.sources import Latest, Source, Unexpired
 from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore, Reader, ReadView
@@ -29,12 +26,10 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest
 
 _CHUNK: Final = 256
-_CHUNK_BYTES: Final = 256 << 10  # the bytes of values that are read in one step
 # The size of one part of a response. Small parts let the allocator reuse the memory of already encoded KeyValues.
 _PART_BYTES: Final = 64 << 10
-_SORT_RUN: Final = 2048  # keys that are sorted in one step, which takes about 2 ms
 _PRUNE_BYTES: Final = 4 << 20  # after every this many bytes read, a range discards the keys beyond its limit
-SMALL_ROWS: Final = 128
+SMALL_ROWS: Final = 128  # the most keys that `range_small` returns
 
 
 @final
@@ -61,24 +56,21 @@ def check_revision(reader: Reader, revision: int) -> None:
 def range_point(store: Reader, key: bytes) -> RangeResult:
     """One key at the newest revision, without options."""
     kv = store.get_unexpired(key)
-    return RangeResult([], 0, False) if kv is None else RangeResult([kv], 1, False)
+    if kv is None:
+        return RangeResult([], 0, False)
+    return RangeResult([kv], 1, False)
 
 
 def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
     """Return the result if it is cheap to compute. If this returns None, call `range_` on a view instead."""
-    if request.revision > 0 or request.sort_order or request.sort_target or has_filters(request):
+    if request.sort_order or request.sort_target:
         return None
-    if not request.range_end:
-        result = range_point(store, request.key)
-    elif store.may_hide(*_interval(request)) or store.count_expired(*_interval(request)) != 0:
+    if request.revision > 0 or has_filters(request):
         return None
-    elif request.count_only and (count := store.count_latest(*_interval(request))) is not None:
-        return RangeResult([], count, False)
-    else:
-        page = _small_page(store, request)
-        if page is None:
-            return None
-        result = page
+
+    result = _small_interval(store, request) if request.range_end else range_point(store, request.key)
+    if result is None:
+        return None
     if request.count_only:
         return RangeResult([], result.count, False)
     if request.keys_only:
@@ -86,19 +78,35 @@ def range_small(store: MvccStore, request: RangeRequest) -> RangeResult | None:
     return result
 
 
-def _small_page(store: MvccStore, request: RangeRequest) -> RangeResult | None:
+def _small_interval(store: MvccStore, request: RangeRequest) -> RangeResult | None:
+    low, high = _interval(request)
+    may_have_stale_rows = store.may_hide(low, high) or store.count_expired(low, high) != 0
+    if may_have_stale_rows:
+        return None
+
+    if request.count_only:
+        count = store.count_latest(low, high)
+        if count is not None:
+            return RangeResult([], count, False)
+    return _small_page(store, low, high, request.limit)
+
+
+def _small_page(store: MvccStore, low: bytes, high: bytes | None, limit: int) -> RangeResult | None:
     """Return the first `limit` keys of a range, provided that the page is small and the range is cheap to count."""
-    limit = request.limit
-    scan = store.scan(*schema.latest_rows(*_interval(request)))
-    rows = scan.rows(limit if 0 < limit < SMALL_ROWS else SMALL_ROWS)
-    count: int | None = len(rows)
+    scan = store.scan(*schema.latest_rows(low, high))
+    rows_max = limit if 0 < limit < SMALL_ROWS else SMALL_ROWS
+    kvs = [kv for _, kv in scan.rows(rows_max)]
+    count: int | None = len(kvs)
+
     if not scan.done:
-        if not 0 < limit == len(rows):
-            return None
+        if len(kvs) != limit:
+            return None  # the page is not complete
         count = limit + len(scan.keys(SMALL_ROWS))
-        if not scan.done:
-            count = store.count_latest(*_interval(request))
-    return None if count is None else RangeResult([kv for _, kv in rows], count, len(rows) < count)
+    if not scan.done:
+        count = store.count_latest(low, high)
+    if count is None:
+        return None
+    return RangeResult(kvs, count, len(kvs) < count)
 
 
 def _interval(request: RangeRequest) -> tuple[bytes, bytes | None]:
@@ -110,64 +118,98 @@ async def range_(reader: Reader, request: RangeRequest, meter: Meter | None = No
     meter = meter or unmetered()
     check_revision(reader, request.revision)
     budget = reader.budget()
-    filtered = has_filters(request)
-    descending = request.sort_order == RangeRequest.DESCEND
-    # A sort target without a sort order implies ascending. Keys are read in ascending order, so that needs no sort.
-    sorts = bool(descending or request.sort_target)
-    limit = max(request.limit, 0)
+    fetch_max = _fetch_max(request)
+    leaves_keys_unread = request.count_only or fetch_max > 0
+    source, count = await _open(reader, request, leaves_keys_unread, meter, budget)
+
+    kvs, keys_read = await _read_kvs(reader, request, source, fetch_max, meter, budget)
+    if count is None:
+        unread = await count_rest(source, meter, budget)
+        count = keys_read + unread
+    else:
+        # Charge for the unread keys too. Apply has no cached count and must scan them, and the cost should match.
+        meter.examine(max(0, count - keys_read), 0)
+
+    has_next_page = fetch_max > 0 and len(kvs) == fetch_max
+    if needs_sort(request):
+        kvs = await sorted_kvs(kvs, request, budget)
+    elif has_next_page and not isinstance(source, Unexpired):
+        _note_page(reader, request, kvs, count)
+
+    more = 0 < request.limit < len(kvs)
+    if more:
+        del kvs[request.limit :]
+    if request.keys_only and request.sort_target == RangeRequest.VALUE:  # the sort needed the values until now
+        for position, kv in enumerate(kvs):
+            kvs[position] = without_value(kv)
+            await budget.pause_if_spent()
+    return RangeResult(kvs, count, more)
+
+
+def _fetch_max(request: RangeRequest) -> int:
+    """Return how many keys must be read, or 0 for all. One key beyond the limit shows whether there are more."""
+    if request.limit <= 0 or has_filters(request):
+        return 0
     # As in etcd (rangeLimit), if a sort target is given without a sort order, the limit is applied before sorting.
-    everything = filtered or not limit or (sorts and request.sort_order != RangeRequest.NONE)
-    fetch_max = 0 if everything else limit + 1
-    source, known = await _open(reader, request, request.count_only or fetch_max > 0, meter, budget)
-    strips_early = request.keys_only and request.sort_target != RangeRequest.VALUE
+    if request.sort_order != RangeRequest.NONE and needs_sort(request):
+        return 0
+    return request.limit + 1
+
+
+async def _read_kvs(
+    reader: Reader, request: RangeRequest, source: Source, fetch_max: int, meter: Meter, budget: Budget
+) -> tuple[list[bytes], int]:
+    """Return the KeyValues that may belong in the response, and the number of keys that were read to find them."""
     kvs: list[bytes] = []
-    count = unpruned_bytes = 0
+    if request.count_only:
+        return kvs, 0
+
+    cost_per_key = 2 if needs_sort(request) else 1
+    keys_read = 0
+    unpruned_bytes = 0
     lookahead = Lookahead(reader, request, source, fetch_max)
     await lookahead.advance([])
-    while not request.count_only and not source.ended and (not fetch_max or len(kvs) < fetch_max):
-        chunk = source.kvs(min(_CHUNK, fetch_max - len(kvs)) if fetch_max else _CHUNK)
+    while not source.ended:
+        missing = fetch_max - len(kvs) if fetch_max else _CHUNK
+        if missing <= 0:
+            break
+        chunk = source.kvs(min(missing, _CHUNK))
         if not source.ended:
             await lookahead.advance(chunk)
-        count += len(chunk)
+        keys_read += len(chunk)
         size = sum(map(len, chunk))
-        meter.examine(len(chunk) * (2 if sorts else 1) + source.passed_over, size)
-        if filtered:
-            chunk = [kv for kv in chunk if _passes(request, kv)]
-        if strips_early:
-            chunk = [without_value(kv) for kv in chunk]
+        meter.examine(len(chunk) * cost_per_key + source.passed_over, size)
+
+        chunk = _select(request, chunk)
         meter.keep(chunk)
         kvs += chunk
+
         unpruned_bytes += size
-        if limit and unpruned_bytes > _PRUNE_BYTES and len(kvs) > 2 * (limit + 1):
+        is_far_beyond_limit = request.limit > 0 and len(kvs) > 2 * (request.limit + 1)
+        if is_far_beyond_limit and unpruned_bytes > _PRUNE_BYTES:
             meter.discard(kvs)
-            kvs = await _sorted(kvs, request.sort_target, descending, limit + 1, budget)
+            kvs = await sorted_kvs(kvs, request, budget)
             meter.keep(kvs)
             unpruned_bytes = 0
         await budget.pause_if_spent()
-    if known is None:
-        known = count + await count_rest(source, meter, budget)
-    else:
-        # Charge for the unread keys too. Apply has no cached count and must scan them, and the cost should match.
-        meter.examine(max(0, known - count), 0)
-    if sorts:
-        kvs = await _sorted(kvs, request.sort_target, descending, limit + 1 if limit else None, budget)
-    elif len(kvs) == fetch_max > 0 and not isinstance(source, Unexpired):
-        _note_page(reader, request, kvs, known)
-    more = 0 < limit < len(kvs)
-    if more:
-        del kvs[limit:]
-    if request.keys_only and not strips_early:
-        for at, kv in enumerate(kvs):
-            kvs[at] = without_value(kv)
-            await budget.pause_if_spent()
-    return RangeResult(kvs, known, more)
+    return kvs, keys_read
+
+
+def _select(request: RangeRequest, kvs: list[bytes]) -> list[bytes]:
+    """Apply the request's filters, and drop the values if neither the response nor the sort needs them."""
+    if has_filters(request):
+        kvs = [kv for kv in kvs if _passes_filters(request, kv)]
+    if request.keys_only and request.sort_target != RangeRequest.VALUE:
+        kvs = [without_value(kv) for kv in kvs]
+    return kvs
 
 
 def _note_page(reader: Reader, request: RangeRequest, kvs: list[bytes], count: int) -> None:
     """Remember the count for the next page. `kvs` has this page's KeyValues and the first one after the page."""
     if isinstance(reader, ReadView):
         revision = request.revision if request.revision > 0 else reader.latest_revision
-        high, left = _interval(request)[1], count - request.limit
+        _, high = _interval(request)
+        left = count - request.limit
         reader.page_counts.add(PageEnd(revision, high, key_of(kvs[-2]), key_of(kvs[-1]), left))
 
 
@@ -191,7 +233,9 @@ async def response_parts(header: bytes, result: RangeResult, budget: Budget) -> 
         size += len(kv)
         if size >= _PART_BYTES:
             parts.append(range_response(header, kvs, 0, False))
-            header, kvs, size = b"", [], 0
+            header = b""
+            kvs = []
+            size = 0
             await budget.pause_if_spent()
     parts.append(range_response(header, kvs, result.count, result.more))
     return parts
@@ -209,26 +253,32 @@ async def count_rest(source: Source, meter: Meter, budget: Budget) -> int:
 
 
 async def _open(
-    reader: Reader, request: RangeRequest, may_walk: bool, meter: Meter, budget: Budget
+    reader: Reader, request: RangeRequest, leaves_keys_unread: bool, meter: Meter, budget: Budget
 ) -> tuple[Source, int | None]:
     """Return a Source for the range's keys, and the total count if it is known without reading them."""
     low, high = _interval(request)
     as_in_apply = meter.has_allowance  # the dry run of a txn must be charged what apply will be
     source = source_of(reader, low, high, request.revision, may_rewind=not as_in_apply)
     expired = 0 if request.revision > 0 else reader.count_expired(low, high)
-    known: int | None = None
+
+    count: int | None = None
     if isinstance(source, Latest) and expired is not None:
         needs_last_keys = _needs_only_last_keys(request) and not as_in_apply
+        needs_count = leaves_keys_unread or needs_last_keys
         stored = reader.count_latest(low, high)
-        if stored is None and (may_walk or needs_last_keys):
-            stored = await _walk(reader, request, budget)
-        known = None if stored is None else stored - expired
-        if known is not None and needs_last_keys:
-            start = await _start_of_last(reader, low, high, request.limit + 1 + expired, budget)
-            source = Latest(reader, start, high)
+        if stored is None and needs_count:
+            stored = await _count_and_cache(reader, request, budget)
+        if stored is not None:
+            count = stored - expired
+            if needs_last_keys:
+                start = await _start_of_last(reader, low, high, request.limit + 1 + expired, budget)
+                source = Latest(reader, start, high)
     elif isinstance(reader, ReadView):
-        known = reader.page_counts.count(request.revision, low, high)
-    return source if expired == 0 else Unexpired(source, reader), known
+        count = reader.page_counts.count(request.revision, low, high)
+
+    if expired != 0:  # None means that the number is unknown
+        source = Unexpired(source, reader)
+    return source, count
 
 
 def _needs_only_last_keys(request: RangeRequest) -> bool:
@@ -241,28 +291,31 @@ async def _start_of_last(reader: Reader, low: bytes, high: bytes | None, count: 
     if not isinstance(reader, ReadView) or reader.may_hide(low, high):
         return low
     scan = reader.scan_back(*schema.latest_rows(low, high))
-    while count and (rows := scan.keys(min(count, _CHUNK))):
-        low = rows[-1][1:]
+    while count:
+        rows = scan.keys(min(count, _CHUNK))
+        if not rows:
+            break
+        low = rows[-1].removeprefix(schema.LATEST)
         count -= len(rows)
         await budget.pause_if_spent()
     return low
 
 
-async def _walk(reader: Reader, request: RangeRequest, budget: Budget) -> int | None:
+async def _count_and_cache(reader: Reader, request: RangeRequest, budget: Budget) -> int | None:
     """Count the range's keys, and cache the counts. Returns None if they cannot be cached; the caller then counts."""
     counts = reader.begin_counts(*_interval(request))
     if counts is None:
         return None
     scan = reader.scan(*schema.latest_rows(*_interval(request)))
-    passed = 0
+    count = 0
     try:
         while rows := scan.keys(_CHUNK):
             counts.walked(rows)
-            passed += len(rows)
+            count += len(rows)
             await budget.pause_if_spent()
     finally:
-        counts.end(passed if scan.done else 0)
-    return passed
+        counts.end(count if scan.done else 0)
+    return count
 
 
 def has_filters(request: RangeRequest) -> bool:
@@ -274,57 +327,15 @@ def has_filters(request: RangeRequest) -> bool:
     )
 
 
-def _passes(request: RangeRequest, kv: bytes) -> bool:
+def _passes_filters(request: RangeRequest, kv: bytes) -> bool:
     """Whether the KeyValue passes the request's revision filters. Bounds are inclusive, and 0 means unbounded."""
     message = KeyValue.FromString(kv)
-    mod, create = message.mod_revision, message.create_revision
-    return not (
-        (request.max_mod_revision and mod > request.max_mod_revision)
-        or (request.min_mod_revision and mod < request.min_mod_revision)
-        or (request.max_create_revision and create > request.max_create_revision)
-        or (request.min_create_revision and create < request.min_create_revision)
-    )
+    if not _is_within(message.mod_revision, request.min_mod_revision, request.max_mod_revision):
+        return False
+    return _is_within(message.create_revision, request.min_create_revision, request.max_create_revision)
 
 
-_SORT_FIELDS: Final = {
-    RangeRequest.KEY: "key",
-    RangeRequest.VERSION: "version",
-    RangeRequest.CREATE: "create_revision",
-    RangeRequest.MOD: "mod_revision",
-    RangeRequest.VALUE: "value",
-}
-
-
-async def _sorted(kvs: list[bytes], target: int, descending: bool, limit: int | None, budget: Budget) -> list[bytes]:
-    """Sort in runs and merge the runs, so that no step takes long. Ties stay in key order."""
-    name = _SORT_FIELDS[RangeRequest.SortTarget.ValueType(target)]
-    by_key = itemgetter(0)
-    runs: list[list[tuple[Any, bytes]]] = []
-    for at in range(0, len(kvs), _SORT_RUN):
-        run: list[tuple[Any, bytes]] = []
-        for kv in kvs[at : at + _SORT_RUN]:
-            run.append((getattr(KeyValue.FromString(kv), name), kv))
-            if len(kv) >= _CHUNK_BYTES // 16:
-                await budget.pause_if_spent()
-        run.sort(key=by_key, reverse=descending)
-        runs.append(run)
-        await budget.pause_if_spent()
-    # Free each run's tuples during the merge, because freeing a million at once would block the event loop.
-    ordered = merge(*[_drain(run) for run in runs], key=by_key, reverse=descending)
-    found: list[bytes] = []
-    while limit is None or len(found) < limit:
-        chunk = [kv for _, kv in islice(ordered, _CHUNK if limit is None else min(_CHUNK, limit - len(found)))]
-        if not chunk:
-            break
-        found += chunk
-        await budget.pause_if_spent()
-    for run in runs:
-        run.clear()
-        await budget.pause_if_spent()
-    return found
-
-
-def _drain(run: list[tuple[Any, bytes]]) -> Iterator[tuple[Any, bytes]]:
-    run.reverse()
-    while run:
-        yield run.pop()
+def _is_within(revision: int, lowest: int, highest: int) -> bool:
+    if highest and revision > highest:
+        return False
+    return revision >= lowest

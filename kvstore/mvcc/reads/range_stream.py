@@ -8,7 +8,7 @@ begin with ten keys and double up to the largest size of a message. Together the
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.memory_budget import SMALL_BYTES, Backlog
@@ -58,49 +58,78 @@ async def range_stream(
     skips_expired: leave out expired keys even though the request names a revision.
     """
     # Sorting needs the whole range at once. (etcd 3.7 sorts each chunk by itself, and sends some keys twice.)
-    if request.count_only or not request.range_end or request.sort_target != RangeRequest.KEY:
-        async with aclosing(_stream_whole(store, request, bytes_max)) as chunks:
-            async for chunk in chunks:
-                yield chunk
-        return
-    newest = store.current_revision
-    revision = request.revision if request.revision > 0 else newest
-    low, high = range_bounds(request.key, request.range_end)
-    keys, sent = FIRST_KEYS, 0
+    is_plain_listing = request.range_end and request.sort_target == RangeRequest.KEY
+    if is_plain_listing and not request.count_only:
+        chunks = _Listing(store, request, bytes_max, skips_expired).chunks()
+    else:
+        chunks = _stream_whole(store, request, bytes_max)
 
-    async def read() -> tuple[list[bytes], int, bool]:
-        """Return the next KeyValues, the number of keys beyond the limit, and whether this is the last chunk."""
-        with store.view() as view:
-            check_revision(view, revision)
-            source = source_of(view, low, high, revision)
-            if (skips_expired or request.revision <= 0) and view.count_expired(low, high) != 0:
-                source = Unexpired(source, view)
-            wanted = min(keys, request.limit - sent) if request.limit > 0 else keys
-            kvs, fitted = await _read(view, source, wanted, bytes_max, request.keys_only)
-            behind = await count_rest(source, unmetered(), view.budget()) if sent + len(kvs) == request.limit else 0
-            return kvs, behind, source.ended and fitted
+    async with aclosing(chunks):
+        async for chunk in chunks:
+            yield chunk
 
-    while True:
-        kvs, behind, last = await read()
-        sent += len(kvs)
-        size = sum(map(len, kvs))
-        if size > SMALL_BYTES and not store.responses.has_room(size):
-            raise store.responses.refusal(size)
-        if last:
-            yield RangeChunk(kvs, newest, True, sent + behind, behind > 0)
-            return
-        keys *= 2
+
+@final
+class _Listing:
+    """Reads a range in key order, one chunk at a time."""
+
+    def __init__(self, store: MvccStore, request: RangeRequest, bytes_max: int, skips_expired: bool) -> None:
+        self._store = store
+        self._request = request
+        self._bytes_max = bytes_max
+        self._skips_expired = skips_expired or request.revision <= 0
+        self._newest = store.current_revision
+        self._revision = request.revision if request.revision > 0 else self._newest
+        self._low, self._high = range_bounds(request.key, request.range_end)  # the keys that are not read yet
+        self._keys_read = 0
+
+    async def chunks(self) -> AsyncGenerator[RangeChunk, None]:
+        keys_max = FIRST_KEYS
+        while True:
+            chunk = await self._next_chunk(keys_max)
+            size = sum(map(len, chunk.kvs))
+            if size > SMALL_BYTES and not self._store.responses.has_room(size):
+                raise self._store.responses.refusal(size)
+            yield chunk
+            if chunk.last:
+                return
+            keys_max *= 2
+
+    async def _next_chunk(self, keys_max: int) -> RangeChunk:
+        limit = self._request.limit
+        if limit > 0:
+            keys_max = min(keys_max, limit - self._keys_read)
+
+        beyond_limit = 0
+        with self._store.view() as view:
+            source = self._open(view)
+            kvs, all_fitted = await _read(view, source, keys_max, self._bytes_max, self._request.keys_only)
+            self._keys_read += len(kvs)
+            if self._keys_read == limit:
+                beyond_limit = await count_rest(source, unmetered(), view.budget())
+
+        if source.ended and all_fitted:
+            return RangeChunk(kvs, self._newest, last=True, count=self._keys_read + beyond_limit, more=beyond_limit > 0)
         if kvs:
-            low = key_of(kvs[-1]) + b"\0"
-        yield RangeChunk(kvs, newest, False)
+            self._low = key_of(kvs[-1]) + b"\0"
+        return RangeChunk(kvs, self._newest, last=False)
+
+    def _open(self, view: Reader) -> Source:
+        check_revision(view, self._revision)
+        source = source_of(view, self._low, self._high, self._revision)
+        if self._skips_expired and view.count_expired(self._low, self._high) != 0:
+            return Unexpired(source, view)
+        return source
 
 
 async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int) -> AsyncGenerator[RangeChunk, None]:
     """Read the whole range at once, then yield it in chunks. Unsent chunks may be dropped if memory runs short."""
     with store.view() as view, Meter(store.responses) as meter:
-        whole, newest = await range_(view, request, meter), view.current_revision
+        whole = await range_(view, request, meter)
+        newest = view.current_revision
         size = meter.size
     del view  # the view would keep a database open after a snapshot has replaced it
+
     chunks = split_by_size(whole.kvs, bytes_max)[::-1]
     whole.kvs.clear()
     backlog = Backlog(store.responses, chunks.clear)
@@ -110,19 +139,24 @@ async def _stream_whole(store: MvccStore, request: RangeRequest, bytes_max: int)
             yield RangeChunk(chunks.pop(), newest, False)
     finally:
         backlog.close()
+
     if not chunks:
         raise STREAM_DROPPED.fresh()
     yield RangeChunk(chunks.pop(), newest, True, whole.count, whole.more)
 
 
-async def _read(view: Reader, source: Source, wanted: int, bytes_max: int, keys_only: bool) -> tuple[list[bytes], bool]:
-    """Return up to `wanted` KeyValues, and a flag that is False if reading stopped at `bytes_max`."""
+async def _read(
+    view: Reader, source: Source, keys_max: int, bytes_max: int, keys_only: bool
+) -> tuple[list[bytes], bool]:
+    """Return up to `keys_max` KeyValues, and a flag that is False if reading stopped at `bytes_max`."""
     budget = view.budget()
     kvs: list[bytes] = []
     size = 0
-    while len(kvs) < wanted and not source.ended:
-        some = source.kvs(min(STEP_KEYS, wanted - len(kvs)))
-        for kv in map(without_value, some) if keys_only else some:
+    while len(kvs) < keys_max and not source.ended:
+        step_kvs = source.kvs(min(STEP_KEYS, keys_max - len(kvs)))
+        if keys_only:
+            step_kvs = [without_value(kv) for kv in step_kvs]
+        for kv in step_kvs:
             size += len(kv)
             if size > bytes_max and kvs:
                 return kvs, False

@@ -22,11 +22,11 @@ StoredEvent = tuple[bytes, bytes]  # the event's row key (its revision and sub-r
 HEAP_BYTES_MAX: Final = 1 << 20  # beyond this, an index covers only the nearer half of its events
 ROWS_MIN: Final = 8
 ROWS_MAX: Final = 256
-_ENTRY_BYTES: Final = 100
-_SEARCH_BYTES: Final = 1000
+_ENTRY_BYTES: Final = 100  # the memory of an entry in an index's heap
+_SEARCH_BYTES: Final = 1000  # the memory of a search without an index
 _FETCHED_MAX: Final = 16  # events that are looked up in one step
 _FETCHED_BYTES_MAX: Final = 256 << 10
-_POSITION_BYTES: Final = 12
+_POSITION_BYTES: Final = schema.POSITION_BYTES
 _SUB_BITS: Final = 32
 _POSITIONS: Final = (schema.REVISION_MAX + 1) << _SUB_BITS
 
@@ -89,18 +89,19 @@ class _Index:
         self._next_row, self._end_row = schema.version_rows(low, high)
         self.span = span
         self.is_ready = False
-        self._count = ROWS_MIN
-        # Positions, negated if they are read backwards. The last one that was read of a key with further versions has
-        # the prefix of the key's rows beside it.
+        self._step_rows = ROWS_MIN
+        # Each entry is (position, prefix), with the position negated if the search runs backwards. If the prefix is
+        # not empty, it names a key whose next versions must be read when the entry is popped.
         self._heap: list[tuple[int, bytes]] = []
         self.heap_bytes = 0
 
     def visit_keys(self, reader: EngineReader) -> int:
         """Find the first versions of the next keys, and return the cost."""
         scan = reader.scan(self._next_row, self._end_row)
-        rows = scan.keys(self._count)
+        rows = scan.keys(self._step_rows)
         cost = SEEK_COST + len(rows)
         self.is_ready = scan.done
+
         if not scan.done:
             # The last key may have any number of further versions, so seek to the ones that are needed.
             prefix = rows[-1][:-_POSITION_BYTES]
@@ -112,7 +113,8 @@ class _Index:
                 cost += SEEK_COST
             self._next_row = schema.version_end(prefix)
             keys = len({row[:-_POSITION_BYTES] for row in rows})
-            self._count = min(ROWS_MIN * (keys + 1), ROWS_MAX)
+            self._step_rows = min(ROWS_MIN * (keys + 1), ROWS_MAX)
+
         for row in rows:
             position = _version_position(row)
             if self.span.has(position):
@@ -132,13 +134,15 @@ class _Index:
             self._push(_version_position(row), prefix if has_more else b"")
 
     def _push(self, position: int, prefix: bytes) -> None:
-        heappush(self._heap, (-position if self.span.backwards else position, prefix))
+        order = -position if self.span.backwards else position
+        heappush(self._heap, (order, prefix))
         self.heap_bytes += _ENTRY_BYTES + len(prefix)
 
     def _drop_farther_half(self) -> None:
         self._heap.sort()
         half = len(self._heap) // 2
-        self.span = self.span.before(abs(self._heap[half][0]))
+        first_dropped, _ = self._heap[half]
+        self.span = self.span.before(abs(first_dropped))
         del self._heap[half:]
         self.heap_bytes = sum([_ENTRY_BYTES + len(prefix) for _, prefix in self._heap])
 
@@ -173,7 +177,7 @@ class EventSearch:
         self._span = _Span(_position_of(first), _position_of(end), backwards)
         self._index: _Index | None = None
         self._wasted = 0  # what the log has cost more than a ready index would have, less what the index has cost
-        self._count = min(4 * ROWS_MIN, ROWS_MAX)
+        self._step_rows = min(4 * ROWS_MIN, ROWS_MAX)
 
     @property
     def done(self) -> bool:
@@ -191,7 +195,9 @@ class EventSearch:
     @property
     def size(self) -> int:
         """The approximate memory in bytes."""
-        return _SEARCH_BYTES + (0 if self._index is None else self._index.heap_bytes)
+        if self._index is None:
+            return _SEARCH_BYTES
+        return _SEARCH_BYTES + self._index.heap_bytes
 
     def put_back(self, events: list[StoredEvent]) -> None:
         """Make a forward search return the last events of its last step again."""
@@ -218,16 +224,26 @@ class EventSearch:
         first = _event_row(self._span.first)
         end = _event_row(self._span.end)
         scan = reader.scan_back(first, end) if self._span.backwards else reader.scan(first, end)
-        rows = scan.rows(self._count)
-        self._count = min(2 * self._count, ROWS_MAX)
-        self._pass(self._span.last if scan.done else _position_of(rows[-1][0]))
-        if self._low <= b"\0" and self._high is None:
+        rows = scan.rows(self._step_rows)
+        self._step_rows = min(2 * self._step_rows, ROWS_MAX)
+        if scan.done:
+            self._advance_past(self._span.last)
+        else:
+            last_row, _ = rows[-1]
+            self._advance_past(_position_of(last_row))
+
+        covers_all_keys = self._low <= b"\0" and self._high is None
+        if covers_all_keys:
             return rows
-        events = [row for row in rows if self._common in row[1] and contains(self._low, self._high, event_key(row[1]))]
+        events: list[StoredEvent] = []
+        for row, event in rows:
+            if self._common in event and contains(self._low, self._high, event_key(event)):
+                events.append((row, event))
         self._wasted += cost_of(rows) - cost_of(events) - SEEK_COST * len(events)
         return events
 
     def _fetch(self, reader: EngineReader, index: _Index) -> list[StoredEvent]:
+        """Return the events at the index's next positions."""
         events: list[StoredEvent] = []
         size = 0
         for _ in range(_FETCHED_MAX):
@@ -235,12 +251,13 @@ class EventSearch:
             if position is None and events:
                 break  # keep the index, since these events may be put back
             if position is None:
-                self._pass(index.span.last)
+                self._advance_past(index.span.last)
                 self._index = None
                 break
             if not self._span.has(position):
                 continue  # the log has reached this event first
-            self._pass(position)
+
+            self._advance_past(position)
             row = _event_row(position)
             event = reader.get(row)
             if event is None:
@@ -253,7 +270,7 @@ class EventSearch:
                 break
         return events
 
-    def _pass(self, position: int) -> None:
+    def _advance_past(self, position: int) -> None:
         self._span = self._span.after(position)
         if self._index is not None:
             self._index.span = self._index.span.after(position)
@@ -262,4 +279,7 @@ class EventSearch:
 def _common_part(low: bytes, high: bytes | None) -> bytes:
     """Return a substring common to all keys of [low, high). Events without it can be skipped without parsing."""
     is_prefix = low.strip(b"\xff") and high == schema.after(low)
-    return low if is_prefix or high == low + b"\0" else b""
+    is_single_key = high == low + b"\0"
+    if is_prefix or is_single_key:
+        return low
+    return b""

@@ -26,6 +26,8 @@ class Source(ABC):
 
 @final
 class Latest(Source):
+    """The live keys of a range."""
+
     def __init__(self, reader: Reader, low: bytes, high: bytes | None) -> None:
         self._scan = reader.scan_latest(low, high)
 
@@ -36,12 +38,13 @@ class Latest(Source):
 
     def count(self, count: int) -> int:
         if self._scan.is_unfiltered:
-            passed = self._scan.count(count)
+            skipped = self._scan.count(count)
         else:
             kvs = self.kvs(count)
-            passed, self.counted_bytes = len(kvs), sum(map(len, kvs))
+            skipped = len(kvs)
+            self.counted_bytes = sum(map(len, kvs))
         self.ended = self._scan.done
-        return passed
+        return skipped
 
 
 @final
@@ -54,9 +57,10 @@ class Unexpired(Source):
         self._until = reader.expired_until()
 
     def kvs(self, count: int) -> list[bytes]:
-        found = self._source.kvs(count)
-        kvs = [kv for kv in found if self._reader.deadline_of(key_of(kv), kv) > self._until]
-        self.ended, self.passed_over = self._source.ended, self._source.passed_over + len(found) - len(kvs)
+        stored = self._source.kvs(count)
+        kvs = [kv for kv in stored if self._reader.deadline_of(key_of(kv), kv) > self._until]
+        self.ended = self._source.ended
+        self.passed_over = self._source.passed_over + len(stored) - len(kvs)
         return kvs
 
     def count(self, count: int) -> int:

@@ -18,14 +18,14 @@ _ROWS_MAX: Final = 256
 class Version:
     """One row of `versions`. This is not a NamedTuple, because mypyc would not compile its constructor."""
 
-    __slots__ = ("gone", "prefix", "revision", "row", "sub")
+    __slots__ = ("is_deletion", "prefix", "revision", "row", "sub")
 
-    def __init__(self, row: bytes, prefix: bytes, revision: int, sub: int, gone: bool) -> None:
+    def __init__(self, row: bytes, prefix: bytes, revision: int, sub: int, is_deletion: bool) -> None:
         self.row = row
         self.prefix = prefix  # schema.version_prefix of its key
         self.revision = revision
         self.sub = sub
-        self.gone = gone  # whether this version is a deletion
+        self.is_deletion = is_deletion
 
 
 @final
@@ -36,11 +36,12 @@ class Versions:
     """
 
     def __init__(self, reader: Reader, low: bytes, high: bytes | None, oldest: int, newest: int) -> None:
-        self._scan = reader.scan(schema.version_from(low, newest), schema.version_rows(low, high)[1])
+        _, end = schema.version_rows(low, high)
+        self._scan = reader.scan(schema.version_from(low, newest), end)
         self._oldest = oldest
         self._newest = newest
         self._settled = b"\xff"  # row prefix of the last completed key; that key's older versions are skipped
-        self._count = _ROWS_MIN
+        self._step_rows = _ROWS_MIN
         self.cost = 0
 
     @property
@@ -49,10 +50,13 @@ class Versions:
 
     def next(self) -> list[Version]:
         """Return the next versions, in one short step. An empty result does not mean `done`."""
-        rows = self._scan.rows(self._count)
+        rows = self._scan.rows(self._step_rows)
         self.cost += SEEK_COST + len(rows)
-        found: list[Version] = []
-        settled, oldest, newest = self._settled, self._oldest, self._newest
+
+        versions: list[Version] = []
+        settled = self._settled
+        oldest = self._oldest
+        newest = self._newest
         for row, mark in rows:
             if row.startswith(settled):
                 continue
@@ -61,14 +65,20 @@ class Versions:
                 continue
             if revision <= oldest:
                 settled = prefix
-            found.append(Version(row, prefix, revision, sub, mark == schema.TOMBSTONE))
+            versions.append(Version(row, prefix, revision, sub, mark == schema.TOMBSTONE))
         self._settled = settled
+
         if rows:
-            prefix, revision, _ = schema.split_version(rows[-1][0])
-            if prefix == settled:
-                self._scan.skip_to(schema.version_end(prefix))
-            elif revision > newest:
-                self._scan.skip_to(prefix + schema.pack_u64(schema.REVISION_MAX - newest))
+            last_row, _ = rows[-1]
+            self._skip_unneeded(last_row)
         # Take smaller steps where most rows are skipped.
-        self._count = min(_ROWS_MIN * max(len(found), 1), _ROWS_MAX)
-        return found
+        self._step_rows = min(_ROWS_MIN * max(len(versions), 1), _ROWS_MAX)
+        return versions
+
+    def _skip_unneeded(self, last_row: bytes) -> None:
+        """Seek past the versions of the last row's key that are too old or too new."""
+        prefix, revision, _ = schema.split_version(last_row)
+        if prefix == self._settled:
+            self._scan.skip_to(schema.version_end(prefix))
+        elif revision > self._newest:
+            self._scan.skip_to(prefix + schema.pack_u64(schema.REVISION_MAX - self._newest))

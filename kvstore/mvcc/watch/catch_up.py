@@ -67,28 +67,32 @@ class RecentEvents:
     def clear(self, revision: int) -> None:
         """Drop all events. Everything up to `revision` must now be read from the store."""
         self._recent.clear()
-        self._recent_bytes = self._recent_events = 0
+        self._recent_bytes = 0
+        self._recent_events = 0
         self.first_revision = revision + 1
 
     def read(self, watcher: Position, revision: int) -> tuple[list[wire.Encoded], int]:
         """Return the watcher's next slice of events, and the last revision that it covers (at most `revision`)."""
         low, high = watcher.bounds
-        found: list[wire.Encoded] = []
+        encoded: list[wire.Encoded] = []
         size = 0
         for at in range(bisect_left(self._recent, watcher.next_revision, key=_revision), len(self._recent)):
             item = self._recent[at]
-            mine = [e for e in item.events if contains(low, high, e.key)]
-            if not mine:
+            matching = [event for event in item.events if contains(low, high, event.key)]
+            if not matching:
                 continue
             if item.revision <= self._store.compact_revision:  # prev_kv is compacted, so leave it out
-                mine = [AppliedEvent(e.key, e.event, e.is_delete, None) for e in mine]
-            events = wire.encode_events(self._store, item.revision, mine, watcher.variant)
-            if events:
-                if size >= self._limits.catch_up_bytes:
-                    return found, found[-1][0]
-                found.append((item.revision, events))
-                size += sum(map(len, events))
-        return found, revision
+                matching = [AppliedEvent(event.key, event.event, event.is_delete, None) for event in matching]
+            events = wire.encode_events(self._store, item.revision, matching, watcher.variant)
+            if not events:
+                continue
+
+            if size >= self._limits.catch_up_bytes:
+                last_revision, _ = encoded[-1]
+                return encoded, last_revision
+            encoded.append((item.revision, events))
+            size += sum(map(len, events))
+        return encoded, revision
 
 
 @final
@@ -101,6 +105,15 @@ class StoredEvents:
         self._slices: dict[object, tuple[list[wire.Encoded], int]] = {}
         self._searches: dict[Position, EventSearch] = {}
         self._searches_bytes = 0
+
+    def _take_search(self, watcher: Position, revision: int) -> EventSearch:
+        """Return the search that the watcher's last slice has left unfinished, or a new one up to `revision`."""
+        search = self._searches.get(watcher)
+        self.drop_search(watcher)
+        if search is not None and search.first_revision == watcher.next_revision:
+            return search
+        low, high = watcher.bounds
+        return EventSearch(low, high, schema.event_from(watcher.next_revision), schema.event_from(revision + 1))
 
     def _keep_search(self, watcher: Position, search: EventSearch) -> None:
         if not watcher.removed and self._searches_bytes + search.size <= SEARCHES_BYTES_MAX:
@@ -119,26 +132,32 @@ class StoredEvents:
     async def read(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
         """Like RecentEvents.read. Slices are cached, so many clients that reconnect together cause only one read."""
         store = self._store
-        same = watcher.bounds, watcher.next_revision, watcher.variant, store.compact_revision, store.erased
-        found = self._slices.get(same)
-        if found is None:
-            found = await self._read_stored(watcher, revision, meter)
-            size = sum([sum(map(len, events)) for _, events in found[0]])
-            if size <= 2 * self._limits.catch_up_bytes:  # a slice with a big delete is too large to cache
-                if len(self._slices) >= SLICES_MAX:
-                    del self._slices[next(iter(self._slices))]
-                self._slices[same] = found
-        return found
+        cache_key = (watcher.bounds, watcher.next_revision, watcher.variant, store.compact_revision, store.erased)
+        cached = self._slices.get(cache_key)
+        if cached is not None:
+            return cached
+
+        encoded, last_revision = await self._read_stored(watcher, revision, meter)
+        size = sum([sum(map(len, events)) for _, events in encoded])
+        if size <= 2 * self._limits.catch_up_bytes:  # a slice with a big delete is too large to cache
+            if len(self._slices) >= SLICES_MAX:
+                oldest = next(iter(self._slices))
+                del self._slices[oldest]
+            self._slices[cache_key] = (encoded, last_revision)
+        return encoded, last_revision
 
     async def _read_stored(self, watcher: Position, revision: int, meter: Meter) -> tuple[list[wire.Encoded], int]:
         """Read and encode events in time slices, since a single revision may be large."""
         with self._store.view() as view:  # so that pruning removes no event during the search
-            found, high = await self._find(view, watcher, revision, meter)
+            revisions, last_revision = await self._find(view, watcher, revision, meter)
+
         budget = self._store.budget()
         encoded: list[wire.Encoded] = []
         # With prev_kv, encode one event at a time, because each previous value may be large.
-        step, prev_bytes = 1 if watcher.variant & PREV_KV else CHUNK, 0
-        for item in found:
+        step = 1 if watcher.variant & PREV_KV else CHUNK
+        prev_bytes = 0
+
+        for item in revisions:
             events: list[bytes] = []
             encoded.append((item.revision, events))
             for at in range(0, len(item.events), step):
@@ -152,37 +171,36 @@ class StoredEvents:
                 await budget.pause_if_spent()
             if prev_bytes >= self._limits.catch_up_bytes:
                 return encoded, item.revision
-        return encoded, high
+        return encoded, last_revision
 
     async def _find(
         self, view: ReadView, watcher: Position, revision: int, meter: Meter
     ) -> tuple[list[RevisionEvents], int]:
         """Return a slice of whole revisions, and the last revision that it covers."""
-        search = self._searches.get(watcher)
-        self.drop_search(watcher)
-        if search is None or search.first_revision != watcher.next_revision:
-            low, high = watcher.bounds
-            search = EventSearch(low, high, schema.event_from(watcher.next_revision), schema.event_from(revision + 1))
+        search = self._take_search(watcher, revision)
         slice_end = watcher.next_revision + self._limits.catch_up_revisions
         revisions: list[RevisionEvents] = []
         size = 0
         budget = view.budget()
+
         while not search.done:
             is_between_revisions = not revisions or revisions[-1].revision < search.first_revision
-            if is_between_revisions and search.first_revision >= slice_end and not search.uses_index:
+            has_scanned_enough = search.first_revision >= slice_end and not search.uses_index
+            if is_between_revisions and has_scanned_enough:
                 self._keep_search(watcher, search)
                 break
+
             # Prefer the store, whose iterators have bounds and so cross no tombstones of other ranges.
             is_intact = self._store.engine is view.engine and self._store.pruned is view.pruned
             events = search.step(self._store if is_intact else view)
             for at, (row, event) in enumerate(events):
-                made_in = schema.split_event(row)[0]
-                if not revisions or revisions[-1].revision != made_in:
+                event_revision, _ = schema.split_event(row)
+                if not revisions or revisions[-1].revision != event_revision:
                     if size >= self._limits.catch_up_bytes:
                         search.put_back(events[at:])
                         self._keep_search(watcher, search)
-                        return revisions, made_in - 1
-                    revisions.append(RevisionEvents(made_in, []))
+                        return revisions, event_revision - 1
+                    revisions.append(RevisionEvents(event_revision, []))
                 meter.keep([event])
                 revisions[-1].events.append(AppliedEvent(event_key(event), event, is_delete(event), None))
                 size += len(event)

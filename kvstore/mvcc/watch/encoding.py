@@ -27,6 +27,8 @@ CREATED: Final = b"\x18\x01"
 CANCELED: Final = b"\x20\x01"
 INVALID_ID: Final = b"\x10\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"  # watch_id -1
 
+_EVENTS_TAG: Final = b"\x5a"
+_PREV_KV_TAG: Final = b"\x1a"
 _FRAGMENT: Final = b"\x38\x01"
 _ENVELOPE_BYTES: Final = 96  # an upper bound for the size of the header, the watch id and the fragment flag
 
@@ -35,11 +37,17 @@ Encoded = tuple[int, list[bytes]]  # a revision and its events, each as an encod
 
 
 def variant_of(request: WatchCreateRequest) -> int:
-    variant = PREV_KV if request.prev_kv else 0
-    variant |= TTLS if request.ttls else 0
-    variant |= FRAGMENT if request.fragment else 0
-    variant |= NO_PUT if WatchCreateRequest.NOPUT in request.filters else 0
-    variant |= NO_DELETE if WatchCreateRequest.NODELETE in request.filters else 0
+    variant = 0
+    if request.prev_kv:
+        variant |= PREV_KV
+    if request.ttls:
+        variant |= TTLS
+    if request.fragment:
+        variant |= FRAGMENT
+    if WatchCreateRequest.NOPUT in request.filters:
+        variant |= NO_PUT
+    if WatchCreateRequest.NODELETE in request.filters:
+        variant |= NO_DELETE
     return variant
 
 
@@ -60,26 +68,28 @@ def cancel_reason_field(reason: str) -> bytes:
 
 def encode_events(store: MvccStore, revision: int, events: list[AppliedEvent], variant: int) -> list[bytes]:
     """Filter the events according to `variant`, and encode each as a protobuf field."""
-    if variant & TTLS and store.has_ttl_records():
-        events = [
-            AppliedEvent(e.key, e.event + event_fields(record_of(store, revision, e.event)), e.is_delete, e.prev)
-            for e in events
-        ]
-    skipped_puts, skipped_deletes = variant & NO_PUT, variant & NO_DELETE
-    return [
-        _with_prev(event.event, event.prev)
-        if variant & PREV_KV and event.prev is not None
-        else field(b"\x5a", event.event)
-        for event in events
-        if not (skipped_deletes if event.is_delete else skipped_puts)
-    ]
+    adds_ttls = (variant & TTLS) != 0 and store.has_ttl_records()
+    fields: list[bytes] = []
+    for event in events:
+        excluding_filter = NO_DELETE if event.is_delete else NO_PUT
+        if variant & excluding_filter:
+            continue
+
+        encoded = event.event
+        if adds_ttls:
+            encoded += event_fields(record_of(store, revision, encoded))
+        if variant & PREV_KV and event.prev is not None:
+            fields.append(_with_prev(encoded, event.prev))
+        else:
+            fields.append(field(_EVENTS_TAG, encoded))
+    return fields
 
 
 def _with_prev(event: bytes, prev: bytes) -> bytes:
     """Encode an event with its prev_kv as a field. A single join copies each of the two values only once."""
     prev_size = varint(len(prev))
     size = varint(len(event) + 1 + len(prev_size) + len(prev))
-    return b"".join((b"\x5a", size, event, b"\x1a", prev_size, prev))
+    return b"".join((_EVENTS_TAG, size, event, _PREV_KV_TAG, prev_size, prev))
 
 
 def encode_revisions(store: MvccStore, revisions: list[RevisionEvents], variant: int) -> list[Encoded]:
@@ -93,29 +103,36 @@ def event_responses(revisions: list[Encoded], variant: int, bytes_max: int, head
     revision is split only for watchers that requested fragments.
     """
     bytes_max -= _ENVELOPE_BYTES
-    out: list[bytes] = []
+    responses: list[bytes] = []
     parts: list[bytes] = []
-    size = last = 0
+    size = 0
+    last_revision = 0
+
     for revision, events in revisions:
         if not events:
             continue  # the watcher's filters exclude all events of this revision
         events_size = sum(map(len, events))
         if parts and size + events_size > bytes_max:
-            out.append(b"".join([header(last), *parts]))
-            parts, size = [], 0
+            responses.append(b"".join([header(last_revision), *parts]))
+            parts = []
+            size = 0
+
         if variant & FRAGMENT and events_size > bytes_max:
-            out += _fragments(events, bytes_max, header(revision))
+            responses += _fragments(events, bytes_max, header(revision))
             continue
         parts += events
         size += events_size
-        last = revision
+        last_revision = revision
+
     if parts:
-        out.append(b"".join([header(last), *parts]))
-    return out
+        responses.append(b"".join([header(last_revision), *parts]))
+    return responses
 
 
 def _fragments(events: list[bytes], bytes_max: int, header: bytes) -> list[bytes]:
     """One revision in several responses, all but the last marked as fragments. An event is never split."""
     pieces = split_by_size(events, bytes_max)
     last = pieces.pop()
-    return [header + b"".join(piece) + _FRAGMENT for piece in pieces] + [header + b"".join(last)]
+    responses = [header + b"".join(piece) + _FRAGMENT for piece in pieces]
+    responses.append(header + b"".join(last))
+    return responses

@@ -101,6 +101,11 @@ class Watcher:
         return self.next_revision > self.stream.hub.revision + 1
 
     @property
+    def is_at_present(self) -> bool:
+        """Whether the hub's revision is the watcher's position, so that it may be reported as progress."""
+        return self.synced and not self.is_ahead
+
+    @property
     def bounds(self) -> tuple[bytes, bytes | None]:
         return range_bounds(self.key, self.range_end)
 
@@ -154,6 +159,7 @@ class WatchHub:
         if not batch or not self.streams:
             self.reload()
             return
+
         live: list[RevisionEvents] = []
         self._deliveries = 0
         for item in batch:
@@ -170,17 +176,19 @@ class WatchHub:
         self._fan_out(live)
 
     def _fan_out(self, batch: list[RevisionEvents]) -> None:
-        found: dict[Group[Watcher], list[RevisionEvents]] = {}
+        """Send the events to the synced watchers of their keys."""
+        by_group: dict[Group[Watcher], list[RevisionEvents]] = {}
         for item in batch:
             for event in item.events:
                 for group in self._index.find(event.key):
-                    mine = found.setdefault(group, [])
-                    if not mine or mine[-1].revision != item.revision:
-                        mine.append(RevisionEvents(item.revision, []))
-                    mine[-1].events.append(event)
+                    revisions = by_group.setdefault(group, [])
+                    if not revisions or revisions[-1].revision != item.revision:
+                        revisions.append(RevisionEvents(item.revision, []))
+                    revisions[-1].events.append(event)
+
         touched: dict[WatchStream, None] = {}
-        for group, mine in found.items():
-            self._fan_out_group(group, mine, touched)
+        for group, revisions in by_group.items():
+            self._fan_out_group(group, revisions, touched)
         for stream in touched:
             stream.flush()
         self._unflushed_bytes = 0
@@ -188,7 +196,7 @@ class WatchHub:
     def _fan_out_group(
         self, group: Group[Watcher], batch: list[RevisionEvents], touched: "dict[WatchStream, None]"
     ) -> None:
-        shared: dict[int, tuple[list[bytes], int]] = {}
+        shared: dict[int, tuple[list[bytes], int]] = {}  # the responses and their number of events, by variant
         first = batch[0].revision
         for watcher in list(group.watchers):
             if watcher.next_revision > first:
@@ -199,9 +207,11 @@ class WatchHub:
                 responses, count = shared[watcher.variant]
             else:
                 encoded = wire.encode_revisions(self.store, batch, watcher.variant)
-                responses, count = shared[watcher.variant] = self._responses(encoded, watcher.variant)
+                shared[watcher.variant] = self._responses(encoded, watcher.variant)
+                responses, count = shared[watcher.variant]
             if not responses:
                 continue  # its filters exclude all of these events
+
             is_held_back = watcher.stream.is_over_budget or self._deliveries >= self.limits.deliveries_max
             if is_held_back or not self._reserve(responses):
                 self._cut(watcher, max(first, watcher.next_revision))
@@ -212,6 +222,7 @@ class WatchHub:
             watcher.stream.queue(watcher, responses)
 
     def _reserve(self, responses: list[bytes]) -> bool:
+        """Reserve memory for the responses if they are large. Returns False if there is no room."""
         size = len(responses[0]) if len(responses) == 1 else sum(map(len, responses))
         if size > SMALL_BYTES:
             if not self.store.responses.has_room(self._unflushed_bytes + size):
@@ -231,7 +242,8 @@ class WatchHub:
 
     def reload(self) -> None:
         """Resynchronise after the store has advanced without a `notify` for each revision."""
-        first_missing, self.revision = self.revision + 1, self.store.current_revision
+        first_missing = self.revision + 1
+        self.revision = self.store.current_revision
         self._recent.clear(self.revision)
         self._cut_all(first_missing, self.revision)
 
@@ -302,16 +314,17 @@ class WatchHub:
         if watcher.next_revision < compacted and not self._may_pass_compaction(watcher):
             watcher.stream.cancel_compacted(watcher)
             return
+
         meter = Meter(self.store.responses)
         try:
             if watcher.next_revision >= self._recent.first_revision:
                 # Nothing awaits from here on, so no new event can arrive before the watcher is synced.
-                found, high = self._recent.read(watcher, self.revision)
+                encoded, last_revision = self._recent.read(watcher, self.revision)
             else:
-                found, high = await self._stored.read(watcher, self.revision, meter)
+                encoded, last_revision = await self._stored.read(watcher, self.revision, meter)
             # Cached events were not charged to the memory budget. Charge them here, because the response copies them.
             if not meter.size:
-                for _, events in found:
+                for _, events in encoded:
                     meter.keep(events)
         except KvError as error:
             if not watcher.removed:
@@ -320,25 +333,28 @@ class WatchHub:
         finally:
             meter.release()
         if not watcher.removed:
-            self._deliver(watcher, found, high, compacted)
+            self._deliver(watcher, encoded, last_revision, compacted)
 
-    def _deliver(self, watcher: Watcher, found: list[wire.Encoded], high: int, compacted: int) -> None:
-        """Send a slice of events up to revision `high`. `compacted` is the compact revision at the time of the read."""
-        if watcher.next_revision < compacted and any(events for revision, events in found if revision < compacted):
+    def _deliver(self, watcher: Watcher, encoded: list[wire.Encoded], last_revision: int, compacted: int) -> None:
+        """Send a slice of events up to `last_revision`. `compacted` is the compact revision at the time of the read."""
+        is_behind_compaction = watcher.next_revision < compacted
+        if is_behind_compaction and any(events for revision, events in encoded if revision < compacted):
             watcher.stream.cancel_compacted(watcher)
             return
-        if found:
-            responses, count = self._responses(found, watcher.variant)
+
+        if encoded:
+            responses, count = self._responses(encoded, watcher.variant)
             self.sent_events += count
             watcher.stream.queue(watcher, responses)
             watcher.stream.flush()
-        # The compacted revisions had no events for this watcher. Report progress anyway, so that a reconnecting client
-        # does not resume from a revision that has been pruned in the meantime.
-        elif watcher.next_revision < compacted:
-            watcher.stream.queue(watcher, [self.header(high)])
+        elif is_behind_compaction:
+            # The compacted revisions had no events for this watcher. Report progress anyway, so that a reconnecting
+            # client does not resume from a revision that has been pruned in the meantime.
+            watcher.stream.queue(watcher, [self.header(last_revision)])
             watcher.stream.flush()
-        watcher.next_revision = high + 1
-        if high == self.revision:
+
+        watcher.next_revision = last_revision + 1
+        if last_revision == self.revision:
             self._leave_unsynced(watcher)
             self._make_synced(watcher)
 
@@ -369,10 +385,12 @@ class WatchHub:
                 del self.starved[stream]
         if self._unsynced:
             self.wake()
+
         if self._reported_compaction != self.store.compact_revision:
             self._reported_compaction = self.store.compact_revision
             for stream in list(self.streams):
                 stream.notify_compaction()
+
         if now < self._next_progress:
             return
         for stream in list(self.streams):
@@ -421,7 +439,9 @@ class WatchStream:
 
     def flush(self) -> None:
         if self._outbox:
-            messages, self._outbox, self._outbox_bytes = self._outbox, [], 0
+            messages = self._outbox
+            self._outbox = []
+            self._outbox_bytes = 0
             self._sink.send(messages)
 
     def drained(self) -> None:
@@ -437,6 +457,7 @@ class WatchStream:
             refusal = wire.CREATED + wire.CANCELED + wire.cancel_reason_field(reason)
             self._sink.send([header + wire.INVALID_ID + refusal])
             return
+
         watcher = Watcher(self, request.watch_id or self._free_id(), request)
         self._sink.send([header + watcher.id_field + wire.CREATED])
         self.watchers[watcher.watch_id] = watcher
@@ -449,15 +470,16 @@ class WatchStream:
             return COMPACTED.message
         if forbidden:
             return forbidden
-        if request.range_end not in (b"", b"\0") and (request.key or b"\0") >= request.range_end:
+        first_key = request.key or b"\0"
+        has_end = request.range_end not in (b"", b"\0")
+        if has_end and first_key >= request.range_end:
             return EMPTY_RANGE
         if request.watch_id and request.watch_id in self.watchers:
             return DUPLICATE_ID
         if len(self.watchers) >= self.hub.limits.watches_per_stream_max:
             return TOO_MANY
-        is_full = (
-            self.hub.watcher_bytes + _footprint(request.key, request.range_end) > self.hub.store.responses.limit // 2
-        )
+        needed_bytes = self.hub.watcher_bytes + _footprint(request.key, request.range_end)
+        is_full = needed_bytes > self.hub.store.responses.limit // 2
         return NO_MEMORY if is_full else None
 
     def _free_id(self) -> int:
@@ -471,7 +493,9 @@ class WatchStream:
         watcher = self.watchers.pop(watch_id, None)
         if watcher is not None:
             self.hub.remove(watcher)
-            canceled = wire.CANCELED + (wire.cancel_reason_field(reason) if reason else b"")
+            canceled = wire.CANCELED
+            if reason:
+                canceled += wire.cancel_reason_field(reason)
             self._sink.send([self.hub.header(self.hub.store.current_revision) + watcher.id_field + canceled])
 
     def cancel_compacted(self, watcher: Watcher) -> None:
@@ -495,7 +519,7 @@ class WatchStream:
         header = self.hub.header(self.hub.revision)
         messages = []
         for watcher in self.watchers.values():
-            if watcher.progress_notify and watcher.synced and not watcher.is_ahead and not watcher.had_events:
+            if watcher.progress_notify and watcher.is_at_present and not watcher.had_events:
                 messages.append(header + watcher.id_field)
             watcher.had_events = False
         if messages:
@@ -505,7 +529,7 @@ class WatchStream:
         """Send progress to opted-in watchers after a compaction, so that they never resume from pruned revisions."""
         header = self.hub.header(self.hub.revision)
         for watcher in self.watchers.values():
-            if watcher.compaction_progress and watcher.synced and not watcher.is_ahead and not self.is_over_budget:
+            if watcher.compaction_progress and watcher.is_at_present and not self.is_over_budget:
                 self.queue(watcher, [header])
         self.flush()
 

@@ -28,11 +28,11 @@ class Group(Generic[W]):
 
 def prefix_of(low: bytes, high: bytes | None) -> bytes | None:
     """The prefix whose keys are exactly [low, high); None if there is none."""
-    if high is None:
-        # An unbounded range is a prefix in two cases: `low` is "" or "\0", so it covers all keys; or `low` is all ff
-        # bytes, so every later key starts with `low`.
-        return b"" if low in (b"", b"\0") else low if low.count(b"\xff") == len(low) else None
-    return low if low.rstrip(b"\xff") and high == after(low) else None
+    if high is None and low in (b"", b"\0"):
+        return b""  # the range covers all keys
+    # If `low` consists of ff bytes, every later key begins with it.
+    prefix_end = after(low) if low.rstrip(b"\xff") else None
+    return low if high == prefix_end else None
 
 
 @final
@@ -46,7 +46,8 @@ class WatchIndex(Generic[W]):
         if high == low + b"\0":
             group = self._exact.setdefault(low, Group(low, high))
         elif (prefix := prefix_of(low, high)) is not None:
-            group = self._prefixes.setdefault(len(prefix), {}).setdefault(prefix, Group(low, high))
+            same_length = self._prefixes.setdefault(len(prefix), {})
+            group = same_length.setdefault(prefix, Group(low, high))
         else:
             group = self._others.setdefault((low, high), Group(low, high))
         group.watchers[watcher] = None
@@ -62,28 +63,31 @@ class WatchIndex(Generic[W]):
             _remove(self._others, (low, high), watcher)
 
     def find(self, key: bytes) -> list[Group[W]]:
-        found = []
-        if (group := self._exact.get(key)) is not None:
-            found.append(group)
+        """Return the groups whose ranges contain the key."""
+        groups = []
+        group = self._exact.get(key)
+        if group is not None:
+            groups.append(group)
         for length, prefixes in self._prefixes.items():
             # If the key is shorter than `length`, the slice is too short to match any of these prefixes.
-            if (group := prefixes.get(key[:length])) is not None:
-                found.append(group)
+            group = prefixes.get(key[:length])
+            if group is not None:
+                groups.append(group)
         for group in self._others.values():
             if contains(group.low, group.high, key):
-                found.append(group)
-        return found
+                groups.append(group)
+        return groups
 
     def groups(self) -> list[Group[W]]:
-        return [
-            *self._exact.values(),
-            *(group for prefixes in self._prefixes.values() for group in prefixes.values()),
-            *self._others.values(),
-        ]
+        groups = list(self._exact.values())
+        for prefixes in self._prefixes.values():
+            groups.extend(prefixes.values())
+        groups.extend(self._others.values())
+        return groups
 
 
-def _remove(table: dict[K, Group[W]], at: K, watcher: W) -> None:
-    group = table[at]
+def _remove(table: dict[K, Group[W]], key: K, watcher: W) -> None:
+    group = table[key]
     del group.watchers[watcher]
     if not group.watchers:
-        del table[at]
+        del table[key]

@@ -5,15 +5,14 @@ from pathlib import Path
 import pytest
 from rocksdict import Options, Rdict
 
-from kvstore.mvcc import engine as engines
-from kvstore.mvcc.engine import Engine
+from kvstore.mvcc.engine import BUFFER_BYTES, Engine
 from tests.support.clock import skip_ahead
 from tests.support.waiting import until
 
 
 @pytest.fixture
 def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Engine, list[bool]]:
-    monkeypatch.setattr(engines, "_HOLD_SECONDS", 1000.0)
+    monkeypatch.setattr("kvstore.mvcc.engine.database._HOLD_SECONDS", 1000.0)
     engine = Engine(tmp_path / "db")
     told: list[bool] = []
     real = engine._set_holding
@@ -58,7 +57,7 @@ async def test_compactions_are_not_paused_while_level_0_has_too_many_files(
     settings: tuple[Engine, list[bool]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine, told = settings
-    monkeypatch.setattr(engines, "_LEVEL0_HELD_MAX", 0)
+    monkeypatch.setattr("kvstore.mvcc.engine.database._LEVEL0_HELD_MAX", 0)
     await engine.hold_compactions()
     assert told == []
     engine.close()
@@ -79,4 +78,4 @@ def test_each_start_uses_the_options_of_this_build(tmp_path: Path) -> None:
         Engine(tmp_path).close()
         used = options_in_use(tmp_path)
         assert used["filter_policy"].startswith("bloomfilter")
-        assert used["write_buffer_size"] == str(engines.BUFFER_BYTES)
+        assert used["write_buffer_size"] == str(BUFFER_BYTES)

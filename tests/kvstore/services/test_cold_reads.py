@@ -214,7 +214,7 @@ async def test_reader_threads_stay_active_only_while_many_rows_come_from_disk(
 )
 async def test_slow_engine_reads_activate_the_reader_threads(engine, monkeypatch, read):
     clock = itertools.count()
-    monkeypatch.setattr("kvstore.mvcc.engine._now", lambda: next(clock))
+    monkeypatch.setattr("kvstore.mvcc.engine.database._now", lambda: next(clock))
     monkeypatch.setattr(cold_reads, "_usage", lambda: (8 * next(clock), 0))
     monkeypatch.setattr(cold_reads, "_ACTIVE_SECONDS", math.inf)
     engine.cold._usage = 0, 0
