@@ -9,9 +9,10 @@ After a stall:
   so that CheckQuorum fails and the leader steps down. Its followers may have elected another leader, and
   acknowledgements from before the stall must not count as a current quorum.
 
-An overloaded leader is not stalled. Its driver needs several iterations of the event loop for one turn, and together
-they may outlast the election timeout. So with `check_fitness`, the timer stands in for a late driver and sends
-heartbeats. It does so only for a few iterations, which pass quickly if the driver is waiting for a hung disk.
+An overloaded member is not stalled. Its driver needs several iterations of the event loop for one turn, and together
+they may outlast the election timeout. So with `check_fitness`, the timer stands in for a late driver and sends signs of
+life. It does so only for a few iterations, which pass quickly if the driver is waiting for a hung disk. Such a leader
+also steps down only after two election timeouts, since its followers may wait for that long.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ from typing import Final, final
 from raft.config import NodeConfig
 from raft.core import quorum
 from raft.core.raw_node import RawNode
-from raft.messages import Heartbeat, Message
+from raft.messages import Heartbeat, HeartbeatResponse, Message
 from raft.runtime import Runtime
 from raft.transport.base import Transport
 from raft.types import NO_NODE, Role
@@ -39,6 +40,7 @@ class Ticker:
         self.late_heartbeats = 0  # heartbeats that this node sent as leader after more than two intervals
         self._defers_until = 0
         self._stand_in_iterations = STAND_IN_ITERATIONS if config.check_fitness else 0
+        self._stall_ticks = config.core.election_ticks * (2 if config.check_fitness else 1)
         self._late_iterations = 0  # how often the timer has found the next tick to be due
         self._stood_in_at_ns: int | None = None  # since the last tick
         self._core = config.core
@@ -83,7 +85,7 @@ class Ticker:
 
     def replay_stall(self, raw: RawNode) -> None:
         """Tick a stalled leader for two election timeouts, so that its quorum check fails and it steps down."""
-        if self._silent_ticks() < self._core.election_ticks:
+        if self._silent_ticks() < self._stall_ticks:
             return
         for _ in range(2 * self._core.election_ticks):
             if raw.role is not Role.LEADER:
@@ -119,18 +121,22 @@ class Ticker:
         self._timer = asyncio.get_running_loop().call_later(max(left, 0.001), self._on_timer, raw)
 
     def _stand_in(self, raw: RawNode) -> None:
-        """Send heartbeats for a late driver. They only keep the followers from campaigning, and confirm nothing."""
         self._late_iterations += 1
-        if raw.role is not Role.LEADER or self._late_iterations > self._stand_in_iterations:
+        if self._late_iterations > self._stand_in_iterations:
             return
-        if not self._core.heartbeat_ticks < self._silent_ticks() < self._core.election_ticks:
-            return
-        self._stood_in_at_ns = self._runtime.clock()
+        if self._core.heartbeat_ticks < self._silent_ticks() < self._stall_ticks:
+            self._stood_in_at_ns = self._runtime.clock()
+            self._transport.send(self._signs_of_life(raw))
+
+    def _signs_of_life(self, raw: RawNode) -> list[Message]:
+        """Return messages that keep the leader in office. They commit no entry, and confirm no read."""
         own_id = self._core.node_id
-        heartbeats: list[Message] = [
-            Heartbeat(peer, own_id, raw.term, commit=0, quiet=True) for peer in raw.raft.progress if peer != own_id
-        ]
-        self._transport.send(heartbeats)
+        if raw.role is Role.LEADER:
+            peers = [peer for peer in raw.raft.progress if peer != own_id]
+            return [Heartbeat(peer, own_id, raw.term, commit=0, quiet=True) for peer in peers]
+        if raw.leader_id != NO_NODE:
+            return [HeartbeatResponse(raw.leader_id, own_id, raw.term)]
+        return []
 
     def _silent_ticks(self) -> int:
         """Return the number of intervals since the driver has last ticked, or the timer has stood in for it."""

@@ -7,7 +7,7 @@ import pytest
 
 from raft.config import Config
 from raft.errors import ConfigError, LostEntries, NotLeader, RaftError, Stopped, TooManyProposals
-from raft.messages import AppendEntries, Forward, Heartbeat, ReadIndex, TimeoutNow
+from raft.messages import AppendEntries, Forward, Heartbeat, HeartbeatResponse, ReadIndex, TimeoutNow
 from raft.node import Node, NodeConfig, ProposalQueue, ProposalSource, Status
 from raft.storage.memory import MemoryStorage
 from raft.ticker import STAND_IN_ITERATIONS
@@ -454,7 +454,7 @@ async def test_a_short_stall_does_not_depose_a_leader() -> None:
         assert leader.node.late_heartbeats == 1
 
 
-@pytest.mark.parametrize(("iterations", "stays"), [(5, True), (12, False)], ids=["overloaded", "hung"])
+@pytest.mark.parametrize(("iterations", "stays"), [(5, True), (13, False)], ids=["overloaded", "hung"])
 async def test_leader_stays_while_its_driver_needs_a_few_long_iterations(iterations: int, stays: bool) -> None:
     async with Cluster(3, clock=True, hold=True, election_ticks=10, node={"check_fitness": True}) as cluster:
         leader = (await cluster.leader()).node
@@ -478,6 +478,22 @@ async def test_leader_stays_while_its_driver_needs_a_few_long_iterations(iterati
         disk.release()
         await turns()
         assert (leader.status().role is Role.LEADER) == stays
+
+
+async def test_follower_whose_driver_is_late_responds_without_confirming_a_read() -> None:
+    async with Cluster(3, clock=True, election_ticks=10, node={"check_fitness": True}) as cluster:
+        leader = (await cluster.leader()).node.status()
+        await cluster.tick(count=3)
+        follower = cluster.followers()[0].node
+        node_id = follower.status().node_id
+        cluster.sent(node_id).clear()
+
+        cluster.clocks[node_id].now += 4 * 20_000_000
+        follower._ticker.stop()
+        follower._ticker._on_timer(follower._raw)
+        (response,) = cluster.sent(node_id)
+        assert isinstance(response, HeartbeatResponse)
+        assert (response.to, response.term, response.read_round) == (leader.node_id, leader.term, 0)
 
 
 async def test_a_single_member_survives_any_stall() -> None:
