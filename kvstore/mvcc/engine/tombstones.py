@@ -23,6 +23,7 @@ MEMTABLE_MAX: Final = 80_000  # crossing this many takes about 25 ms
 LOST_SECONDS_MAX: Final = 0.005
 _WINDOW_ROWS: Final = 32_768  # a file is compacted if half of this many adjacent rows are tombstones
 _RUN_MIN: Final = 16  # fewer tombstones between two rows cost about as much as reading a row
+_TOMBSTONE_SECONDS_MAX: Final = 3e-6  # ten times what it takes to cross a tombstone
 _RECENT_MIN: Final = 2000  # fewer tombstones in the memtable are not worth a compaction
 _REST: Final = 4  # the pause after a compaction, as a multiple of its duration
 
@@ -58,14 +59,16 @@ class Tombstones:
         if self._lost_seconds < LOST_SECONDS_MAX:
             return
         self._lost_seconds = 0.0
-        if self._may_compact() and self.has_run(low, high, rows):
+        # A scan is also slow on a busy CPU, where a needless compaction hurts most. So the run must explain the loss.
+        length = max(_RUN_MIN, int(lost_seconds / (rows + 1) / _TOMBSTONE_SECONDS_MAX))
+        if self._may_compact() and self.has_run(low, high, rows, length):
             self._start("compaction", lambda: self._compact(low, high))
 
-    def has_run(self, low: bytes, high: bytes, rows: int) -> bool:
-        """Whether a run of tombstones lies among the first rows. A scan is also slow on a busy CPU or a cold disk."""
+    def has_run(self, low: bytes, high: bytes, rows: int, length: int = _RUN_MIN) -> bool:
+        """Whether more than `length` adjacent tombstones lie among the first rows."""
         options = ReadOptions()
         options.set_iterate_upper_bound(high)
-        options.set_max_skippable_internal_keys(_RUN_MIN)
+        options.set_max_skippable_internal_keys(length)
 
         iterator = self._db.iter(options)
         iterator.seek(low)

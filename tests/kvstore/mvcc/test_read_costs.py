@@ -240,9 +240,10 @@ async def test_few_tombstones_are_removed_if_scans_keep_crossing_them(tmp_path: 
     engine.close()
 
 
-async def test_slow_scan_without_tombstones_compacts_nothing(tmp_path: Path) -> None:
-    engine = engine_with_tombstones(tmp_path, 0)
-    engine.note_slow_scan(b"q", b"r", 1, 10.0)
+@pytest.mark.parametrize("count", [0, 100])
+async def test_delay_that_tombstones_cannot_explain_compacts_nothing(tmp_path: Path, count: int) -> None:
+    engine = engine_with_tombstones(tmp_path, count)
+    engine.note_slow_scan(b"q", b"r", 1, 0.01)
     assert not engine.tombstones._jobs
     engine.close()
 
@@ -259,9 +260,9 @@ async def test_close_cancels_a_compaction_and_keeps_all_rows(tmp_path: Path) -> 
             self._real.cancel_all_background(wait)
             cancelled.set()
 
-    engine = engine_with_tombstones(tmp_path, 100)
+    engine = engine_with_tombstones(tmp_path, 10_000)
     engine.tombstones._db = Endless(engine._db, [])
-    engine.note_slow_scan(b"q", b"r", 1, 10.0)
+    engine.note_slow_scan(b"q", b"r", 1, 0.01)
     batch = engine.batch()
     batch.put(b"last", b"row")
     engine.write(batch)
