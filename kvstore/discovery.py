@@ -38,14 +38,16 @@ def find_members(
         resolver = _resolver(dns)
     except ImportError:
         raise DiscoveryError("SRV discovery requires the dnspython package: pip install dnspython") from None
+
     suffix = f"-{name}" if name else ""
     queries = [(f"_etcd-{who}-ssl{suffix}._tcp.{domain}", "https")]
     if insecure:
         queries.append((f"_etcd-{who}{suffix}._tcp.{domain}", "http"))
+
     for record_name, scheme in queries:
-        found = _query(resolver, record_name)
-        if found:
-            return [f"{scheme}://{address}" for address in found]
+        addresses = _query(resolver, record_name)
+        if addresses:
+            return [f"{scheme}://{address}" for address in addresses]
     raise DiscoveryError(f"there is no SRV record {' or '.join(record_name for record_name, _ in queries)}")
 
 
@@ -57,6 +59,7 @@ def _resolver(dns: str) -> "Resolver":
             return Resolver()
         except NoResolverConfiguration as error:
             raise DiscoveryError(f"no name server is configured: {error}") from None
+
     try:
         parts = urlsplit(f"//{dns}")
         address = str(ip_address(parts.hostname or ""))
@@ -65,6 +68,7 @@ def _resolver(dns: str) -> "Resolver":
         raise DiscoveryError(
             f"{dns!r} is not a valid name server address; expected an address such as 127.0.0.1:53"
         ) from None
+
     resolver = Resolver(configure=False)
     resolver.nameservers = [address]
     resolver.port = port
@@ -83,5 +87,5 @@ def _query(resolver: "Resolver", record_name: str) -> list[str]:
     except DNSException as error:  # https records may exist, so do not fall back to http
         raise DiscoveryError(f"could not look up the SRV record {record_name}: {error}") from None
     records = sorted(response, key=lambda record: (record.priority, -record.weight, record.target, record.port))
-    found = [(record.target.to_text(omit_final_dot=True), record.port) for record in records]
-    return [f"{host}:{port}" for host, port in found if host != "."]
+    targets = [(record.target.to_text(omit_final_dot=True), record.port) for record in records]
+    return [f"{host}:{port}" for host, port in targets if host != "."]

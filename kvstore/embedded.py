@@ -66,13 +66,14 @@ class Member:
         """Start the member and wait until it serves clients. Raises the startup error, such as `OSError`."""
         assert self._thread is None, "the member is already running"
         logs.leave_to_program()
-        for tries in reversed(range(1 if self._port else PORT_TRIES)):
+        attempts = 1 if self._port else PORT_TRIES
+        for attempts_left in reversed(range(attempts)):
             self.address = f"{HOST}:{self._port or _free_port()}"
             self._start()
             if self.error is None:
                 break
             self.stop()
-            if not tries or not _is_taken(self.error):
+            if not attempts_left or not _is_taken(self.error):
                 raise self.error
         _stop_at_exit()
         _running.add(self)
@@ -81,7 +82,8 @@ class Member:
         """Start the thread and wait until the member is ready or has exited."""
         self.error = None
         self._process = os.getpid()
-        self._loop = (loop_factory() or asyncio.new_event_loop)()
+        new_loop = loop_factory() or asyncio.new_event_loop
+        self._loop = new_loop()
         self._stopping = asyncio.Event()
         self._changed = threading.Event()  # set when the member is ready or has exited
         self._thread = threading.Thread(target=self._run, name="kvstore member", daemon=True)
@@ -158,7 +160,7 @@ def _fail(error: BaseException) -> NoReturn:
 
 def _is_taken(error: BaseException) -> bool:
     """Return whether the error means that another program took the port after `_free_port` found it."""
-    return any(isinstance(one, OSError) and one.errno == errno.EADDRINUSE for one in (error, error.__cause__))
+    return any(isinstance(cause, OSError) and cause.errno == errno.EADDRINUSE for cause in (error, error.__cause__))
 
 
 def _free_port() -> int:

@@ -201,8 +201,10 @@ def rate_limited(reason: str, milliseconds: int) -> KvError:
 
 def retry_after(message: str) -> float | None:
     """Return the seconds to wait if `message` is a rate limit error, or None for any other message."""
-    found = _RETRY_AFTER.search(message) if message.startswith(RATE_LIMITED) else None
-    return None if found is None else int(found[1]) / 1000
+    if not message.startswith(RATE_LIMITED):
+        return None
+    match = _RETRY_AFTER.search(message)
+    return None if match is None else int(match[1]) / 1000
 
 
 def quota_exceeded(reason: str) -> KvError:
@@ -274,4 +276,7 @@ _REASONS: Final = {  # the first prefix that matches counts
 
 def reason_of(message: str) -> str:
     """Return the `Reason` of an error. Stored responses and older members have only the text."""
-    return next((reason for prefix, reason in _REASONS.items() if message.startswith(prefix)), Reason.OTHER).value
+    for prefix, reason in _REASONS.items():
+        if message.startswith(prefix):
+            return reason.value
+    return Reason.OTHER.value

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, final
 from urllib.parse import quote
 
-from kvstore.client.calls import Calls
+from kvstore.client.calls import Calls, with_header
 from kvstore.client.calls.credentials import Credentials
 from kvstore.client.types import Bytes, Header, key_range
 from kvstore.common.reserved import CURRENT_PASSWORD
@@ -80,7 +80,7 @@ class Access:
 
     @staticmethod
     def of(message: AccessResponse) -> "Access":
-        readable = tuple([(one.key, one.range_end) for one in message.readable])
+        readable = tuple([(permission.key, permission.range_end) for permission in message.readable])
         return Access(message.workers_need_write, tuple(message.queue_readers), readable)
 
 
@@ -155,11 +155,12 @@ class AuthCalls:
         current_password: lets users without the role root change their own password.
         """
         request = pb.AuthUserChangePasswordRequest(name=name, password=password)
-        proof = [(CURRENT_PASSWORD, quote(current_password))] if current_password else []
 
         def method(endpoint: Any) -> Any:
             send = endpoint.auth.UserChangePassword
-            return lambda request, timeout, metadata: send(request, timeout=timeout, metadata=proof + (metadata or []))
+            if current_password:
+                return with_header(send, (CURRENT_PASSWORD, quote(current_password)))
+            return send
 
         response = await self._calls.mutate(method, request, timeout)
         if self._credentials is not None:

@@ -12,7 +12,6 @@ When a member fails, a call is retried on another member (calls/attempts.py). A 
 that it is still applied only once (calls/keyed_write.py). A watch resumes after the last revision that it delivered.
 """
 
-import os
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from pathlib import Path
@@ -21,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore import rpc
 from kvstore.client.calls import Calls
-from kvstore.client.calls.credentials import Credentials, TokenFile
 from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.membership import Membership
 from kvstore.client.cluster import ClusterCalls
@@ -32,10 +30,10 @@ from kvstore.client.kv import DIAL_TIMEOUT_SECONDS, TIMEOUT_SECONDS, KeysAndLeas
 from kvstore.client.lease import LeaseHub
 from kvstore.client.quotas import QuotaCalls
 from kvstore.client.recipes import RecipeCalls
+from kvstore.client.settings import ConnectionSettings, resolve_settings
 from kvstore.client.topics import TopicCalls
 from kvstore.client.topics.subscribing import SubscriptionCalls
 from kvstore.client.watch import WatchHub
-from kvstore.common.client_urls import TOKEN_FILE_VARIABLE, default_endpoints, parse_endpoints
 
 if TYPE_CHECKING:
     from kvstore.client.auth import AuthCalls
@@ -91,43 +89,20 @@ class Client(
         make_channel: Callable[[str], Any] | None = None,
         retry_writes: bool = True,
     ) -> None:
-        url = parse_endpoints(default_endpoints() if endpoints is None else endpoints, has_tls=tls is not None)
-        if user and token_file:
-            raise ValueError("give either user or token_file")
-        if token_file is None and not user:
-            token_file = url.token_file or ("" if url.user else os.environ.get(TOKEN_FILE_VARIABLE, ""))
-        endpoints, user, password = (
-            url.endpoints,
-            "" if token_file else user or url.user,
-            password or (url.password if user in ("", url.user) else ""),
-        )
-        if url.files and tls is None:
-            tls = rpc.ChannelTls(
-                ca_file=url.files.get("cacert"), cert_file=url.files.get("cert"), key_file=url.files.get("key")
-            )
-        membership: Membership
-        self._connect_again: Callable[[], Client] | None = (
-            None  # the channels of `make_channel` may be tied to one loop
-        )
-        if make_channel is None:
-            again = partial(Client, endpoints, tls=tls, user=user, password=password, token_file=token_file or "")
-            self._connect_again = lambda: again()._following(membership)
-            # Only the native transport can skip certificate verification; grpcio cannot.
-            transport = "native" if tls is not None and not tls.verify else None
-            make_channel = partial(
-                rpc.make_channel,
-                options=rpc.ChannelOptions(tls=tls, probe_ms=PROBE_MS, connections_max=CONNECTIONS_MAX),
-                front=transport,
-            )
-        credentials = TokenFile(Path(token_file)) if token_file else Credentials(user, password) if user else None
-        self._pool = EndpointPool(endpoints, make_channel, credentials)
+        settings = resolve_settings(endpoints, tls, user, password, token_file)
+        channel_factory = make_channel or _default_channel_factory(settings.tls)
+        self._pool = EndpointPool(settings.endpoints, channel_factory, settings.credentials())
         self._calls = Calls(self._pool, timeout, dial_timeout, retry_writes)
-        self._membership = membership = Membership(self._pool, has_tls=tls is not None)
-        if self._connect_again is not None:
-            self._pool.connect_hooks.append(self._membership.wake)
-        self._direct_gets: DirectGets | None = None  # set by the blocking client
+        self._membership = Membership(self._pool, has_tls=settings.tls is not None)
         self._watches = WatchHub(self._pool, dial_timeout)
         self._leases = LeaseHub(self._pool, dial_timeout)
+        self._direct_gets: DirectGets | None = None  # set by the blocking client
+
+        # The program's own channels may be tied to one event loop, and to the endpoints that it has named.
+        self._connect_again: Callable[[], Client] | None = None
+        if make_channel is None:
+            self._connect_again = partial(_second_client, settings, self._membership)
+            self._pool.connect_hooks.append(self._membership.wake)
 
     async def __aenter__(self) -> Self:
         return self
@@ -163,3 +138,22 @@ class Client(
         from kvstore.client.tasks import TaskCalls
 
         return TaskCalls(self._calls, self._pool)
+
+
+def _default_channel_factory(tls: rpc.ChannelTls | None) -> Callable[[str], Any]:
+    transport = None
+    if tls is not None and not tls.verify:
+        transport = "native"  # grpcio cannot skip the verification of certificates
+    options = rpc.ChannelOptions(tls=tls, probe_ms=PROBE_MS, connections_max=CONNECTIONS_MAX)
+    return partial(rpc.make_channel, options=options, front=transport)
+
+
+def _second_client(settings: ConnectionSettings, membership: Membership) -> Client:
+    client = Client(
+        settings.endpoints,
+        tls=settings.tls,
+        user=settings.user,
+        password=settings.password,
+        token_file=settings.token_file,
+    )
+    return client._following(membership)

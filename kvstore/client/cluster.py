@@ -38,8 +38,13 @@ class ClusterCalls:
         Call it again after membership changes. The addresses are the members' `--advertise-client-urls`, which must be
         reachable from this program.
         """
-        found = (await self.member_list(linearizable=False, timeout=timeout)).members
-        self._pool.learn([url for one in found if one.name and not one.is_learner for url in one.client_urls])
+        member_list = await self.member_list(linearizable=False, timeout=timeout)
+        urls: list[str] = []
+        for member in member_list.members:
+            has_started = bool(member.name)
+            if has_started and not member.is_learner:
+                urls += member.client_urls
+        self._pool.learn(urls)
 
     sync = refresh_endpoints  # the former name
 
@@ -181,10 +186,10 @@ class ClusterCalls:
         """
         stream = await self._calls.open(lambda e: e.maintenance.Snapshot, rpc_pb2.SnapshotRequest(), timeout, endpoint)
         digest = hashlib.sha256()
-        last = b""
+        last = b""  # the last part is the checksum of the others
         async with aclosing(stream.messages(timeout)) as messages:
             async for message in messages:
-                if not last and message.HasField("header") and not message.header.cluster_id:
+                if not last and _is_unconfirmed(message):
                     warn("the member could not reach a majority, so its snapshot may lack writes")
                 part = types.SnapshotPart.of(message)
                 digest.update(last)
@@ -207,7 +212,7 @@ class ClusterCalls:
         stream = await self._calls.open(lambda e: e.peers.Backup, peer_pb2.BackupRequest(), timeout, endpoint)
         async with aclosing(stream.messages(timeout)) as messages:
             async for message in messages:
-                if message.HasField("header") and not message.header.cluster_id:
+                if _is_unconfirmed(message):
                     warn("the member could not reach a majority, so its backup may lack writes")
                 yield types.SnapshotPart.of(message)
 
@@ -225,9 +230,9 @@ class ClusterCalls:
 
         alarm: an alarm returned by `alarms`.
         """
-        off = rpc_pb2.AlarmRequest.DEACTIVATE
+        action = rpc_pb2.AlarmRequest.DEACTIVATE
         kind = rpc_pb2.AlarmType.Value(alarm.type)
-        request = rpc_pb2.AlarmRequest(action=off, memberID=alarm.member_id, alarm=kind)
+        request = rpc_pb2.AlarmRequest(action=action, memberID=alarm.member_id, alarm=kind)
         return types.AlarmList.of(await self._calls.mutate(lambda e: e.maintenance.Alarm, request, timeout))
 
     async def defragment(self, endpoint: str, *, timeout: float = DEFRAGMENT_TIMEOUT_SECONDS) -> None:
@@ -247,6 +252,11 @@ class ClusterCalls:
 
         Raises `InvalidRequest` or `PreconditionFailed` if the downgrade is not possible.
         """
-        wanted = rpc_pb2.DowngradeRequest.DowngradeAction.Value(action.upper())
-        request = rpc_pb2.DowngradeRequest(action=wanted, version=version)
+        action_code = rpc_pb2.DowngradeRequest.DowngradeAction.Value(action.upper())
+        request = rpc_pb2.DowngradeRequest(action=action_code, version=version)
         return types.Downgrade.of(await self._calls.mutate(lambda e: e.maintenance.Downgrade, request, timeout))
+
+
+def _is_unconfirmed(message: rpc_pb2.SnapshotResponse) -> bool:
+    """A member that could not confirm with a majority that it is up to date omits the cluster's id."""
+    return message.HasField("header") and not message.header.cluster_id

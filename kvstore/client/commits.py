@@ -37,29 +37,39 @@ async def commit(
     then = list(then)
     operations, tasks = split_tasks(then)
     request = txn.txn(when, operations, otherwise)
-    write: Callable[..., Any] = partial(calls.mutate, key=idempotency_key)
-    sending = partial(tracing.sending, calls=calls, has_own_key=idempotency_key is not None)
     await require_features(calls, tasks, request, timeout)
     if tasks:
-        await calls.require_level(levels.TRANSACTIONS, "tasks in `txn`", timeout)
-        wanted = TaskSubmitRequest(tasks=tasks, skip_duplicates=True, **txn_field(request))
-        for task in wanted.tasks:
-            if idempotency_key and is_generated(task.id):
-                task.id = ""  # let the cluster choose the id, so that a repeated request is identical
-        with sending(wanted):
-            response = await write(lambda e: e.tasks.Submit, wanted, timeout)
-        outcome = txn_result(response)
-        if response.duplicates and outcome is not None and outcome.succeeded:
-            warn_if_reused(wanted.tasks[at] for at in response.duplicates)
-        return _with_tasks(then, response, outcome)
-    call: Callable[..., Any] = calls.read if txn.reads_only(request) else write
-    if not isinstance(request, KeysTxnRequest):
-        with sending(request):
-            return TxnResult.of(await call(lambda e: e.kv.Txn, request, timeout))
-    if keeps_ttl(request):
+        response = await _submit(calls, tasks, request, idempotency_key, timeout)
+        return _result_with_tasks(then, response)
+
+    send: Callable[..., Any] = partial(calls.mutate, key=idempotency_key)
+    if txn.reads_only(request):
+        send = calls.read
+    if isinstance(request, KeysTxnRequest) and keeps_ttl(request):
         await calls.require_level(levels.TRANSACTIONS, "keep_ttl", timeout)
-    with sending(request):
-        return TxnResult.of(await of_keys_service(call(lambda e: e.keys.Txn, request, timeout)))
+
+    with tracing.sending(request, calls, has_own_key=idempotency_key is not None):
+        if isinstance(request, KeysTxnRequest):
+            return TxnResult.of(await of_keys_service(send(lambda e: e.keys.Txn, request, timeout)))
+        return TxnResult.of(await send(lambda e: e.kv.Txn, request, timeout))
+
+
+async def _submit(
+    calls: Calls, tasks: Sequence[Task], transaction: AnyTxn, idempotency_key: str | None, timeout: float | None
+) -> TaskSubmitResponse:
+    await calls.require_level(levels.TRANSACTIONS, "tasks in `txn`", timeout)
+    request = TaskSubmitRequest(tasks=tasks, skip_duplicates=True, **txn_field(transaction))
+    for task in request.tasks:
+        if idempotency_key and is_generated(task.id):
+            task.id = ""  # let the cluster choose the id, so that a repeated request is identical
+
+    with tracing.sending(request, calls, has_own_key=idempotency_key is not None):
+        response = await calls.mutate(lambda e: e.tasks.Submit, request, timeout, key=idempotency_key)
+
+    has_succeeded = response.txn.succeeded or response.keys_txn.succeeded
+    if has_succeeded and response.duplicates:
+        warn_if_reused(request.tasks[position] for position in response.duplicates)
+    return response
 
 
 async def require_features(calls: Calls, tasks: Iterable[Task], request: AnyTxn | None, timeout: float | None) -> None:
@@ -76,18 +86,32 @@ def split_tasks(
     operations: Iterable[txn.Operation], tasks: Iterable[Task] = ()
 ) -> tuple[list[txn.AnyRequest], list[Task]]:
     """Return the operations that are not tasks, and the tasks from both `operations` and `tasks`."""
-    found = [*(operations or ()), *map(txn.submit, tasks or ())]
-    return [one for one in found if not isinstance(one, Task)], [one for one in found if isinstance(one, Task)]
+    requests: list[txn.AnyRequest] = []
+    all_tasks: list[Task] = []
+    for operation in operations or ():
+        if isinstance(operation, Task):
+            all_tasks.append(operation)
+        else:
+            requests.append(operation)
+    all_tasks += map(txn.submit, tasks or ())
+    return requests, all_tasks
 
 
-def _with_tasks(then: Sequence[txn.Operation], response: TaskSubmitResponse, result: TxnResult | None) -> TxnResult:
+def _result_with_tasks(then: Sequence[txn.Operation], response: TaskSubmitResponse) -> TxnResult:
+    """Return the transaction's result, with a `SubmitResult` at the position of each task in `then`."""
+    result = txn_result(response)
     assert result is not None
     if not result.succeeded:
         return result
-    others = iter(result.responses)
+
     duplicates = set(response.duplicates)
-    tasks = (SubmitResult(result.header, id_, at in duplicates) for at, id_ in enumerate(response.ids))
-    return replace(result, responses=tuple(next(tasks) if isinstance(one, Task) else next(others) for one in then))
+    task_ids = enumerate(response.ids)
+    responses = list(result.responses)
+    for position, operation in enumerate(then):
+        if isinstance(operation, Task):
+            number, task_id = next(task_ids)
+            responses.insert(position, SubmitResult(result.header, task_id, number in duplicates))
+    return replace(result, responses=tuple(responses))
 
 
 def txn_field(request: AnyTxn | None) -> dict[str, Any]:
@@ -96,9 +120,13 @@ def txn_field(request: AnyTxn | None) -> dict[str, Any]:
 
 
 def txn_result(response: TaskSubmitResponse | TaskCompleteResponse) -> TxnResult | None:
-    if not (response.HasField("txn") or response.HasField("keys_txn")):
+    """Return the result of the transaction that a submission or a completion has carried, if it had one."""
+    if response.HasField("txn"):
+        result = TxnResult.of(response.txn)
+    elif response.HasField("keys_txn"):
+        result = TxnResult.of(response.keys_txn)
+    else:
         return None
-    result = TxnResult.of(response.txn if response.HasField("txn") else response.keys_txn)
     return TxnResult(Header.of(response.header), result.succeeded, result.responses)
 
 

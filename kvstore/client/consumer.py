@@ -11,9 +11,8 @@ A consumer is a worker on the group's task queue (inbox.py).
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from math import inf
 from types import TracebackType
@@ -25,31 +24,37 @@ from kvstore.client.durations import Duration, InvalidOption, duration_ms
 from kvstore.client.errors import (
     ClientError,
     DataLoss,
-    NotFound,
     Overloaded,
-    PermissionDenied,
     ResponseDropped,
-    RevisionError,
     StaleAttempt,
     Unavailable,
 )
-from kvstore.client.history import HistoryCalls
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.logs import Logger, warn
-from kvstore.client.tasks import TaskCalls, TaskInfo
+from kvstore.client.tasks import TaskCalls
+from kvstore.client.topics.dead_letters import DeadLetter, dead_letters
 from kvstore.client.topics.failures import ALREADY_DONE, FAILED_TOO_LATE, count_failure, error_text, failure_of
 from kvstore.client.topics.gaps import PendingGap
 from kvstore.client.topics.inbox import Inbox
-from kvstore.client.topics.options import OnGap, SubscriptionOptions, check_on_gap, subscription_request
+from kvstore.client.topics.options import PREFETCH, OnGap, SubscriptionOptions, check_on_gap, subscription_request
+from kvstore.client.topics.spans import ConsumerSpans
 from kvstore.client.topics.throttling import until_admitted
-from kvstore.client.tracing import ConsumerSpans
 from kvstore.client.types import Message
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.rpc_pb2 import Compare
 from kvstore.pb.tasks_pb2 import Task
 
-__all__ = ["Consumer", "DeadLetter", "Parked", "SubscriptionOptions", "dead_letters", "parked", "subscription_request"]
+__all__ = [
+    "PREFETCH",
+    "Consumer",
+    "DeadLetter",
+    "Parked",
+    "SubscriptionOptions",
+    "dead_letters",
+    "parked",
+    "subscription_request",
+]
 
 log = Logger(__name__)
 
@@ -59,48 +64,6 @@ RETRY_SECONDS: Final = 0.2
 REFUSED_SECONDS: Final = 1.0
 ACKS_MAX: Final = 500  # the most acknowledgements in one request
 REMEMBERED_MAX: Final = 10_000  # how many calls of `done` are kept to recognise a repeat
-
-
-@dataclass(frozen=True, slots=True)
-class DeadLetter:
-    """A dead-lettered message. `client.tasks.retry(id)` redelivers it, and `client.tasks.cancel(id)` discards it."""
-
-    id: str
-    key: bytes  # the full key of the change
-    attempts: int
-    error: str  # the error of the last attempt
-    message: Message | None  # None if the message was pruned or erased, or its key is longer than 1,024 bytes
-
-
-async def dead_letters(
-    client: HistoryCalls, tasks: TaskCalls, name: str, *ids: str
-) -> AsyncGenerator[DeadLetter, None]:
-    is_empty = True
-    queue = QUEUE + name
-    missing = set(ids)
-    async for one in _get_each(tasks, ids) if ids else tasks.find_all(queue=queue, state="failed"):
-        if (one.queue, one.state) != (queue, "failed"):
-            continue
-        missing.discard(one.id)
-        revision, _, sub = one.id.rpartition("/")[2].partition(".")
-        is_empty = False
-        found = None
-        with suppress(RevisionError):
-            async for change in client.history(one.payload, from_revision=int(revision), to_revision=int(revision)):
-                if change.sub == int(sub) and not (kv := change.event.kv).erased:
-                    found = Message._of_key(change, kv.key, kv.value, 1, "", 0)  # a deletion can be a dead letter
-        yield DeadLetter(one.id, one.payload, one.attempt, one.error, found)
-    with suppress(PermissionDenied):  # a user may read dead letters without being allowed to list subscriptions
-        if is_empty and all(known.name != name for known in await tasks.subscriptions()):
-            raise NotFound(f"there is no subscription named {name!r}")
-    for id_ in sorted(missing):
-        warn(f"skipped: {id_} is not a dead letter of {name}")
-
-
-async def _get_each(tasks: TaskCalls, ids: Sequence[str]) -> AsyncIterator[TaskInfo]:
-    for id_ in sorted(set(ids)):
-        with suppress(NotFound):
-            yield await tasks.get(id_)
 
 
 Parked = DeadLetter  # the former name
@@ -128,6 +91,7 @@ class Consumer:
         check_on_gap(on_gap)
         if not isinstance(prefetch, int) or prefetch < 1:
             raise InvalidOption(f"prefetch must be a whole number of at least 1, not {prefetch!r}")
+
         self._tasks = task_calls
         self._request = request
         self._timeout = timeout  # seconds to wait when entering and exiting
@@ -161,7 +125,10 @@ class Consumer:
         return self._spans.around_async(self._messages())
 
     async def _messages(self) -> AsyncIterator[Message]:
-        while (item := self._poll() or await self._next()) is not None:
+        while True:
+            item = self._poll() or await self._next()
+            if item is None:
+                return
             if isinstance(item, PendingGap):
                 await item.report()
             else:
@@ -196,9 +163,9 @@ class Consumer:
         """
         writes, tasks = split_tasks(operations, tasks)
         request = txn.txn(compares, writes) if writes or compares else None
-        work = [one.SerializeToString() for one in (*writes, *tasks)]
+        work = [operation.SerializeToString() for operation in (*writes, *tasks)]
         digest = hash((message.token, *work))
-        is_held = self.has(message)
+        was_assigned = self.has(message)
         failures = 0
         complete = partial(self._tasks.complete, message.task, message.token, txn=request, tasks=tasks)
         doubt_since = inf  # when a try that may have committed began
@@ -214,13 +181,14 @@ class Consumer:
                 return False
             except Unavailable as error:  # the outcome is unknown, and retrying is idempotent
                 self._inbox.check_client()
-                doubt_since = min(doubt_since, began) if error.outcome_unknown else doubt_since
+                if error.outcome_unknown:
+                    doubt_since = min(doubt_since, began)
                 failures = count_failure(failures, self._request.subscription.name, error)
                 await asyncio.sleep(RETRY_SECONDS)
         if outcome.completed:
             self._inbox.forget(message.token)
             self._acknowledged.append(message.token)
-            if is_held:
+            if was_assigned:
                 self._committed.append(digest)
             elif work and digest not in self._committed:
                 warn(ALREADY_DONE)

@@ -22,8 +22,9 @@ def duration_ms(option: str, value: object) -> int:
     seconds = value.total_seconds() if isinstance(value, timedelta) else _number(value)
     if seconds is None or not 0 <= seconds <= DURATION_SECONDS_MAX:
         raise InvalidOption(f"{option} must be a number of seconds or a timedelta, from 0 to 100 years, not {value!r}")
-    # Never round a positive duration down to 0, which would select the option's default.
-    return max(round(1000 * seconds), 1 if seconds else 0)
+    if not seconds:
+        return 0
+    return max(round(1000 * seconds), 1)  # 0 would select the option's default
 
 
 def time_ms(option: str, value: object) -> int:

@@ -216,8 +216,8 @@ class ResponseDropped(ClientError):
     @property
     def revision(self) -> int:
         """The revision at which the write was applied, or 0 if it is unknown."""
-        found = re.match(r"\d+", self.message.removeprefix(table.APPLIED))
-        return int(found[0]) if found else 0
+        digits = re.match(r"\d+", self.message.removeprefix(table.APPLIED))
+        return int(digits[0]) if digits else 0
 
 
 class Unavailable(ClientError):
@@ -335,16 +335,25 @@ def _error_for(code: Code, message: str, reason: str, mutation: bool) -> ClientE
         return ResponseDropped(message, outcome_unknown=True)
     if KvError(code, message) == table.RESPONSE_DROPPED:
         return ResponseDropped(message, outcome_unknown=mutation)
-    too_large = _TOO_LARGE.search(message) if code == Code.RESOURCE_EXHAUSTED else None
-    # gRPC uses this text for both directions. A limit below the client's own must be the server's request limit.
-    if too_large and int(too_large[1]) < _RESPONSE_BYTES_MAX:
+    if code == Code.RESOURCE_EXHAUSTED and _is_request_too_large(message):
         return RequestTooLarge(message, code)
+
     refusal = _BY_REASON.get(reason)
     if refusal is not None and code == refusal.code:
         return refusal(message)
-    cls = _BY_ERROR.get(KvError(code, message)) or _BY_CODE.get(code, ClientError)
-    if issubclass(cls, Compacted):
-        return cls(message, code)
+
+    error_class = _BY_ERROR.get(KvError(code, message)) or _BY_CODE.get(code, ClientError)
+    if issubclass(error_class, Compacted):
+        return error_class(message, code)
+
     # RESOURCE_EXHAUSTED does not prove that a write was refused: gRPC also reports it if the response is too large.
-    refused = code in _REFUSALS or issubclass(cls, Overloaded) or reason in (Reason.NOT_APPLIED, Reason.DIVERTED)
-    return cls(message, code, outcome_unknown=mutation and not refused)
+    is_refused = (
+        code in _REFUSALS or issubclass(error_class, Overloaded) or reason in (Reason.NOT_APPLIED, Reason.DIVERTED)
+    )
+    return error_class(message, code, outcome_unknown=mutation and not is_refused)
+
+
+def _is_request_too_large(message: str) -> bool:
+    """gRPC uses one text for both directions. A limit below the client's own must be the server's request limit."""
+    match = _TOO_LARGE.search(message)
+    return match is not None and int(match[1]) < _RESPONSE_BYTES_MAX

@@ -75,6 +75,7 @@ class KeyCalls:
             request = ops.get(key, range_end, **options)
         else:  # a fast path for the common case; `ops.get` would set a dozen fields to their defaults
             request = rpc_pb2.RangeRequest(key=to_bytes(key))
+
         is_small = not request.range_end or request.limit == 1
         read = self._calls.read_small if is_small else self._calls.read
         if not max_staleness:
@@ -181,7 +182,8 @@ class KeyCalls:
         key, range_end = key_range(prefix, None, True, False)
         request = keys_pb2.FindTtlRequest(key=key, range_end=range_end)
         try:
-            return (await self._calls.read(lambda e: e.keys.FindTtl, request, timeout)).key or None
+            response = await self._calls.read(lambda e: e.keys.FindTtl, request, timeout)
+            return response.key or None
         except Unimplemented:
             return None
 
@@ -227,7 +229,8 @@ class KeyCalls:
         physical: wait until the serving member has removed the data that the history does not retain.
         """
         request = rpc_pb2.CompactionRequest(revision=revision, physical=physical)
-        return CompactResult(Header.of((await self._calls.mutate(lambda e: e.kv.Compact, request, timeout)).header))
+        response = await self._calls.mutate(lambda e: e.kv.Compact, request, timeout)
+        return CompactResult(Header.of(response.header))
 
     def watch(
         self,
@@ -274,20 +277,23 @@ class KeyCalls:
         """
         timeout = timeout or self._calls.timeout
         header = (SKIP_EXPIRED, "false" if revision else "true")
-        if not revision and (range_end or prefix or from_key):  # a range must resume at the same revision
-            revision = (await self.get(key or b"\0", keys_only=True, serializable=serializable)).header.revision
+        is_range = range_end or prefix or from_key
+        if is_range and not revision:  # a range must resume at the same revision
+            current = await self.get(key or b"\0", keys_only=True, serializable=serializable)
+            revision = current.header.revision
+
         request = ops.get(key, range_end, prefix=prefix, from_key=from_key, revision=revision, limit=limit)
         request.keys_only = keys_only
         request.serializable = serializable
         is_resumed = False
         breaks = 0
         while True:
-            last = b""
+            last_key = b""
             stream, kvs_of = await self._open_range(request, header, timeout, is_resumed=is_resumed)
             try:
                 async for message in stream.messages(timeout):
                     for kv in map(KeyValue.of, kvs_of(message)):
-                        last = kv.key
+                        last_key = kv.key
                         if limit:
                             request.limit -= 1
                         yield kv
@@ -295,14 +301,15 @@ class KeyCalls:
             except (Unavailable, Compacted) as error:
                 if limit and not request.limit:
                     return
-                breaks = 0 if last else breaks + 1
-                if breaks >= (1 if isinstance(error, Compacted) else BREAKS_MAX):
-                    raise
-                if not last:
+                if not last_key:
+                    breaks += 1
+                    if isinstance(error, Compacted) or breaks >= BREAKS_MAX:
+                        raise
                     continue
+                breaks = 0
                 if not request.range_end:
                     return
-                request.key = last + b"\0"
+                request.key = last_key + b"\0"
                 is_resumed = True
 
     async def _open_range(
@@ -313,12 +320,13 @@ class KeyCalls:
             stream = await self._calls.open(
                 lambda e: with_header(cast(Any, e.kv.RangeStream), header), request, timeout
             )
-            return stream, lambda m: m.range_response.kvs
+            return stream, lambda message: message.range_response.kvs
         except Compacted:
             if is_resumed:
                 past = history_pb2.StateAtRequest(**{field.name: value for field, value in request.ListFields()})
                 with suppress(ClientError):  # etcd has no history, and kvstore's may be pruned
-                    return await self._calls.open(lambda e: e.history.StateAt, past, timeout), lambda m: m.kvs
+                    stream = await self._calls.open(lambda e: e.history.StateAt, past, timeout)
+                    return stream, lambda message: message.kvs
             raise
 
 

@@ -21,8 +21,13 @@ def caller() -> Place:
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(_OWN):
         frame = frame.f_back
-    is_loop = frame.f_back is None or frame.f_globals.get("__name__") in ("threading", "asyncio.events")
-    return (is_loop and _waiting.get()) or (frame.f_code.co_filename, frame.f_lineno, frame.f_globals)
+
+    is_event_loop = frame.f_back is None or frame.f_globals.get("__name__") in ("threading", "asyncio.events")
+    if is_event_loop:
+        waiting_caller = _waiting.get()
+        if waiting_caller is not None:
+            return waiting_caller
+    return frame.f_code.co_filename, frame.f_lineno, frame.f_globals
 
 
 def caller_context() -> Context:
@@ -35,9 +40,10 @@ def caller_context() -> Context:
 def warn(text: str) -> None:
     """Issue `text`, if there is any, as a warning at the program's line."""
     if text:
-        file, line, names = caller()
-        registry = names.setdefault("__warningregistry__", {})
-        warnings.warn_explicit(text, KvstoreWarning, file, line, names.get("__name__", "<string>"), registry)
+        file, line, module_globals = caller()
+        registry = module_globals.setdefault("__warningregistry__", {})
+        module = module_globals.get("__name__", "<string>")
+        warnings.warn_explicit(text, KvstoreWarning, file, line, module, registry)
 
 
 @lru_cache(maxsize=1024)
@@ -51,8 +57,13 @@ class Event(dict[str, Any]):
 
     def __str__(self) -> str:
         hidden = ("event", "level", "logger", "ts", "timestamp", "exception")
-        line = " ".join([str(self.get("event")), *[f"{key}={self[key]!r}" for key in self if key not in hidden]])
+        fields = [f"{key}={value!r}" for key, value in self.items() if key not in hidden]
+        line = " ".join([str(self.get("event")), *fields])
         return redact_urls(f"{line}\n{self.get('exception', '')}".rstrip())
+
+
+def _render(_logger: object, _level: str, event: dict[str, Any]) -> str:
+    return str(Event(event))
 
 
 @final
@@ -67,5 +78,5 @@ class Logger:
 
         if structlog.is_configured():
             return getattr(structlog.get_logger(self._name), method)
-        processors: list[Any] = [structlog.processors.format_exc_info, lambda _logger, _level, event: str(Event(event))]
+        processors: list[Any] = [structlog.processors.format_exc_info, _render]
         return getattr(structlog.wrap_logger(logging.getLogger(self._name), processors), method)

@@ -34,9 +34,17 @@ class PrefixQuota:
 
     @classmethod
     def of(cls, message: pb.PrefixQuota) -> "PrefixQuota":
-        usage = (message.used_bytes, message.used_keys, message.HasField("uncounted"), message.backlog_bytes)
-        finished = (message.max_finished_bytes, message.finished_bytes)
-        return cls(message.prefix, message.max_bytes, message.max_keys, *usage, *finished)
+        return cls(
+            prefix=message.prefix,
+            max_bytes=message.max_bytes,
+            max_keys=message.max_keys,
+            used_bytes=message.used_bytes,
+            used_keys=message.used_keys,
+            counting=message.HasField("uncounted"),
+            backlog_bytes=message.backlog_bytes,
+            max_finished_bytes=message.max_finished_bytes,
+            finished_bytes=message.finished_bytes,
+        )
 
 
 @final
@@ -52,8 +60,13 @@ class UserQuota:
 
     @classmethod
     def of(cls, message: pb.UserQuota) -> "UserQuota":
-        limits = (message.max_requests_per_second, message.max_watches)
-        return cls(message.user, *limits, message.watches, message.rate_limited)
+        return cls(
+            user=message.user,
+            max_requests_per_second=message.max_requests_per_second,
+            max_watches=message.max_watches,
+            watches=message.watches,
+            rate_limited=message.rate_limited,
+        )
 
 
 @final
@@ -91,11 +104,11 @@ class QuotaCalls:
 
         A non-root user sees only their own quota, and the quotas of prefixes that they may read or write in full.
         """
-        found = await self._calls.read(lambda e: e.quotas.List, pb.ListQuotasRequest(), timeout)
+        response = await self._calls.read(lambda e: e.quotas.List, pb.ListQuotasRequest(), timeout)
         return Quotas(
-            tuple(map(PrefixQuota.of, found.prefixes)),
-            tuple(map(UserQuota.of, found.users)),
-            tuple(map(TopicLimits.of, found.topics)),
+            tuple(map(PrefixQuota.of, response.prefixes)),
+            tuple(map(UserQuota.of, response.users)),
+            tuple(map(TopicLimits.of, response.topics)),
         )
 
     async def set_prefix_quota(
@@ -122,8 +135,8 @@ class QuotaCalls:
         )
         if max_finished_bytes:
             await self._calls.require_level(levels.FINISHED_LIMIT, "a limit for finished tasks", timeout)
-        found = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(prefix=quota), timeout)
-        return PrefixQuota.of(found.prefix)
+        response = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(prefix=quota), timeout)
+        return PrefixQuota.of(response.prefix)
 
     async def set_user_quota(
         self,
@@ -143,8 +156,8 @@ class QuotaCalls:
         """
         _check_limits(32, max_requests_per_second=max_requests_per_second, max_watches=max_watches)
         quota = pb.UserQuota(user=user, max_requests_per_second=max_requests_per_second, max_watches=max_watches)
-        found = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(user=quota), timeout)
-        return UserQuota.of(found.user)
+        response = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(user=quota), timeout)
+        return UserQuota.of(response.user)
 
     async def set_topic_limits(
         self,
@@ -169,8 +182,8 @@ class QuotaCalls:
         age = None if max_age is None else duration_ms("max_age", max_age)
         limits = pb.TopicLimits(topic=topic, max_age_ms=age, max_bytes=max_bytes, max_messages=max_messages)
         await self._calls.require_level(levels.TRANSACTIONS, "topic limits", timeout)
-        found = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(topic=limits), timeout)
-        return TopicLimits.of(found.topic)
+        response = await self._calls.repeat(lambda e: e.quotas.Set, pb.SetQuotaRequest(topic=limits), timeout)
+        return TopicLimits.of(response.topic)
 
     async def remove_prefix_quota(self, prefix: Bytes, *, timeout: float | None = None) -> bool:
         """Remove the quota of a prefix, and return whether it had one. Requires kvstore, and the root role."""
@@ -179,7 +192,8 @@ class QuotaCalls:
 
     async def remove_user_quota(self, user: str, *, timeout: float | None = None) -> bool:
         """Remove the quota of a user, and return whether it had one. Requires kvstore, and the root role."""
-        return (await self._calls.mutate(lambda e: e.quotas.Remove, pb.RemoveQuotaRequest(user=user), timeout)).removed
+        request = pb.RemoveQuotaRequest(user=user)
+        return (await self._calls.mutate(lambda e: e.quotas.Remove, request, timeout)).removed
 
 
 def _check_limits(bits: int, **limits: object) -> None:

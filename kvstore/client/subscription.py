@@ -33,8 +33,8 @@ from kvstore.client.topics.ordered.loops import LoopGuard
 from kvstore.client.topics.ordered.subscriber import UNREGISTERED, Subscriber
 from kvstore.client.topics.ordered.turn import NO_OFFSET, RETRY_SECONDS, Turn
 from kvstore.client.topics.session import SubscriptionSession
+from kvstore.client.topics.spans import ConsumerSpans
 from kvstore.client.topics.throttling import until_admitted
-from kvstore.client.tracing import ConsumerSpans
 from kvstore.client.types import Bytes, Change, Message, key_range
 from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
@@ -96,6 +96,7 @@ class Subscription:
                 source.key, source.range_end = key_range(pattern_prefix(source.pattern), None, True, False)
             except ValueError as error:
                 raise InvalidOption(str(error)) from None
+
         self._has_keys = bool(topic or key or prefix)
         self._calls = calls
         self._tasks = task_calls
@@ -128,9 +129,12 @@ class Subscription:
         """Commit pending acknowledgements. An exception counts as a failure of the change that was being handled."""
         self._spans.close(error)
         await self._leave(failure_of(error))
-        refused = self._subscriber.turn.error
-        if error is None and refused is not None and not isinstance(refused, SessionExpired | Unavailable):
-            raise refused
+
+        refusal = self._subscriber.turn.error
+        if error is not None or refusal is None:
+            return
+        if not isinstance(refusal, SessionExpired | Unavailable):
+            raise refusal
 
     async def _leave(self, failure: str) -> None:
         self._is_left = True
@@ -157,6 +161,7 @@ class Subscription:
             raise Unimplemented(UNREGISTERED)
 
     def _by_name(self) -> pb.TaskSetSubscriptionRequest:
+        """Return the request without its keys, so that it can only open a subscription that exists."""
         request = pb.TaskSetSubscriptionRequest()
         request.CopyFrom(self._request)
         request.subscription.key = request.subscription.range_end = b""
@@ -210,11 +215,14 @@ class Subscription:
         request = self._request
         is_first = self._active is None
         turn = await self._wait_for_turn()
-        if (source := await self._session.retry(self._stored)) is not None:
+
+        source = await self._session.retry(self._stored)
+        had_offset = not is_first and self._subscriber.turn.offset != NO_OFFSET
+        if source is not None:
             request = pb.TaskSetSubscriptionRequest()
             request.CopyFrom(self._request)
             request.subscription.CopyFrom(source)
-        elif not is_first and self._subscriber.turn.offset != NO_OFFSET and turn.offset == NO_OFFSET:
+        elif had_offset and turn.offset == NO_OFFSET:
             raise NotFound("the subscription has been deleted")
         if turn.offset == NO_OFFSET and request.only_new:
             await turn.advance((turn.first_revision, END_OF_REVISION))
@@ -243,7 +251,10 @@ class Subscription:
 
     async def _changes(self) -> AsyncIterator[Change]:
         await self._restart()
-        while (item := self._next_ready() or await self._next()) is not None:
+        while True:
+            item = self._next_ready() or await self._next()
+            if item is None:
+                return
             if isinstance(item, PendingGap):
                 await item.report()
             else:
@@ -259,9 +270,14 @@ class Subscription:
 
     async def _next(self) -> Change | PendingGap | None:
         """Wait for the next change or gap. Returns None once any thread or task has left the `async with` block."""
-        while (item := await self._subscriber.next()) is None or self._is_left:
+        while True:
+            item = await self._subscriber.next()
             if self._is_left:
                 return None
+            if item is not None:
+                break
+
+            # This subscriber has lost or released the lock.
             self._raise_error()
             await self._subscriber.close()
             await self._subscriber.turn.pass_on()

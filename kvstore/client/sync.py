@@ -110,7 +110,7 @@ class SyncPast(Blocking[Past[T]], Generic[T]):
         return self._target.more
 
     def __iter__(self) -> Iterator[T]:
-        return iterate(self._reach()[0], aiter(self._target))
+        return iterate(self._loop_thread, aiter(self._target))
 
 
 class SyncPastKeys(Blocking[PastKeys]):
@@ -186,11 +186,11 @@ class SyncWatch(BlockingContext[Watch]):
             async with within(timeout):
                 return await anext(self._target, None)
 
-        return self._reach()[0].run(arrived())
+        return self._loop_thread.run(arrived())
 
     def close(self) -> None:
         """Stop watching. What has already arrived can still be read."""
-        self._reach()[0].call(self._target.close)
+        self._loop_thread.call(self._target.close)
 
 
 class _CanBeLost(Protocol):
@@ -223,7 +223,7 @@ class _Leased(BlockingContext[L], Generic[L]):
                 return False
             return True
 
-        return self._reach()[0].run(lost())
+        return self._loop_thread.run(lost())
 
 
 class SyncKeepAlive(_Leased[KeepAlive]):
@@ -238,7 +238,7 @@ class SyncKeepAlive(_Leased[KeepAlive]):
 
     def __iter__(self) -> Iterator[LeaseKept]:
         """Yield each renewal until the lease is lost."""
-        return iterate(self._reach()[0], self._target)
+        return iterate(self._loop_thread, self._target)
 
 
 class SyncSession(_Leased[Session]):
@@ -284,13 +284,16 @@ class SyncSubscription(_Consuming[Subscription]):
 
     def __iter__(self) -> Iterator[Change]:
         """Yield the changes after the offset. Raises `RuntimeError` while another thread is iterating."""
-        return self._reach()[1]._loops.admit(self._target._spans.around(self._changes()))
+        return self._own_target._loops.admit(self._target._spans.around(self._changes()))
 
     def _changes(self) -> Iterator[Change]:
         """Yield the changes. Do not read ahead, because the subscription must know which change is being handled."""
         thread, target = self._reach()
         thread.run(target._restart())
-        while (item := target._next_ready() or thread.run(target._next())) is not None:
+        while True:
+            item = target._next_ready() or thread.run(target._next())
+            if item is None:
+                return
             if isinstance(item, PendingGap):
                 item.report_blocking(thread.run)
             else:
@@ -319,7 +322,10 @@ class SyncConsumer(_Consuming[Consumer]):
     def _messages(self) -> Iterator[Message]:
         thread, consumer = self._reach()
         # Nothing is read ahead, because taking a message from the consumer starts its attempt.
-        while (item := consumer._poll() or thread.run(consumer._next())) is not None:
+        while True:
+            item = consumer._poll() or thread.run(consumer._next())
+            if item is None:
+                return
             if isinstance(item, PendingGap):
                 item.report_blocking(thread.run)
             else:
@@ -352,9 +358,11 @@ class SyncElection(_Leased[Election]):
 
 def _get(thread: LoopThread, client: Client, /, *args: Any, timeout: float | None = None, **options: Any) -> GetResult:
     seconds = timeout or client._calls.timeout
-    if len(args) == 1 and not options and client._direct_gets is not None and seconds > 0:
+    is_single_key = len(args) == 1 and not options
+    if is_single_key and client._direct_gets is not None and seconds > 0:
         began = monotonic()
-        if (result := client._direct_gets.get(thread, args[0], seconds)) is not None:
+        result = client._direct_gets.get(thread, args[0], seconds)
+        if result is not None:
             return result
         # Subtract the time spent on the direct get. Round it, because repeated timeout headers are faster to parse.
         timeout = seconds - min(round(monotonic() - began, 2), seconds / 2)
@@ -411,12 +419,12 @@ class SyncClient(Blocking[Client], FixedSettings):
     @cached_property
     def auth(self) -> SyncAuthCalls:
         """The calls that manage users, roles and permissions."""
-        return SyncAuthCalls(self._reach()[1].auth, lambda: self._reach()[1].auth)
+        return SyncAuthCalls(self._own_target.auth, lambda: self._own_target.auth)
 
     @cached_property
     def tasks(self) -> SyncTaskCalls:
         """The low-level calls for tasks, queues, schedules and consumer groups. See also `kvstore.tasks`."""
-        return SyncTaskCalls(self._reach()[1].tasks, lambda: self._reach()[1].tasks)
+        return SyncTaskCalls(self._own_target.tasks, lambda: self._own_target.tasks)
 
     get = with_shortcut(Client.get, _get)
     put = blocking(Client.put)
@@ -496,11 +504,11 @@ class SyncClient(Blocking[Client], FixedSettings):
         self, name: Bytes, ttl: int = LOCK_TTL, *, session: SyncSession | None = None, timeout: Duration | None = None
     ) -> SyncLock:
         """Return a distributed lock, which a `with` block acquires. The arguments are those of `Client.lock`."""
-        return SyncLock(self._reach()[1].lock(name, ttl, session=_shared(session), timeout=timeout))
+        return SyncLock(self._own_target.lock(name, ttl, session=_shared(session), timeout=timeout))
 
     def election(self, name: Bytes, ttl: int = SESSION_TTL, *, session: SyncSession | None = None) -> SyncElection:
         """Return a leader election. The arguments are those of `Client.election`."""
-        return SyncElection(self._reach()[1].election(name, ttl, session=_shared(session)))
+        return SyncElection(self._own_target.election(name, ttl, session=_shared(session)))
 
 
 def _prepared(client: Client) -> Client:

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterable
+from typing import Final
 
 from kvstore.client.durations import InvalidOption
 from kvstore.client.logs import Logger
@@ -10,6 +11,8 @@ from kvstore.common.task_rules import new_id as new_id  # noqa: PLC0414
 from kvstore.pb.tasks_pb2 import Task, TaskCompleteRequest
 
 log = Logger(__name__)
+
+_TEN_YEARS_NS: Final = 10 * 365 * 86_400 * 10**9
 
 
 def is_generated(id_: str, age_ns_max: int = GENERATED_NS_MAX) -> bool:
@@ -30,15 +33,22 @@ def warn_if_reused(duplicates: Iterable[Task]) -> None:
 def stores_ids(request: TaskCompleteRequest) -> bool:
     """Whether the request's result, writes or tasks contain the id of a task that its unique key may prevent."""
     ids = [task.id.encode() for task in request.tasks if task.unique_key and not is_chosen(task.id)]
-    raw = request.SerializeToString() if ids else b""
-    return any(raw.count(id_) > 1 for id_ in ids)
+    if not ids:
+        return False
+    encoded = request.SerializeToString()
+    return any(encoded.count(id_) > 1 for id_ in ids)  # the task itself holds one copy
 
 
 def is_chosen(id_: str) -> bool:
     """Whether the ID definitely came from the program, as opposed to a `new_id` call in the last ten years."""
-    return bool(id_) and not is_generated(id_, 10 * 365 * 86_400 * 10**9)
+    return bool(id_) and not is_generated(id_, _TEN_YEARS_NS)
 
 
 def check_name(what: str, name: object) -> None:
-    if not (isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= SIGNAL_NAME_BYTES_MAX):
+    """Raise `InvalidOption` unless `name` is valid for `what`, such as "a signal"."""
+    if not (isinstance(name, str) and _is_valid_name(name)):
         raise InvalidOption(f"{what} needs a name of 1 to {SIGNAL_NAME_BYTES_MAX} printable bytes, not {name!r:.200}")
+
+
+def _is_valid_name(name: str) -> bool:
+    return name.isprintable() and 0 < len(name.encode()) <= SIGNAL_NAME_BYTES_MAX

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from collections.abc import Iterable
 from traceback import TracebackException, format_tb
 from typing import Final
 
@@ -9,52 +10,97 @@ from kvstore.common.task_rules import ERROR_LENGTH_MAX, shorten
 
 MESSAGE_LENGTH_MAX: Final = 2000  # of an exception's message, or of any other single part of a stored error
 LEFT_OUT: Final = "  [...]\n"
-_OWN_FOLDERS: Final = tuple(os.path.dirname(path) + os.sep for path in (os.path.dirname(__file__), asyncio.__file__))
+SUMMARY_LENGTH: Final = 80  # this much of the exception's line identifies it, even in a shortened part
+
+_KVSTORE_FOLDER: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_ASYNCIO_FOLDER: Final = os.path.dirname(asyncio.__file__) + os.sep
 
 
 def stored_error(error: BaseException) -> str:
     """Return a traceback without the frames of kvstore and asyncio. If it is too long, whole frames are left out."""
-    parts, summary = _format(error, _OWN_FOLDERS)
-    blocks: list[str] = []
-    for part in parts:
-        # A note comes line by line, and that of a failed step holds the step's traceback.
-        if blocks and blocks[-1].startswith('  File "') and part.startswith("    "):
-            part = blocks.pop() + part  # noqa: PLW2901
-        blocks.append(shorten(part, MESSAGE_LENGTH_MAX))
+    parts, summary = _format(error, hidden=(_KVSTORE_FOLDER, _ASYNCIO_FOLDER))
+    blocks = _join_frames(parts)
     if sum(map(len, blocks)) <= ERROR_LENGTH_MAX:
         return "".join(blocks)
-    # The exception's line comes first in importance, then the outermost frames, and then the innermost ones.
-    kept = {max([at for at, block in enumerate(blocks) if summary[:80] in block], default=len(blocks) - 1)}
-    left = ERROR_LENGTH_MAX - 2 * len(LEFT_OUT) - len(blocks[min(kept)])
-    for order, reserve in ((range(len(blocks)), left - ERROR_LENGTH_MAX // 5), (reversed(range(len(blocks))), 0)):
-        for at in order:
-            if at not in kept:
-                if left - len(blocks[at]) < reserve:
-                    break
-                kept.add(at)
-                left -= len(blocks[at])
-    return "".join(
-        [block if at in kept else LEFT_OUT for at, block in enumerate(blocks) if at in kept or not at or at - 1 in kept]
-    )
+
+    kept = _most_important(blocks, summary)
+    text = ""
+    for index, block in enumerate(blocks):
+        if index in kept:
+            text += block
+        elif index == 0 or index - 1 in kept:  # a gap begins here
+            text += LEFT_OUT
+    return text
 
 
 def full_traceback(error: BaseException, length: int) -> str:
     """Return the traceback with all frames, for a log."""
-    return shorten("".join([shorten(part, length // 2) for part in _format(error, ())[0]]), length)
+    parts, _ = _format(error, hidden=())
+    text = "".join(shorten(part, length // 2) for part in parts)
+    return shorten(text, length)
+
+
+def _join_frames(parts: list[str]) -> list[str]:
+    """Make one block of each frame's lines. A failed step's traceback is in a note, which comes line by line."""
+    blocks: list[str] = []
+    for part in parts:
+        block = part
+        follows_frame = bool(blocks) and blocks[-1].startswith('  File "')
+        if follows_frame and part.startswith("    "):
+            block = blocks.pop() + part
+        blocks.append(shorten(block, MESSAGE_LENGTH_MAX))
+    return blocks
+
+
+def _most_important(blocks: list[str], summary: str) -> set[int]:
+    """Return the indexes of the blocks that fit: the exception's line, some outermost frames, and the innermost."""
+    indexes = range(len(blocks))
+    mentions = [index for index in indexes if summary[:SUMMARY_LENGTH] in blocks[index]]
+    summary_index = max(mentions, default=indexes[-1])
+    kept = {summary_index}
+
+    def keep(order: Iterable[int], room: int) -> int:
+        """Keep blocks until one does not fit, and return their length."""
+        length = 0
+        for index in order:
+            if index in kept:
+                continue
+            if length + len(blocks[index]) > room:
+                break
+            kept.add(index)
+            length += len(blocks[index])
+        return length
+
+    room = ERROR_LENGTH_MAX - 2 * len(LEFT_OUT) - len(blocks[summary_index])
+    room -= keep(indexes, ERROR_LENGTH_MAX // 5)
+    keep(reversed(indexes), room)
+    return kept
 
 
 def _format(error: BaseException, hidden: tuple[str, ...]) -> tuple[list[str], str]:
     """Return the parts of the traceback as valid Unicode without NUL characters, and the exception's first line."""
     try:
-        whole = TracebackException.from_exception(error, compact=True)
-        left = [whole]
-        while left:
-            one = left.pop()
-            one.stack[:] = [frame for frame in one.stack if not frame.filename.startswith(hidden)]
-            left += filter(None, [one.__cause__, one.__context__, *(one.exceptions or ())])
-        parts = [next(line for line in whole.format_exception_only() if not line.startswith(" ")), *whole.format()]
+        traceback = TracebackException.from_exception(error, compact=True)
+        _hide_frames(traceback, hidden)
+        summary = next(line for line in traceback.format_exception_only() if not line.startswith(" "))
+        parts = list(traceback.format())
     except BaseException:  # formatting runs the exception's own code
-        line = f"{type(error).__name__}: <cannot be formatted>\n"
-        parts = [line, *format_tb(error.__traceback__), line]
-    summary, *parts = [part.encode(errors="backslashreplace").decode().replace("\0", "\\x00") for part in parts]
-    return parts, summary.partition("\n")[0]
+        summary = f"{type(error).__name__}: <cannot be formatted>\n"
+        parts = [*format_tb(error.__traceback__), summary]
+
+    first_line, _, _ = summary.partition("\n")
+    return [_storable(part) for part in parts], _storable(first_line)
+
+
+def _hide_frames(traceback: TracebackException, folders: tuple[str, ...]) -> None:
+    """Remove the frames in these folders, also from chained and grouped exceptions."""
+    pending = [traceback]
+    while pending:
+        current = pending.pop()
+        current.stack[:] = [frame for frame in current.stack if not frame.filename.startswith(folders)]
+        pending += filter(None, [current.__cause__, current.__context__])
+        pending += current.exceptions or []
+
+
+def _storable(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode().replace("\0", "\\x00")

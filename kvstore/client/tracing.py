@@ -9,14 +9,13 @@ cannot get into a schedule, or into the identity of a step.
 import os
 import sys
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import lru_cache
-from typing import Any, Final, TypeAlias, TypeVar, final
+from typing import Any, Final, TypeAlias
 
 from kvstore.client.calls import Calls
 from kvstore.client.logs import Logger, log_once
-from kvstore.client.types import Change, Message
 from kvstore.common import levels, topics
 from kvstore.common.task_rules import HANDLER_BYTES_MAX, HEADER_BYTES_MAX, HEADERS_MAX
 from kvstore.common.transactions import AnyPut, AnyTxn, all_ops, txn_of
@@ -26,7 +25,6 @@ from kvstore.version import VERSION
 
 log = Logger(__name__)
 
-M = TypeVar("M", Message, Change)
 Span: TypeAlias = Any
 _Request: TypeAlias = TaskSubmitRequest | TaskCompleteRequest | AnyTxn | PutRequest
 _Batches: TypeAlias = dict[tuple[str, bool], list[Any]]  # tasks or puts, by destination and whether that is a queue
@@ -35,7 +33,6 @@ REQUEST_BYTES: Final = 1536 << 10  # the default limit on a request, which appli
 FRAMING_BYTES: Final = 16  # at most this much is added to a header's name and value when it is encoded
 ALL_MESSAGES: Final = "OTEL_PYTHON_KVSTORE_TRACE_ALL_MESSAGES"  # "true" also traces messages without headers
 UNTRACED: Final = nullcontext()
-_DELIVERY: Final = "kvstore.delivery"  # the key, in an OpenTelemetry context, of the message that is being handled
 
 
 def tracer() -> Any:
@@ -57,7 +54,10 @@ def _tracer_of(provider: Any) -> Any:
 
 
 def is_in_trace() -> bool:
-    return tracer() is not None and sys.modules["opentelemetry.trace"].get_current_span().get_span_context().is_valid
+    if tracer() is None:
+        return False
+    span = sys.modules["opentelemetry.trace"].get_current_span()
+    return bool(span.get_span_context().is_valid)
 
 
 def carrier(span: Span = None) -> dict[str, str]:
@@ -110,15 +110,18 @@ def sending(request: _Request, calls: Calls, *, has_own_key: bool = False) -> Ab
     if tracer() is None:
         return UNTRACED
     batches = _by_destination(request)
-    for destination, is_queue in list(batches) if has_own_key else ():
-        if not (is_queue and calls.is_at_level(levels.TASK_INDEX)):
-            del batches[destination, is_queue]
-    return _sending(batches, (calls.limits.request_bytes or REQUEST_BYTES) - request.ByteSize())
+    if has_own_key:
+        for destination, is_queue in list(batches):
+            is_context_ignored = is_queue and calls.is_at_level(levels.TASK_INDEX)
+            if not is_context_ignored:
+                del batches[destination, is_queue]
+
+    request_bytes_max = calls.limits.request_bytes or REQUEST_BYTES
+    return _sending(batches, request_bytes_max - request.ByteSize())
 
 
 @contextmanager
 def _sending(batches: _Batches, free_bytes: int) -> Iterator[None]:
-    from opentelemetry.trace import SpanKind
 
     # A task and its failure handler each get a copy. The third share is a margin for what the member adds.
     shares = 3 * sum(map(len, batches.values()))
@@ -126,16 +129,14 @@ def _sending(batches: _Batches, free_bytes: int) -> Iterator[None]:
     spans = []
     with ExitStack() as stack:
         for (destination, is_queue), batch in batches.items():
-            attributes = _attributes("send", destination)
-            if len(batch) > 1:
-                attributes["messaging.batch.message_count"] = len(batch)
-            elif is_queue:
-                attributes |= {"messaging.message.id": batch[0].id, "kvstore.task.name": batch[0].name}
-            spans.append(tracer().start_span(f"send {destination}", kind=SpanKind.PRODUCER, attributes=attributes))
-            stack.callback(spans[-1].end)
-            headers = _fitting(carrier(spans[-1]), room)
-            for one in batch:
-                (_add_to_task if is_queue else _add_to_message)(one, headers)
+            span = _start_sending(destination, is_queue, batch)
+            spans.append(span)
+            stack.callback(span.end)
+
+            headers = _fitting(carrier(span), room)
+            add_headers = _add_to_task if is_queue else _add_to_message
+            for item in batch:
+                add_headers(item, headers)
         try:
             yield
         except Exception as error:
@@ -144,29 +145,56 @@ def _sending(batches: _Batches, free_bytes: int) -> Iterator[None]:
             raise
 
 
+def _start_sending(destination: str, is_queue: bool, batch: list[Any]) -> Span:
+    from opentelemetry.trace import SpanKind
+
+    attributes = _attributes("send", destination)
+    if len(batch) > 1:
+        attributes["messaging.batch.message_count"] = len(batch)
+    elif is_queue:
+        attributes["messaging.message.id"] = batch[0].id
+        attributes["kvstore.task.name"] = batch[0].name
+    return tracer().start_span(f"send {destination}", kind=SpanKind.PRODUCER, attributes=attributes)
+
+
 def _by_destination(request: _Request) -> _Batches:
     """Return the tasks and the puts of messages that have no trace context yet."""
-    found: _Batches = defaultdict(list)
+    batches: _Batches = defaultdict(list)
     for task in getattr(request, "tasks", ()):
         if not task.trace_context:
-            found[task.queue or "default", True].append(task)
+            batches[task.queue or "default", True].append(task)
     # Headers change the stored value of a message, so a message does not start a trace of its own.
     if is_in_trace():
-        puts = [request] if isinstance(request, PutRequest) else [op.request_put for op in all_ops(txn_of(request))]
-        for put in puts:
-            topic = None if put.ignore_value else topics.split_key(put.key)
-            if topic is not None and "traceparent" not in topics.decode(put.value)[1]:
-                found[topic[0], False].append(put)
-    return found
+        for put in _puts_of(request):
+            topic_and_key = topics.split_key(put.key)
+            if topic_and_key is None or put.ignore_value:
+                continue
+            topic, _ = topic_and_key
+            _, headers = topics.decode(put.value)
+            if "traceparent" not in headers:
+                batches[topic, False].append(put)
+    return batches
+
+
+def _puts_of(request: _Request) -> list[AnyPut]:
+    if isinstance(request, PutRequest):
+        return [request]
+    return [op.request_put for op in all_ops(txn_of(request))]
 
 
 def _fitting(headers: dict[str, str], room: int) -> dict[str, str]:
+    """Return the headers that fit into `room` bytes. `traceparent` has priority."""
     fitting: dict[str, str] = {}
-    for name, value in sorted(headers.items(), key=lambda header: header[0] != "traceparent")[:HEADERS_MAX]:
-        if (size := len(name) + len(value) + FRAMING_BYTES) <= room and (name + value).isascii():
-            fitting[name] = value
-            room = room - size
-    if left_out := sorted(headers.keys() - fitting.keys()):
+    names = sorted(headers, key=lambda name: name != "traceparent")
+    for name in names[:HEADERS_MAX]:
+        text = name + headers[name]
+        size = len(text) + FRAMING_BYTES
+        if size <= room and text.isascii():
+            fitting[name] = headers[name]
+            room -= size
+
+    left_out = sorted(headers.keys() - fitting.keys())
+    if left_out:
         log_once(log, "left out trace headers that exceed a limit or are not ASCII", headers=tuple(left_out))
     return fitting
 
@@ -180,20 +208,21 @@ def _add_to_task(task: Task, headers: dict[str, str]) -> None:
 
 
 def _add_to_message(put: AnyPut, headers: dict[str, str]) -> None:
-    value, own = topics.decode(put.value)
+    value, own_headers = topics.decode(put.value)
     # The first header turns the stored value into an envelope, which readers of the raw value do not expect.
-    if own or os.environ.get(ALL_MESSAGES, "").lower() == "true":
-        put.value = topics.encode(value, headers | own)
+    if own_headers or os.environ.get(ALL_MESSAGES, "").lower() == "true":
+        put.value = topics.encode(value, headers | own_headers)
 
 
 def step(name: str, number: int) -> AbstractContextManager[object]:
     """Return the span of one try of a workflow's step."""
-    found = tracer()
-    return (
-        UNTRACED
-        if found is None
-        else found.start_as_current_span(f"step {name}", attributes={"kvstore.attempt": number})
+    active_tracer = tracer()
+    if active_tracer is None:
+        return UNTRACED
+    span: AbstractContextManager[object] = active_tracer.start_as_current_span(
+        f"step {name}", attributes={"kvstore.attempt": number}
     )
+    return span
 
 
 # Consumers
@@ -210,82 +239,3 @@ def start_processing(name: str, destination: str, headers: Mapping[str, str], at
     span = tracer().start_span(f"process {name}", parent, trace.SpanKind.CONSUMER, attributes, links)
     context.attach(trace.set_span_in_context(span, parent))
     return span
-
-
-@final
-class ConsumerSpans:
-    """Makes a `process` span current while the body of a consumer's loop handles a message that has a trace context.
-
-    A generator does not learn of an exception in the loop's body, and `break` does not resume it. The span of such a
-    message ends with the consumer's `with` block, or when its thread or task begins another loop.
-    """
-
-    def __init__(self, attribute: str, name: str) -> None:
-        self._attributes = {attribute: name}
-        self._open: dict[int, Span] = {}  # by the id() of the message
-
-    def around(self, items: Iterator[M]) -> Iterator[M]:
-        return items if tracer() is None else self._around(items)
-
-    def around_async(self, items: AsyncIterator[M]) -> AsyncIterator[M]:
-        return items if tracer() is None else self._around_async(items)
-
-    def _around(self, items: Iterator[M]) -> Iterator[M]:
-        self._end(self.leave())
-        for item in items:
-            self._begin(item)
-            yield item
-            self.leave()
-            self._end(id(item))
-
-    async def _around_async(self, items: AsyncIterator[M]) -> AsyncIterator[M]:
-        self._end(self.leave())
-        async for item in items:
-            self._begin(item)
-            yield item
-            self.leave()
-            self._end(id(item))
-
-    def _begin(self, item: Message | Change) -> None:
-        from opentelemetry import context, propagate
-
-        if not isinstance(item, Message) and item.event.type == "DELETE":
-            return
-        message = item if isinstance(item, Message) else Message.of(item)
-        if not message.headers.keys().isdisjoint(propagate.get_global_textmap().fields):
-            outer = context.get_current()
-            change = message.change
-            attributes = {**self._attributes, "messaging.message.id": f"{change.revision}.{change.sub}"}
-            self._end(id(item))
-            span = self._open[id(item)] = start_processing(message.topic, message.topic, message.headers, attributes)
-            context.attach(context.set_value(_DELIVERY, (self, id(item), span, outer)))
-
-    def _end(self, key: int) -> None:
-        if (span := self._open.pop(key, None)) is not None:
-            span.end()
-
-    def leave(self) -> int:
-        """If one of these spans is current, restore the context from before it, and return its key.
-
-        OpenTelemetry's `detach` would fail if the loop has moved to another thread or task since `attach`.
-        """
-        if tracer() is None:
-            return 0
-        from opentelemetry import context, trace
-
-        delivery: Any = context.get_value(_DELIVERY)
-        if delivery is None or delivery[0] is not self or delivery[2] is not trace.get_current_span():
-            return 0
-        context.attach(delivery[3])
-        return int(delivery[1])
-
-    def failed(self, item: Message | Change, error: BaseException | str) -> None:
-        if (span := self._open.get(id(item))) is not None:
-            set_error(span, error)
-
-    def close(self, error: BaseException | None) -> None:
-        """End all spans. `error` is what the loop's body has raised."""
-        if (span := self._open.get(self.leave())) is not None and isinstance(error, Exception):
-            set_error(span, error)
-        for key in list(self._open):
-            self._end(key)

@@ -135,7 +135,9 @@ def put(
     """Build an operation that writes a key. The arguments are those of `Client.put`."""
     if keep_ttl and ttl is not None:
         raise InvalidOption("give either ttl or keep_ttl")
-    request = (rpc_pb2.PutRequest if ttl is None and not keep_ttl else keys_pb2.KeysPutRequest)(
+    is_etcd_compatible = ttl is None and not keep_ttl
+    request_class = rpc_pb2.PutRequest if is_etcd_compatible else keys_pb2.KeysPutRequest
+    request = request_class(
         key=to_bytes(key),
         value=to_bytes(value),
         lease=lease,
@@ -266,7 +268,8 @@ def txn(
     then = list(then)
     otherwise = list(otherwise)
     is_etcd_compatible = all(isinstance(op, Request) for op in (*then, *otherwise))
-    request = (rpc_pb2.TxnRequest if is_etcd_compatible else keys_pb2.KeysTxnRequest)(compare=when)
+    request_class = rpc_pb2.TxnRequest if is_etcd_compatible else keys_pb2.KeysTxnRequest
+    request = request_class(compare=when)
     for branch, operations in ((request.success, then), (request.failure, otherwise)):
         for operation in operations:
             _set_operation(branch.add(), operation)

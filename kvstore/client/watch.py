@@ -19,7 +19,8 @@ from contextlib import aclosing, suppress
 from types import TracebackType
 from typing import Final, Literal, Self, TypedDict
 
-from kvstore.client.calls.endpoints import Endpoint, EndpointPool
+from kvstore.client.calls.endpoint import Endpoint
+from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.resumption import Resumption, requests_from
 from kvstore.client.errors import ClientError, Compacted, WatchCanceled, from_status
 from kvstore.client.types import Bytes, Event, Header, WatchResponse, key_range
@@ -132,9 +133,11 @@ class Watch:
                 raise RuntimeError("the watch has not been entered; use it in a `with` block")
             self._arrived.clear()
             await self._arrived.wait()
+
         response = self._buffer.popleft()
         self._buffered -= max(1, len(response.events))
-        if self._paused and self._buffered <= BUFFERED_EVENTS_MAX // 2 and not self._closed:
+        has_room = self._buffered <= BUFFERED_EVENTS_MAX // 2
+        if self._paused and has_room and not self._closed:
             self._paused = False
             self._hub.resume(self)
         return response
@@ -152,7 +155,9 @@ class Watch:
         request = rpc_pb2.WatchCreateRequest()
         request.CopyFrom(self._request)
         request.start_revision = self.next_revision
-        request.ttls = request.progress_notify = request.compaction_progress = True
+        request.ttls = True
+        request.progress_notify = True
+        request.compaction_progress = True
         request.resumed = self._created.is_set()
         return rpc_pb2.WatchRequest(create_request=request)
 
@@ -173,11 +178,15 @@ class Watch:
             return True
         events = tuple(Event.of(event) for event in self._fragments if event.kv.mod_revision >= self.next_revision)
         self._fragments.clear()
+
+        is_progress = not message.events
         if events:
             self.next_revision = events[-1].kv.mod_revision + 1
-        elif not message.events:
+        elif is_progress:
             self.next_revision = max(self.next_revision, message.header.revision + 1)
-        if events or (not message.events and self._request.progress_notify):
+
+        is_requested_progress = is_progress and self._request.progress_notify
+        if events or is_requested_progress:
             self._buffer.append(WatchResponse(Header.of(message.header), events))
             self._buffered += max(1, len(events))
             self._arrived.set()
@@ -202,11 +211,14 @@ class _Stream:
         self.outbox.put_nowait(rpc_pb2.WatchRequest(cancel_request=rpc_pb2.WatchCancelRequest(watch_id=watch_id)))
 
     def forget(self, watch: Watch) -> None:
-        for watch_id in [i for i, w in self.by_id.items() if w is watch]:
+        watch_ids = [watch_id for watch_id, other in self.by_id.items() if other is watch]
+        for watch_id in watch_ids:
             self.cancel(watch_id)
 
 
 class WatchHub:
+    """Runs all watches of a client on one stream."""
+
     def __init__(self, pool: EndpointPool, dial_timeout: float) -> None:
         self._pool = pool
         self._dial_timeout = dial_timeout
@@ -247,7 +259,10 @@ class WatchHub:
                 await task
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is not None:
             self._fail_all(ClientError(f"watch stream: {error}"))
 
     async def _run(self) -> None:
@@ -259,6 +274,7 @@ class WatchHub:
         for watch in self._watches:
             if not watch.paused:
                 stream.create(watch)
+
         call = endpoint.watch.Watch(requests_from(stream.outbox), metadata=self.resumption.metadata)
         try:
             async with aclosing(self.resumption.messages(call)) as messages:
@@ -276,7 +292,8 @@ class WatchHub:
             for watch_id, watch in list(stream.by_id.items()):
                 if not watch.received(message):
                     stream.cancel(watch_id)
-        elif (addressee := stream.by_id.get(message.watch_id)) is not None:
+        elif message.watch_id in stream.by_id:
+            addressee = stream.by_id[message.watch_id]
             if message.canceled:
                 del stream.by_id[message.watch_id]
                 self._fail(addressee, _cancellation(message))
@@ -285,14 +302,7 @@ class WatchHub:
 
     def _created(self, stream: _Stream, watch: Watch, message: rpc_pb2.WatchResponse) -> None:
         if message.canceled:
-            error = _refusal(message.cancel_reason)
-            # etcd 3.5.1 reports an expired token as a missing permission.
-            if error.code is Code.PERMISSION_DENIED and watch.was_permitted and self._pool.credentials is not None:
-                error = INVALID_AUTH_TOKEN
-                watch.was_permitted = False
-            if self._pool.credentials is not None and self._pool.credentials.refused(error):
-                # Raising closes the stream. The hub then logs in again, and resumes all watches on a new stream.
-                raise from_status(error.code, error.message, mutation=False)
+            self._check_token(watch, _refusal(message.cancel_reason))
             self._fail(watch, _cancellation(message))
         elif watch in self._watches:
             stream.by_id[message.watch_id] = watch
@@ -300,6 +310,19 @@ class WatchHub:
             watch.created(message.header)
         else:
             stream.cancel(message.watch_id)
+
+    def _check_token(self, watch: Watch, error: KvError) -> None:
+        """Raise if the watch was refused for its token. The hub then logs in, and resumes on a new stream."""
+        credentials = self._pool.credentials
+        if credentials is None:
+            return
+
+        # etcd 3.5.1 reports an expired token as a missing permission.
+        if error.code is Code.PERMISSION_DENIED and watch.was_permitted:
+            error = INVALID_AUTH_TOKEN
+            watch.was_permitted = False
+        if credentials.refused(error):
+            raise from_status(error.code, error.message, mutation=False)
 
     def _fail(self, watch: Watch, error: ClientError) -> None:
         watch.failed(error)
@@ -316,7 +339,8 @@ def _refusal(reason: str) -> KvError:
     """Parse the reason for a rejected watch, which is a gRPC error as Go formats it."""
     head, _, text = reason.partition(" desc = ")
     name = head.removeprefix("rpc error: code = ")
-    return KvError(next((code for code in Code if code.go_name == name), Code.UNKNOWN), text)
+    codes = {code.go_name: code for code in Code}
+    return KvError(codes.get(name, Code.UNKNOWN), text)
 
 
 def _cancellation(message: rpc_pb2.WatchResponse) -> ClientError:

@@ -22,6 +22,12 @@ DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
 _SCHEMES: Final = {"kvstore": "http", "kvstores": "https"}
 _FILES: Final = ("cacert", "cert", "key")
 _FORM: Final = "kvstore://USER:PASSWORD@HOST:PORT,HOST:PORT"
+_DEFAULT_PORT: Final = 2379
+
+_COMMA_BEFORE_URL: Final = re.compile(r",\s*(?=\w+://|unixs?:/)")
+# A URL that may have several hosts: it has one of our schemes, a login or parameters.
+_CLIENT_URL: Final = re.compile(r"\s*kvstores?(?::/|\+)|\s*(?!unix)\w[\w+.-]*:/.*[@?]", re.IGNORECASE)
+# The "?" before the parameters, as opposed to one in a password.
 _PARAMETERS: Final = re.compile(r"\?(?=(?:cacert|cert|key|token-file)=)|\?(?=[^@]*$)")
 # A password often has characters that should have been percent-encoded, so it extends to the last "@".
 _URL: Final = re.compile(r"(?:(?P<scheme>[\w+.-]+):/+)?(?:(?P<login>.*)@)?(?P<hosts>[^@]*)", re.DOTALL)
@@ -30,6 +36,8 @@ _HOST: Final = re.compile(r"(?:[\w.-]+|\[[\w:.%]+\])(?P<port>:\d{1,5})?")
 
 @dataclass
 class ClientUrl:
+    """What the endpoints of a client say."""
+
     endpoints: list[str] = field(default_factory=list)
     user: str = ""
     password: str = field(default="", repr=False)
@@ -47,50 +55,94 @@ def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) ->
 
     has_tls: the caller has been given TLS options, which a URL must not silently override.
     """
-    found = ClientUrl()
-    for text in re.split(r",\s*(?=\w+://|unixs?:/)", endpoints) if isinstance(endpoints, str) else endpoints:
-        if isinstance(text, str) and re.match(r"(?i)\s*kvstores?(?::/|\+)|\s*(?!unix)\w[\w+.-]*:/.*[@?]", text):
-            _add_url(found, text.strip())
-            continue
-        for one in filter(None, map(str.strip, text.split(","))) if isinstance(endpoints, str) else [text]:
-            if isinstance(one, str) and "@" in one and not one.startswith("unix"):
-                _add_url(found, one)
-            else:
-                found.endpoints.append(one)
-    if found.is_plain and has_tls:
+    if isinstance(endpoints, str):
+        endpoints = _split(endpoints)
+
+    url = ClientUrl()
+    for endpoint in endpoints:
+        if not isinstance(endpoint, str):
+            url.endpoints.append(endpoint)  # its first use reports the mistake
+        elif _CLIENT_URL.match(endpoint):
+            _add_url(url, endpoint.strip())
+        elif "@" in endpoint and not endpoint.startswith("unix"):
+            _add_url(url, endpoint)
+        else:
+            url.endpoints.append(endpoint)
+
+    if url.is_plain and has_tls:
         raise ValueError("a kvstore:// URL does not use TLS, but TLS options are given; use kvstores://")
-    return found
+    return url
 
 
-def _add_url(found: ClientUrl, text: str) -> None:
+def _split(text: str) -> list[str]:
+    """Split a list at its commas, except for those between the hosts of one URL."""
+    endpoints = []
+    for part in _COMMA_BEFORE_URL.split(text):
+        if _CLIENT_URL.match(part):
+            endpoints.append(part)
+        else:
+            endpoints += [endpoint.strip() for endpoint in part.split(",")]
+    return [endpoint for endpoint in endpoints if endpoint]
+
+
+def _add_url(url: ClientUrl, text: str) -> None:
     text, *query = _PARAMETERS.split(text, maxsplit=1)
     parts = _URL.fullmatch(text)
-    if parts is None or (scheme := parts["scheme"]) not in (None, "http", "https", *_SCHEMES):
+    if parts is None or parts["scheme"] not in (None, "http", "https", *_SCHEMES):
         raise ValueError(f"a URL must have the form {_FORM}, or begin with kvstores:// for TLS")
+    scheme = parts["scheme"]
+    if scheme == "kvstore":
+        url.is_plain = True
+
     if parts["login"]:
-        user, _, password = map(unquote, parts["login"].partition(":"))
-        if not user or (found.user and (found.user, found.password) != (user, password)):
-            raise ValueError(f"the endpoints must name one user, as in {_FORM}")
-        found.user = user
-        found.password = password
-    for name, _, path in [one.partition("=") for one in "".join(query).split("&") if one]:
-        if name == "token-file" and path:
-            found.token_file = Path(unquote(path))
-            continue
-        if scheme in (None, "http", "https") and name not in (*_FILES, "token-file"):
-            continue  # such a URL may be shared with other programs, which have parameters of their own
-        if name not in _FILES or not path or scheme not in ("kvstores", "https"):
-            raise ValueError(
-                f"only a kvstores:// URL takes parameters, and these are {', '.join(_FILES)}; any URL takes token-file"
-            )
-        found.files[name] = Path(unquote(path))
-    if found.user and found.token_file:
+        _add_login(url, parts["login"])
+    for parameter in "".join(query).split("&"):
+        if parameter:
+            _add_parameter(url, scheme, parameter)
+    if url.user and url.token_file:
         raise ValueError("a URL can have either a user or a token-file")
-    if ("cert" in found.files) != ("key" in found.files):
+    if ("cert" in url.files) != ("key" in url.files):
         raise ValueError("the parameters cert and key of a URL must be given together")
-    found.is_plain |= scheme == "kvstore"
-    for host in parts["hosts"].removesuffix("/").removesuffix(",").split(","):
-        if (address := _HOST.fullmatch(host.strip())) is None:
-            raise ValueError(f"a URL must have the form {_FORM}, without a path")
-        port = ":2379" if scheme in _SCHEMES and not address["port"] else ""
-        found.endpoints.append(f"{_SCHEMES.get(scheme, scheme)}://{address[0]}{port}" if scheme else address[0])
+
+    hosts = parts["hosts"].removesuffix("/").removesuffix(",")
+    url.endpoints += [_endpoint(scheme, host.strip()) for host in hosts.split(",")]
+
+
+def _add_login(url: ClientUrl, login: str) -> None:
+    user, _, password = map(unquote, login.partition(":"))
+    is_second_login = url.user and (url.user, url.password) != (user, password)
+    if not user or is_second_login:
+        raise ValueError(f"the endpoints must name one user, as in {_FORM}")
+    url.user = user
+    url.password = password
+
+
+def _add_parameter(url: ClientUrl, scheme: str | None, parameter: str) -> None:
+    name, _, path = parameter.partition("=")
+    is_ours = name in (*_FILES, "token-file")
+    if not is_ours and scheme not in _SCHEMES:
+        return  # such a URL may be shared with other programs, which have parameters of their own
+
+    is_tls_file = name in _FILES and scheme in ("kvstores", "https")
+    if path and name == "token-file":
+        url.token_file = Path(unquote(path))
+    elif path and is_tls_file:
+        url.files[name] = Path(unquote(path))
+    else:
+        raise ValueError(
+            f"only a kvstores:// URL takes parameters, and these are {', '.join(_FILES)}; any URL takes token-file"
+        )
+
+
+def _endpoint(scheme: str | None, host: str) -> str:
+    address = _HOST.fullmatch(host)
+    if address is None:
+        raise ValueError(f"a URL must have the form {_FORM}, without a path")
+
+    if scheme is None:
+        return host
+    if scheme not in _SCHEMES:
+        return f"{scheme}://{host}"
+    if not address["port"]:
+        host = f"{host}:{_DEFAULT_PORT}"
+    return f"{_SCHEMES[scheme]}://{host}"

@@ -43,23 +43,26 @@ class Callers(Enum):
 
 
 def limit() -> int:
-    soft = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return LIMIT_MAX if soft < 0 else min(soft, LIMIT_MAX)
 
 
 def raise_limit() -> None:
     """Raise the soft limit to the hard limit, as Go programs such as etcd do."""
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    for wanted in (LIMIT_MAX if hard < 0 else hard, _MACOS_LIMIT_MAX):
-        if limit() < wanted:
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    highest = LIMIT_MAX if hard < 0 else hard
+    for soft in (highest, _MACOS_LIMIT_MAX):
+        if limit() < soft:
             with suppress(ValueError, OSError):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
 def ceiling(callers: Callers) -> int:
     """Return the exclusive upper bound on descriptor numbers for connections from this kind of caller."""
     share = _clients_share()
-    return share - (share // 3 if _uses_grpcio else 0) + _reserve() * callers.value // 16
+    if _uses_grpcio:
+        share -= share // 3
+    return share + _reserve() * callers.value // 16
 
 
 def http1_ceiling() -> int:
@@ -82,9 +85,10 @@ def set_store_files(count: int) -> None:
 
 def store_files_max() -> int:
     """Return how many files RocksDB may keep open. They fit into the descriptors that only storage uses."""
-    wanted = _store_files or min(max(limit() // 16, _STORE_FILES_RESERVED), _STORE_FILES_DEFAULT_MAX)
-    reserved = min(_STORE_FILES_RESERVED, _reserve() * 3 // 8)
-    return min(wanted, reserved + limit() // 2 - _reserve())
+    default = min(max(limit() // 16, _STORE_FILES_RESERVED), _STORE_FILES_DEFAULT_MAX)
+    in_reserve = min(_STORE_FILES_RESERVED, _reserve() * 3 // 8)
+    from_clients = limit() // 2 - _reserve()  # clients keep half of all descriptors
+    return min(_store_files or default, in_reserve + from_clients)
 
 
 def _clients_share() -> int:

@@ -10,8 +10,15 @@ DURATION_MS_MAX: Final = 100 * 365 * 86_400_000
 
 _DAY: Final = 86400.0
 UNIT_SECONDS: Final = {
-    **{"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3},
-    **{"s": 1.0, "m": 60.0, "h": 3600.0, "d": _DAY, "w": 7 * _DAY},
+    "ns": 1e-9,
+    "us": 1e-6,
+    "µs": 1e-6,
+    "ms": 1e-3,
+    "s": 1.0,
+    "m": 60.0,
+    "h": 3600.0,
+    "d": _DAY,
+    "w": 7 * _DAY,
 }
 _PART: Final = re.compile(r"([0-9]{1,20}(?:\.[0-9]+)?)(ns|us|µs|ms|s|m|h|d|w)")
 _DURATION: Final = re.compile(f"(?:{_PART.pattern})+")

@@ -33,7 +33,8 @@ class Histogram:
 
     def observe(self, seconds: float, count: int = 1) -> None:
         """Record `count` operations that each took `seconds`."""
-        self.counts[0 if seconds <= self.bounds[0] else bisect_left(self.bounds, seconds)] += count
+        bucket = 0 if seconds <= self.bounds[0] else bisect_left(self.bounds, seconds)
+        self.counts[bucket] += count
         self.total += seconds * count
         if self.on_observed is not None:
             self.on_observed(seconds)

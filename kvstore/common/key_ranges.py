@@ -5,7 +5,9 @@ def range_bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
     """Return the interval [low, high) that (key, range_end) means. `high` is None if there is no upper bound."""
     if not range_end:
         return key, key + b"\0"
-    return key, None if range_end == b"\0" else range_end
+    if range_end == b"\0":
+        return key, None
+    return key, range_end
 
 
 def contains(low: bytes, high: bytes | None, key: bytes) -> bool:

@@ -13,14 +13,12 @@ Uploads, which are requests that have arrived only in part, have a second budget
 A transport counts them with `Backlog.hold`.
 """
 
-import os
-import resource
 import sys
 import time
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Final, final
 
+from kvstore.common.memory_limits import usable_bytes
 from kvstore.errors import RESPONSE_MEMORY_FULL, Code, KvError
 
 SMALL_BYTES: Final = 32 << 10
@@ -28,53 +26,6 @@ STALE_SECONDS: Final = 5.0
 LIMIT_MIN: Final = 16 << 20  # the smallest default budget; it holds several values of the largest size
 # The default budget is a quarter of the memory. RocksDB, the log, requests and the allocator need the rest.
 _DEFAULT_FRACTION: Final = 4
-
-
-def usable_bytes(root: Path = Path("/")) -> int:
-    """Return the lowest of the physical memory, the resource limits and the cgroup limits of this process."""
-    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
-    limits += [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)]
-    limits += [limit for limit, _ in _cgroup_limits(root)]
-    return min(limit for limit in limits if limit > 0)
-
-
-def available_bytes(root: Path = Path("/")) -> int:
-    """Return how much more memory this process can take. The page cache counts as free, because the kernel drops it."""
-    own = _numbers(root / "proc/self/status")
-    left = [_numbers(root / "proc/meminfo").get("MemAvailable", sys.maxsize) << 10, usable_bytes(root)]
-    for kind, used in ((resource.RLIMIT_DATA, "VmData"), (resource.RLIMIT_AS, "VmSize")):
-        if (limit := resource.getrlimit(kind)[0]) > 0:
-            left.append(limit - (own.get(used, 0) << 10))
-    for limit, folder in _cgroup_limits(root):
-        stat = _numbers(folder / "memory.stat")
-        left.append(limit - stat.get("anon", stat.get("total_rss", 0)))
-    return max(min(left), 0)
-
-
-def _cgroup_limits(root: Path) -> Iterator[tuple[int, Path]]:
-    """Yield the memory limit and the folder of each cgroup that contains this process and has a limit."""
-    for line in _read(root / "proc/self/cgroup").splitlines():
-        _, controllers, path = line.split(":", 2)
-        if controllers and "memory" not in controllers.split(","):
-            continue
-        mount, name = ("memory", "memory.limit_in_bytes") if controllers else ("", "memory.max")
-        group = Path(path.lstrip("/"))
-        for folder in (root / "sys/fs/cgroup" / mount / one for one in (group, *group.parents)):
-            if (text := _read(folder / name)).isdecimal():
-                yield int(text), folder
-
-
-def _numbers(path: Path) -> dict[str, int]:
-    """Parse a kernel statistics file with a name and a number on each line."""
-    rows = [line.replace(":", " ").split() for line in _read(path).splitlines()]
-    return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdecimal()}
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text().strip()
-    except OSError:
-        return ""
 
 
 @final
@@ -109,14 +60,17 @@ class ResponseBudget:
 
         One connection may use at most half of the budget, so that one client cannot starve the others.
         """
-        if size <= SMALL_BYTES or (unread <= self.limit // 2 and self.has_room(size)):
+        if size <= SMALL_BYTES:
+            return True
+        if unread <= self.limit // 2 and self.has_room(size):
             return True
         self.refused += 1
         return False
 
     def has_room(self, size: int) -> bool:
         """Return whether `size` more bytes fit, after dropping stale backlogs if that is necessary."""
-        if self.used + size > self.limit >= size:
+        could_fit = size <= self.limit
+        if could_fit and self.used + size > self.limit:
             self._drop(self.limit - size, self.clock() - STALE_SECONDS)
         return self.used + size <= self.limit
 
@@ -166,8 +120,10 @@ class Reservation:
     def add(self, size: int) -> None:
         """Reserve `size` more bytes, or release some if `size` is negative. Raises KvError if they do not fit."""
         total = self.size + size
-        if size > 0 and total > 2 * SMALL_BYTES and (total > self._budget.limit or not self._budget.has_room(size)):
-            raise self._budget.refusal(total)
+        if size > 0 and total > 2 * SMALL_BYTES:
+            fits = total <= self._budget.limit and self._budget.has_room(size)
+            if not fits:
+                raise self._budget.refusal(total)
         self.size = total
         self._budget.used += size
 

@@ -28,11 +28,20 @@ def attempts_key(name: str) -> bytes:
     return offset_key(name) + b"\tattempts"
 
 
+def next_revision(offset: Offset) -> int:
+    """Return the first revision that may have a change after this offset."""
+    revision, position = offset
+    return revision + 1 if position == END_OF_REVISION else revision
+
+
 def encode_offset(offset: Offset) -> bytes:
     return b"%d %d" % offset
 
 
 def decode_offset(value: bytes) -> Offset | None:
     """Decode a stored offset. Return None if the value is not an offset."""
-    found = _OFFSET.fullmatch(value)
-    return None if found is None else (int(found[1]), min(int(found[2]), END_OF_REVISION))
+    match = _OFFSET.fullmatch(value)
+    if match is None:
+        return None
+    revision, position = map(int, match.groups())
+    return revision, min(position, END_OF_REVISION)

@@ -1,4 +1,4 @@
-"""The keys, queue names and task ids that the store reserves for itself. All of them begin with `kvstore/`."""
+"""The keys, queue names, task ids and gRPC metadata that the store reserves for itself."""
 
 from typing import Final
 

@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from kvstore.common.memory_budget import available_bytes
+from kvstore.common.memory_limits import available_bytes
 from kvstore.errors import Code, KvError
 
 DISK_RESERVE_BYTES: Final = 64 << 20  # room for what the member writes while the work runs
@@ -18,8 +18,9 @@ MEMORY_RESERVE_BYTES: Final = 64 << 20
 def free_disk_bytes(path: Path) -> int:
     """Return the free space on the disk that holds `path`, which need not exist yet. Raises OSError."""
     path = path.absolute()
-    found = os.statvfs(next(folder for folder in (path, *path.parents) if folder.exists()))
-    return found.f_bavail * found.f_frsize
+    nearest = next(folder for folder in (path, *path.parents) if folder.exists())
+    disk = os.statvfs(nearest)
+    return disk.f_bavail * disk.f_frsize
 
 
 def require_disk(what: str, path: Path, needed: int, *, reserve: int = DISK_RESERVE_BYTES) -> None:

@@ -4,14 +4,18 @@ import re
 from typing import Final
 
 _SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([kmgt]?)(i?)b?", re.IGNORECASE)
+_EXPONENTS: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}
 
 
 def parse_bytes(text: str) -> int:
     """Parse a size such as 10GB, 500MiB or 4096 into bytes. Raises ValueError."""
-    found = _SIZE.fullmatch(text.strip())
-    if found is None:
+    match = _SIZE.fullmatch(text.strip())
+    if match is None:
         raise ValueError(f"must be a size such as 10GB or 500MiB, not {text!r}")
-    return int(float(found[1]) * (1024 if found[3] else 1000) ** " kmgt".index(found[2].lower() or " "))
+
+    number, prefix, binary_mark = match.groups()
+    base = 1024 if binary_mark else 1000
+    return int(float(number) * base ** _EXPONENTS[prefix.lower()])
 
 
 def shown_bytes(count: int) -> str:
@@ -23,5 +27,7 @@ def shown_bytes(count: int) -> str:
     while value >= 1000 and len(units) > 1:
         value /= 1000
         units.pop(0)
-    value = int(value * 10 + 0.5) / 10
-    return f"{value:.1f} {units[0]}" if value < 10 else f"{value:.0f} {units[0]}"
+
+    rounded = int(value * 10 + 0.5) / 10
+    decimals = 1 if rounded < 10 else 0
+    return f"{rounded:.{decimals}f} {units[0]}"

@@ -16,19 +16,19 @@ class Slots:
         self._each = each
         self._free = total
         self._refusal = refusal
-        self._held: Counter[str] = Counter()
+        self._taken: Counter[str] = Counter()
 
     @contextmanager
     def take(self, client: str) -> Iterator[None]:
         """Hold a slot during a `with` block. Raises KvError if there is no slot for this client."""
-        if not self._free or self._held[client] >= self._each:
+        if not self._free or self._taken[client] >= self._each:
             raise self._refusal.fresh()
         self._free -= 1
-        self._held[client] += 1
+        self._taken[client] += 1
         try:
             yield
         finally:
             self._free += 1
-            self._held[client] -= 1
-            if not self._held[client]:
-                del self._held[client]
+            self._taken[client] -= 1
+            if not self._taken[client]:
+                del self._taken[client]

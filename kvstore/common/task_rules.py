@@ -57,23 +57,33 @@ def new_id() -> str:
 
 def is_generated_at(id_: str, time_ns: int, age_ns_max: int = GENERATED_NS_MAX) -> bool:
     """Whether the id comes from a call of `new_id` at about this time, and was not chosen by the program."""
-    made = _time_of(id_)
-    return made is not None and abs(time_ns - made) <= age_ns_max
+    created_ns = _time_of(id_)
+    return created_ns is not None and abs(time_ns - created_ns) <= age_ns_max
 
 
 @lru_cache(maxsize=1)  # creating a task asks twice
 def _time_of(id_: str) -> int | None:
-    found = GENERATED_ID.fullmatch(id_)
-    return None if found is None else int(found[1], 16) << 8
+    match = GENERATED_ID.fullmatch(id_)
+    if match is None:
+        return None
+    return int(match[1], 16) << 8
 
 
 def handler_problem(handler: Task) -> str:
     """Return why a task cannot be a failure handler, or "" if it can."""
-    is_grouped = handler.waits_for or handler.then or handler.allow_failures
-    if handler.id or handler.unique_key or is_grouped or handler.start_time_ms:
+    forbidden_options = (
+        handler.id,
+        handler.unique_key,
+        handler.start_time_ms,
+        handler.waits_for,
+        handler.then,
+        handler.allow_failures,
+    )
+    if any(forbidden_options):
         return "the task in on_failure cannot have an id, a unique key, a start time, a group or allow_failures"
     if handler.ByteSize() > HANDLER_BYTES_MAX:
         return f"the task in on_failure has {handler.ByteSize()} bytes; at most {HANDLER_BYTES_MAX} are allowed"
+
     for _ in range(HANDLER_DEPTH_MAX):
         if not handler.HasField("on_failure"):
             return ""
@@ -91,8 +101,10 @@ def newest_option(tasks: Iterable[Task]) -> tuple[int, str]:
             newest = max(newest, (levels.WORKFLOWS, "workflows"))
         if task.HasField("on_failure"):
             newest = max(newest, (levels.TRANSACTIONS, "on_failure"), newest_option([task.on_failure]))
-        elif task.deadline_ms or task.allow_failures:
-            newest = max(newest, (levels.TRANSACTIONS, "deadline" if task.deadline_ms else "allow_failures"))
+        elif task.deadline_ms:
+            newest = max(newest, (levels.TRANSACTIONS, "deadline"))
+        elif task.allow_failures:
+            newest = max(newest, (levels.TRANSACTIONS, "allow_failures"))
     return newest
 
 
@@ -102,9 +114,14 @@ def retries(task: Task) -> int:
 
 def backoff_ms(task: Task, attempt: int) -> int:
     """Return the exponential backoff. A deterministic jitter of up to half spreads out tasks that failed together."""
+    first = task.backoff_ms or BACKOFF_MS
     longest = task.backoff_max_ms or BACKOFF_MAX_MS
-    full = min((task.backoff_ms or BACKOFF_MS) << min(attempt - 1, 40), longest)
-    return full - (full // 2) * (crc32(b"%b%d" % (task.id.encode(), attempt)) & 0xFFFF) // 0xFFFF
+    doublings = min(attempt - 1, 40)
+    full = min(first << doublings, longest)
+
+    noise = crc32(b"%b%d" % (task.id.encode(), attempt)) & 0xFFFF
+    jitter = (full // 2) * noise // 0xFFFF
+    return full - jitter
 
 
 def is_record(entry: JournalEntry) -> bool:
@@ -121,7 +138,9 @@ def needs_start(task: Task, is_suspect: bool) -> bool:
 
     Recording a start costs a log entry, so it is done only if a timeout or the count of attempts depends on it.
     """
-    return bool(is_suspect or task.run_timeout_ms or task.heartbeat_timeout_ms) or runs_at_most_once(task)
+    if task.run_timeout_ms or task.heartbeat_timeout_ms:
+        return True
+    return bool(is_suspect) or runs_at_most_once(task)
 
 
 def qualified(queue: str, id_: str) -> str:
@@ -137,4 +156,7 @@ def message_prefixes(subscription: str) -> tuple[str, str]:
 
 def asked_id(id_: str) -> str:
     """Return the id that the task's submitter requested."""
-    return id_.removeprefix(QUALIFIED_ID).partition("/")[2] if id_.startswith(QUALIFIED_ID) else id_
+    if not id_.startswith(QUALIFIED_ID):
+        return id_
+    _queue_hash, _, requested_id = id_.removeprefix(QUALIFIED_ID).partition("/")
+    return requested_id

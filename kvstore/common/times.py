@@ -18,12 +18,15 @@ _UNIT_WORD: Final = re.compile(r"([smhdw])[a-z]*")
 _DAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 _TIME: Final = re.compile(
     r"""
+    # A day, and what separates it from the time
     (?: (?P<day> [a-z]+day | \d{4}[-/.]\d\d?[-/.]\d\d? | \d\d?[-/.]\d\d?[-/.]\d{4} | \d{8} | \d{4}-?w\d\d-?\d )
         (?: ,?\ (?:at\ )? | [t_](?=\d) | (?=z$|utc$) | $ ) )?
+    # A time of day, whose parts are all separated by the same mark
     (?: (?P<hour>\d\d?)
         (?: (?P<mark> [:.] | -(?=\d\d-\d\d(?:\.\d+)?z) | (?<=\d\d) ) (?P<minute>\d\d)
             (?: (?P=mark) (?P<second>\d\d) (?: [.,](?P<fraction>\d+) )? )? )?
         (?: \ ?(?P<half>[ap]m)\b )? )?
+    # A zone
     \ ?(?P<zone> z | [a-z]{3,5} | [a-z]+/[a-z0-9_/+-]+ | (?:utc|gmt)?[+-][\d:]+ )?
     """,
     re.VERBOSE | re.ASCII,
@@ -31,8 +34,22 @@ _TIME: Final = re.compile(
 _OFFSET: Final = re.compile(r"(?:utc|gmt)?([+-])(0?\d|1[0-4])(?::?([0-5]\d))?")
 # Hours east of UTC. An ambiguous abbreviation, such as CST or IST, is accepted only if it names the local zone.
 _ZONES: Final = {
-    **{"wet": 0, "west": 1, "cet": 1, "cest": 2, "eet": 2, "eest": 3, "jst": 9, "kst": 9},
-    **{"aest": 10, "aedt": 11, "est": -5, "edt": -4, "mst": -7, "mdt": -6, "pst": -8, "pdt": -7},
+    "wet": 0,
+    "west": 1,
+    "cet": 1,
+    "cest": 2,
+    "eet": 2,
+    "eest": 3,
+    "jst": 9,
+    "kst": 9,
+    "aest": 10,
+    "aedt": 11,
+    "est": -5,
+    "edt": -4,
+    "mst": -7,
+    "mdt": -6,
+    "pst": -8,
+    "pdt": -7,
 }
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNIX_SECONDS_MIN: Final = 1_577_836_800  # the start of 2020; a smaller number is a revision
@@ -51,14 +68,14 @@ def parse_point(text: str, now: datetime) -> int | datetime:
     Raises ValueError if the text is invalid, is ambiguous or lies in the future.
     """
     try:
-        found = _point(" ".join(text.lower().split()), now)
+        point = _point(" ".join(text.lower().split()), now)
     except _Ambiguous as error:
         raise ValueError(f"{text!r} {error}") from None
     except (ValueError, OverflowError):
         raise ValueError(f"{text!r} is not a revision or a time; use {EXAMPLES}") from None
-    if isinstance(found, datetime) and found > now + _AHEAD:
-        raise ValueError(f"{text!r} is in the future: {shown(found)}")
-    return found
+    if isinstance(point, datetime) and point > now + _AHEAD:
+        raise ValueError(f"{text!r} is in the future: {shown(point)}")
+    return point
 
 
 def _point(words: str, now: datetime) -> int | datetime:
@@ -67,13 +84,17 @@ def _point(words: str, now: datetime) -> int | datetime:
     if revision := re.fullmatch(r"rev(?:ision)? ?([0-9]+)", words):
         return int(revision[1])
     if unix := re.fullmatch(r"@([0-9]+)(?:\.([0-9]+))?", words):
-        return (_EPOCH + timedelta(seconds=int(unix[1]), microseconds=_microseconds(unix[2]))).astimezone()
+        seconds, fraction = unix.groups()
+        since_epoch = timedelta(seconds=int(seconds), microseconds=_microseconds(fraction))
+        return (_EPOCH + since_epoch).astimezone()
     if words == "now":
         return now
     if ago := _AGO.fullmatch(words):
-        return now - timedelta(seconds=parse_duration(_UNIT_WORD.sub(r"\1", ago[1]).replace(" ", "")))
+        duration = _UNIT_WORD.sub(r"\1", ago[1]).replace(" ", "")  # "2 hours 5 min" becomes "2h5m"
+        return now - timedelta(seconds=parse_duration(duration))
+
     parts = _TIME.fullmatch(words)
-    if parts is None or not (parts["day"] or parts["mark"] or parts["half"]):
+    if parts is None or not any(parts.group("day", "mark", "half")):
         raise ValueError(words)
     return _time(parts, now)
 
@@ -93,43 +114,69 @@ def _number(number: int, now: datetime) -> int | datetime:
 
 
 def _time(parts: re.Match[str], now: datetime) -> datetime:
-    day = parts["day"] or "today"
-    name = parts["zone"] or ""
-    zone = _zone(name)
-    here = now.astimezone(zone).replace(tzinfo=None)
-    wall = datetime.combine(_date(day, here.date()), _clock(parts))
-    if day in _DAYS and wall > here + _AHEAD:
-        wall -= timedelta(weeks=1)  # that time has not come yet today, so use the same weekday last week
-    # Around a daylight saving change, a local time may occur twice or never. Try both values of `fold`, and keep those
-    # that convert back to the same local time.
-    folds = sorted({datetime.fromtimestamp(wall.replace(tzinfo=zone, fold=n).timestamp(), UTC) for n in (0, 1)})
-    readings = [moment.astimezone(zone) for moment in folds]
-    found = [moment for moment in readings if moment.replace(tzinfo=None) == wall]
-    if not parts["hour"]:
-        found = found[:1] or readings[-1:]  # a date alone means the day's start, even if the clocks change at midnight
-    if not found:
+    zone_name = parts["zone"] or ""
+    zone = _zone(zone_name)
+    wall = _wall_time(parts, now.astimezone(zone).replace(tzinfo=None))
+
+    moments = _moments(wall, zone, is_date_only=not parts["hour"])
+    if not moments:
         raise _Ambiguous("does not exist, because the clocks were set forward then; give the time in UTC")
-    if name and zone is None:
-        local = found[0]
-        found = [moment for moment in found if _abbreviation(moment) == name]
-        if not found:
+
+    names_local_zone = zone_name and zone is None
+    if names_local_zone:
+        local = moments[0]
+        moments = [moment for moment in moments if _abbreviation(moment) == zone_name]
+        if not moments:
             raise _Ambiguous(f"is ambiguous, because local time was {local:%Z} then; write {local:%Z} or an offset")
-    if len(found) > 1:
-        raise _Ambiguous(f"occurred twice, because the clocks were set back; add {found[0]:%z} or {found[1]:%z}")
-    return found[0]
+
+    if len(moments) > 1:
+        first, second = moments
+        raise _Ambiguous(f"occurred twice, because the clocks were set back; add {first:%z} or {second:%z}")
+    return moments[0]
+
+
+def _wall_time(parts: re.Match[str], wall_now: datetime) -> datetime:
+    """Return the date and the time of day, without a zone."""
+    day = parts["day"] or "today"
+    wall = datetime.combine(_date(day, wall_now.date()), _clock(parts))
+    if day in _DAYS and wall > wall_now + _AHEAD:
+        wall -= timedelta(weeks=1)  # that time has not come yet today, so use the same weekday last week
+    return wall
+
+
+def _moments(wall: datetime, zone: tzinfo | None, *, is_date_only: bool) -> list[datetime]:
+    """Return when the zone's clocks showed `wall`. Around a daylight saving change, that may be twice or never."""
+    timestamps = {wall.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1)}
+    candidates = [datetime.fromtimestamp(timestamp, UTC).astimezone(zone) for timestamp in sorted(timestamps)]
+    moments = [moment for moment in candidates if moment.replace(tzinfo=None) == wall]
+    if not is_date_only:
+        return moments
+
+    # A date alone means the day's start, even if the clocks change at midnight.
+    if moments:
+        return [moments[0]]
+    return [candidates[-1]]
 
 
 def _date(day: str, today: date) -> date:
     if day in _DAYS:
         return today - timedelta(days=(today.weekday() - _DAYS.index(day)) % 7)
-    if day in ("today", "yesterday"):
-        return today - timedelta(days=day == "yesterday")
+    if day == "today":
+        return today
+    if day == "yesterday":
+        return today - timedelta(days=1)
     if "w" in day or day.isdecimal():
         return date.fromisoformat(day.upper())
+    return _numeric_date(day)
+
+
+def _numeric_date(day: str) -> date:
+    """Parse three numbers, whose order must be evident."""
     first, second, third = map(int, re.split(r"[-/.]", day))
     if day[:4].isdecimal():
         return date(first, second, third)
-    if "." in day or first > 12 or first == second:
+    is_day_first = "." in day or first > 12
+    if is_day_first or first == second:
         return date(third, second, first)
     if second > 12:
         return date(third, first, second)
@@ -141,34 +188,47 @@ def _clock(parts: re.Match[str]) -> time:
     if parts["half"]:
         if not 1 <= hour <= 12:
             raise ValueError(hour)
-        hour = hour % 12 + 12 * (parts["half"] == "pm")
-    elif parts["mark"] == "." and not parts["day"] and 1 <= min(hour, minute) <= 12 and minute <= 31:
-        raise _Ambiguous("could be a date or a time of day; write a date as 2026-12-18 and a time as 18:00")
+        hour %= 12
+        if parts["half"] == "pm":
+            hour += 12
+    elif parts["mark"] == "." and not parts["day"]:
+        could_be_date = 1 <= min(hour, minute) <= 12 and minute <= 31
+        if could_be_date:
+            raise _Ambiguous("could be a date or a time of day; write a date as 2026-12-18 and a time as 18:00")
     return time(hour, minute, second, _microseconds(parts["fraction"]))
 
 
 def _microseconds(fraction: str | None) -> int:
-    return int((fraction or "").ljust(6, "0")[:6])
+    if not fraction:
+        return 0
+    return int(fraction.ljust(6, "0")[:6])
 
 
 def _zone(name: str) -> tzinfo | None:
     """Return the zone with this name. Return None for local time: no name, or an abbreviation of the local zone."""
     if offset := _OFFSET.fullmatch(name):
-        east = timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0))
-        return timezone(-east if offset[1] == "-" else east)
+        sign, hours, minutes = offset.groups(default="0")
+        distance = timedelta(hours=int(hours), minutes=int(minutes))
+        return timezone(-distance if sign == "-" else distance)
     if name in ("z", "utc", "gmt"):
         return UTC
-    year = datetime.now(UTC).year
-    if not name or name in (_abbreviation(datetime(year, month, 1).astimezone()) for month in (1, 7)):
+    if not name or name in _local_abbreviations():
         return None
     if name in _ZONES:
         return timezone(timedelta(hours=_ZONES[name]), name.upper())
-    for known in zoneinfo.available_timezones() if "/" in name else ():
-        if known.lower() == name:
-            return zoneinfo.ZoneInfo(known)
+    if "/" in name:
+        for known in zoneinfo.available_timezones():
+            if known.lower() == name:
+                return zoneinfo.ZoneInfo(known)
     raise _Ambiguous(
         "has an unknown or ambiguous zone; use UTC, an offset such as +01:00, or a name like Europe/Berlin"
     )
+
+
+def _local_abbreviations() -> list[str]:
+    """Return the local zone's names in winter and in summer."""
+    year = datetime.now(UTC).year
+    return [_abbreviation(datetime(year, month, 1).astimezone()) for month in (1, 7)]
 
 
 def _abbreviation(moment: datetime) -> str:
@@ -182,7 +242,9 @@ def shown(moment: datetime) -> str:
 
 def shown_ns(time_ns: int) -> str:
     """Format a cluster timestamp in the local time zone."""
-    return shown(datetime.fromtimestamp(time_ns // 10**9, UTC).astimezone()) if time_ns else "at an unknown time"
+    if not time_ns:
+        return "at an unknown time"
+    return shown(datetime.fromtimestamp(time_ns // 10**9, UTC).astimezone())
 
 
 def last_nanosecond(moment: datetime) -> int:

@@ -43,7 +43,10 @@ def pattern_prefix(pattern: str) -> bytes:
     if not _PATTERN.fullmatch(pattern) or len(pattern.encode()) > NAME_BYTES_MAX:
         raise ValueError(f"not a topic name or a pattern with * and ?: {pattern[:NAME_BYTES_MAX]!r}")
     start = re.split(r"[*?]", pattern)[0]
-    return TOPIC_KEYS + start.encode() + (b"/" if start == pattern else b"")
+    prefix = TOPIC_KEYS + start.encode()
+    if start == pattern:  # there is no wildcard
+        prefix += b"/"
+    return prefix
 
 
 def foreign_syntax(pattern: str) -> str:
@@ -51,32 +54,38 @@ def foreign_syntax(pattern: str) -> str:
 
     Those characters are legal in topic names, so callers still accept the pattern if a topic has exactly that name.
     """
-    found = _FOREIGN.search(pattern)
-    if found is None:
+    match = _FOREIGN.search(pattern)
+    if match is None:
         return ""
     return (
-        f"{found[0]!r} has no special meaning in {pattern!r}, and no topic has this name; "
+        f"{match[0]!r} has no special meaning in {pattern!r}, and no topic has this name; "
         "the wildcards are * for any text and ? for any character, as in orders.*"
     )
 
 
 def id_key(topic: str, id_: str) -> bytes:
+    """Return the store key which records that a message with this id has been published."""
     check_name(topic)
     return b"%b%b:ids/%b" % (TOPIC_KEYS, topic.encode(), id_.encode())
 
 
 def split_key(key: bytes) -> tuple[str, bytes] | None:
     """Split a store key into the topic name and the message key. Return None if it is not a topic's key."""
-    topic, slash, rest = key.removeprefix(TOPIC_KEYS).partition(b"/")
-    if not key.startswith(TOPIC_KEYS) or not slash or b":" in topic:
+    if not key.startswith(TOPIC_KEYS):
         return None
-    return topic.decode(errors="replace"), rest
+    topic, slash, message_key = key.removeprefix(TOPIC_KEYS).partition(b"/")
+    if not slash or b":" in topic:
+        return None
+    return topic.decode(errors="replace"), message_key
 
 
 def topic_prefix(key: bytes) -> bytes:
     """Return the prefix of the topic that a store key belongs to, or b"" if the key is not that of a message."""
-    message = split_key(key)
-    return b"" if message is None else key.removesuffix(message[1])
+    topic_and_key = split_key(key)
+    if topic_and_key is None:
+        return b""
+    _, message_key = topic_and_key
+    return key.removesuffix(message_key)
 
 
 def is_reclaim(user: str, request_id: str) -> bool:
@@ -89,6 +98,7 @@ def is_reclaim(user: str, request_id: str) -> bool:
 
 
 def encode(value: bytes, headers: Mapping[str, str]) -> bytes:
+    """Return the value under which a message with these headers is stored."""
     if not headers and not value.startswith(_WITH_HEADERS):
         return value
     return b"\0%b\n%b" % (json.dumps(dict(headers), separators=(",", ":")).encode(), value)
@@ -96,14 +106,18 @@ def encode(value: bytes, headers: Mapping[str, str]) -> bytes:
 
 def decode(value: bytes) -> tuple[bytes, dict[str, str]]:
     """Return the message and its headers. Bytes that only resemble headers are part of the message."""
-    if value.startswith(_WITH_HEADERS):
-        head, line_feed, rest = value[1:].partition(b"\n")
-        try:
-            found = json.loads(head) if line_feed else None
-        except (ValueError, RecursionError):  # deeply nested JSON raises RecursionError
-            found = None
-        if isinstance(found, dict) and all(isinstance(one, str) for one in found.values()):
-            return rest, found
+    if not value.startswith(_WITH_HEADERS):
+        return value, {}
+    head, line_feed, body = value[1:].partition(b"\n")
+    if not line_feed:
+        return value, {}
+
+    try:
+        headers = json.loads(head)
+    except (ValueError, RecursionError):  # deeply nested JSON raises RecursionError
+        return value, {}
+    if isinstance(headers, dict) and all(isinstance(text, str) for text in headers.values()):
+        return body, headers
     return value, {}
 
 
@@ -113,8 +127,10 @@ def order_of(key: bytes) -> bytes:
     Messages with the same ordering key are consumed one at a time. Messages published without a key have no ordering.
     The events of one event stream have numbers as keys, and all share one ordering key.
     """
-    message = split_key(key)
-    if message is not None and not message[1]:
-        return b""
+    topic_and_key = split_key(key)
+    if topic_and_key is not None:
+        _, message_key = topic_and_key
+        if not message_key:
+            return b""
     numbered = _NUMBERED.fullmatch(key)
     return numbered[1] if numbered else key

@@ -35,28 +35,32 @@ def txn_of(request: object) -> AnyTxn | None:
         return request.request_txn if request.HasField("request_txn") else KeysTxnRequest(success=[request])
     if isinstance(request, TaskCommand):
         request = request.submit if request.HasField("submit") else request.complete
-    if not isinstance(request, (TaskSubmitRequest, TaskCompleteRequest)):
-        return None
-    return request.keys_txn if request.HasField("keys_txn") else request.txn if request.HasField("txn") else None
+    if isinstance(request, (TaskSubmitRequest, TaskCompleteRequest)):
+        if request.HasField("keys_txn"):
+            return request.keys_txn
+        if request.HasField("txn"):
+            return request.txn
+    return None
 
 
 def all_ops(txn: AnyTxn | None) -> list[AnyOp]:
     """Return the operations of both branches in order, with each nested txn replaced by its own operations."""
-    found: list[AnyOp] = []
+    ops: list[AnyOp] = []
     if txn is not None:
         for branch in (txn.success, txn.failure):
             for op in branch:
                 if op.HasField("request_txn"):
-                    found += all_ops(op.request_txn)
+                    ops += all_ops(op.request_txn)
                 else:
-                    found.append(op)
-    return found
+                    ops.append(op)
+    return ops
 
 
 def keeps_ttl(txn: AnyTxn | None) -> bool:
     """Whether any put in the txn sets `keep_ttl`, which members below feature level 4 would ignore."""
-    ops = all_ops(txn) if isinstance(txn, KeysTxnRequest) else []
-    return any(isinstance(op, KeysOp) and op.request_put.keep_ttl for op in ops)
+    if not isinstance(txn, KeysTxnRequest):
+        return False
+    return any(isinstance(op, KeysOp) and op.request_put.keep_ttl for op in all_ops(txn))
 
 
 def signals_in(ops: Sequence[AnyOp]) -> list[SignalRequest]:

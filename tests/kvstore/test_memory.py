@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.common.memory_budget import SMALL_BYTES, STALE_SECONDS, Backlog, Reservation, ResponseBudget, usable_bytes
+from kvstore.common.memory_budget import SMALL_BYTES, STALE_SECONDS, Backlog, Reservation, ResponseBudget
+from kvstore.common.memory_limits import usable_bytes
 from kvstore.errors import RESPONSE_MEMORY_FULL, KvError
 
 MIB = 1 << 20

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.common import room
-from kvstore.common.memory_budget import available_bytes
+from kvstore.common.memory_limits import available_bytes
 from kvstore.errors import Code, KvError
 from kvstore.member.exits import explain
 from kvstore.pb import rpc_pb2 as pb

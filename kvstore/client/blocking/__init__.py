@@ -78,6 +78,8 @@ class _Handover(Generic[R]):
 
 @final
 class LoopThread:
+    """An event loop that runs in a daemon thread."""
+
     def __init__(self, *, start: bool = True) -> None:
         self.loop = new_loop()
         self._parking = Parking(self.loop)
@@ -101,6 +103,7 @@ class LoopThread:
         if self._parking.parked_by == threading.get_ident():
             with self._parking.lifted():
                 return self.run(call)
+
         loop = self.loop
         handover = _Handover(call)
         try:
@@ -115,6 +118,7 @@ class LoopThread:
             raise
         if handover.error is None:
             return handover.result
+
         try:
             raise handover.error
         finally:
@@ -168,6 +172,7 @@ if sys.platform != "win32":
 
 
 def loop_thread() -> LoopThread:
+    """Return this process's background loop, which is started on first use."""
     with _Process.lock:
         if _Process.thread is None:
             # Publish the thread first. Under gevent, starting it runs other greenlets, and a lock that was made before
@@ -195,6 +200,7 @@ class Blocking(Generic[A_co]):
         return self._forks != _Process.forks
 
     def _reach(self) -> tuple[LoopThread, A_co]:
+        """Return the background loop and the wrapped object. A forked child first recreates the object."""
         if self._is_inherited:
             if self._make is None:
                 raise RuntimeError(
@@ -206,6 +212,17 @@ class Blocking(Generic[A_co]):
                     self._target = self._make()
                     self._forks = _Process.forks
         return _Process.thread or loop_thread(), self._target
+
+    @property
+    def _loop_thread(self) -> LoopThread:
+        thread, _ = self._reach()
+        return thread
+
+    @property
+    def _own_target(self) -> A_co:
+        """The wrapped object of this process."""
+        _, target = self._reach()
+        return target
 
 
 class BlockingContext(Blocking[C_co]):
@@ -280,7 +297,7 @@ def making(method: Callable[Concatenate[A, P], R], kind: Callable[[R], S]) -> Ca
 
     @_wraps(method, kind)
     def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> S:
-        return kind(method(self._reach()[1], *args, **kwargs))
+        return kind(method(self._own_target, *args, **kwargs))
 
     return call
 
@@ -315,16 +332,16 @@ def iterate(thread: LoopThread, items: AsyncIterator[R]) -> Iterator[R]:
     """Iterate over `items` outside the loop's thread. Items are read ahead, because waking a thread is slow."""
     queue: asyncio.Queue[object] = asyncio.Queue(READ_AHEAD_MAX)
 
-    async def taken() -> list[object]:
-        found = [await queue.get()]
+    async def take_batch() -> list[object]:
+        batch = [await queue.get()]
         while not queue.empty():
-            found.append(queue.get_nowait())
-        return found
+            batch.append(queue.get_nowait())
+        return batch
 
     reading = caller_context().run(asyncio.run_coroutine_threadsafe, _read(items, queue), thread.loop)
     try:
         while True:
-            for item in thread.run(taken()):
+            for item in thread.run(take_batch()):
                 if isinstance(item, _End):
                     if item.error is not None:
                         raise item.error

@@ -13,7 +13,8 @@ from kvstore.client.blocking import LoopThread
 from kvstore.client.blocking.background_loop import has_greenlets
 from kvstore.client.calls.attempts import trace_headers
 from kvstore.client.calls.diversions import MAY_FAIL_OVER
-from kvstore.client.calls.endpoints import Endpoint, EndpointPool
+from kvstore.client.calls.endpoint import Endpoint
+from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge import slow_seconds
 from kvstore.client.types import Bytes, GetResult, to_bytes
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
@@ -31,13 +32,15 @@ _RANGE: Final = "/etcdserverpb.KV/Range"
 
 @final
 class DirectGets:
+    """The direct connection of one client. Only one thread uses it at a time."""
+
     def __init__(self, pool: EndpointPool) -> None:
         self._pool = pool
         self._lock = threading.Lock()
         self._endpoint: Endpoint | None = None
         self._connection: Any = None  # a DirectConnection to that endpoint
         self._gets = 0
-        self._last = 0.0  # the time of the last get
+        self._last_get_at = 0.0
         self._paused_until = 0.0
 
     def get(self, thread: LoopThread, key: Bytes, timeout: float) -> GetResult | None:
@@ -47,40 +50,46 @@ class DirectGets:
         wait_seconds = WAIT_SHARE * slow_seconds(timeout)
         if not self._lock.acquire(blocking=False):
             return None
+
         try:
             response = self._call(thread, request, timeout, wait_seconds)
         except BaseException as error:
             self._drop()
             self._paused_until = time.monotonic() + PAUSE_SECONDS
-            # A TimeoutError long before the socket's timeout must come from a signal handler in the user's program, so
-            # re-raise it.
             is_early = time.perf_counter() < began + wait_seconds / 2
-            if isinstance(error, OSError) and not (is_early and isinstance(error, TimeoutError) and not error.errno):
+            if _is_network_error(error, is_early):
                 return None
             raise
         finally:
             self._lock.release()
-        return None if response is None else GetResult.of(RangeResponse.FromString(response))
+
+        if response is None:
+            return None
+        return GetResult.of(RangeResponse.FromString(response))
 
     def _call(self, thread: LoopThread, request: bytes, timeout: float, wait_seconds: float) -> bytes | None:
         now = time.monotonic()
         endpoint = self._pool.preferred
-        if now > self._last + IDLE_SECONDS or endpoint is not self._endpoint:
+        was_idle = now > self._last_get_at + IDLE_SECONDS
+        if was_idle or endpoint is not self._endpoint:
             self._drop()
-        self._last = now
+        self._last_get_at = now
         self._endpoint = endpoint
+
         if self._connection is None:
             self._gets += 1
             if self._gets < GETS_MIN or now < self._paused_until:
                 return None
-            self._gets, self._connection = 0, thread.call(lambda: _open(endpoint))
+            self._connection = thread.call(lambda: _open(endpoint))
+            self._gets = 0
             if self._connection is None:
                 return None
-        headers = trace_headers()
+
+        headers = trace_headers() or []
         credentials = self._pool.credentials
         if credentials is not None and credentials.token:
-            headers = [("token", credentials.token), *(headers or ())]
-        headers = [*(headers or ()), MAY_FAIL_OVER]  # a refusal makes the gets go through the loop for a while
+            headers.insert(0, ("token", credentials.token))
+        headers.append(MAY_FAIL_OVER)  # a refusal makes the gets go through the loop for a while
         response: bytes = self._connection.call(request, headers, timeout, wait_seconds)
         return response
 
@@ -91,8 +100,15 @@ class DirectGets:
         self._connection = None
 
 
+def _is_network_error(error: BaseException, is_early: bool) -> bool:
+    if isinstance(error, TimeoutError) and not error.errno:
+        return not is_early  # long before the socket's timeout, it must come from a signal handler of the program
+    return isinstance(error, OSError)
+
+
 def _open(endpoint: Endpoint) -> Any:
-    # Only native channels have `open_direct`.
-    if has_greenlets() or not (endpoint.is_ready and hasattr(endpoint.channel, "open_direct")):
+    if has_greenlets() or not endpoint.is_ready:
+        return None
+    if not hasattr(endpoint.channel, "open_direct"):  # the channel is not native
         return None
     return endpoint.channel.open_direct(_RANGE)

@@ -14,13 +14,14 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from math import ceil
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeAlias, TypeVar, cast, final
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, TypeVar, cast, final
 
 from kvstore import errors as table
 from kvstore.client.calls import balancer
 from kvstore.client.calls.context import on_rate_limit
 from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
-from kvstore.client.calls.endpoints import LOGIN_SECONDS, Endpoint, EndpointPool, LoginTimeout, with_jitter
+from kvstore.client.calls.endpoint import LOGIN_SECONDS, Endpoint, LoginTimeout
+from kvstore.client.calls.endpoints import EndpointPool, with_jitter
 from kvstore.client.calls.hedge import HEDGES_MAX, POLL_SECONDS, Hedge, slow_seconds
 from kvstore.client.calls.statuses import error_of, rpc_error, to_client_error
 from kvstore.client.errors import (
@@ -64,7 +65,7 @@ class Method(Protocol[Q, R]):
 
 @final
 @dataclass(frozen=True, slots=True)
-class Begun(Generic[R]):
+class FirstAttempt(Generic[R]):
     """A first attempt that was sent on the fast path, before any `Call` existed, and has failed or is slow."""
 
     endpoint: Endpoint
@@ -74,6 +75,15 @@ class Begun(Generic[R]):
     key: str  # the attempt's idempotency key, or ""
     cluster_id: int
     has_user: bool
+
+
+def with_header(method: Method[Q, R], header: tuple[str, str]) -> Method[Q, R]:
+    """Return a method that also sends this header."""
+
+    def call(request: Q, /, *, metadata: Headers, **options: Any) -> Awaitable[R]:
+        return method(request, metadata=[header, *(metadata or ())], **options)
+
+    return call
 
 
 def trace_headers() -> Headers:
@@ -114,11 +124,11 @@ class Call(Generic[Q, R]):
         self._pool = pool
         self._method = method
         self._request = request
-        self._timeout = timeout = min(timeout, _TIMEOUT_SECONDS_MAX)
+        self._timeout = min(timeout, _TIMEOUT_SECONDS_MAX)
         self._dial_timeout = dial_timeout
-        self._loop = loop = asyncio.get_running_loop()
-        self._connected_at = now = loop.time()  # `dial_timeout` counts from this time
-        self._deadline = now + timeout
+        self._loop = asyncio.get_running_loop()
+        self._connected_at = self._loop.time()  # `dial_timeout` counts from this time
+        self._deadline = self._connected_at + self._timeout
         self._busy = _NO_MEMBERS  # members at which an earlier attempt of this call is still pending
         self._hedges = 0
         self._diversions = Diversions(pool)
@@ -127,21 +137,26 @@ class Call(Generic[Q, R]):
     def hedge_after(cls, pool: EndpointPool, timeout: float, hedges: int = 0) -> float | None:
         """Return the seconds after which an attempt that is safe to repeat is hedged, or None if it never is."""
         if len(pool.endpoints) > 1:
-            is_hedged = hedges < HEDGES_MAX
+            hedges_max = HEDGES_MAX
+            may_hedge = True
         elif pool.preferred.balancer.has_hung_member():  # the attempt is a pair already, and a read may be large
-            is_hedged = (cls.is_prompt or issubclass(cls, Write)) and hedges < balancer.HEDGES_MAX
+            hedges_max = balancer.HEDGES_MAX
+            may_hedge = cls.is_prompt or issubclass(cls, Write)
         else:
-            is_hedged = pool.may_have_alternative and hedges < balancer.HEDGES_MAX
-        return slow_seconds(timeout) if is_hedged else None
+            hedges_max = balancer.HEDGES_MAX
+            may_hedge = pool.may_have_alternative
 
-    async def run(self, begun: Begun[R] | None = None) -> R:
+        if may_hedge and hedges < hedges_max:
+            return slow_seconds(timeout)
+        return None
+
+    async def run(self, first_attempt: FirstAttempt[R] | None = None) -> R:
+        """Make attempts until one has an outcome or the deadline has passed."""
         while True:
-            endpoint = self._pool.pick(self._busy) if begun is None else begun.endpoint
+            endpoint = self._pool.pick(self._busy) if first_attempt is None else first_attempt.endpoint
             try:
-                if begun is not None:
-                    first = begun
-                    begun = None
-                    return await self._resume(first)
+                if first_attempt is not None:
+                    return await self._resume(first_attempt)
                 if not endpoint.is_ready:
                     await self._connect(endpoint)
                 return await self._attempt(endpoint)
@@ -150,23 +165,38 @@ class Call(Generic[Q, R]):
                     raise
                 raise Unavailable(CLIENT_CLOSED, outcome_unknown=isinstance(self, Write)) from None
             except ClientError as error:
-                if isinstance(error, Unavailable) or is_wrong_member(error, self._pool):
-                    self._pool.failed(endpoint)
-                if endpoint.is_connected and (self.waits_for_login or not isinstance(error, NotConnected)):
-                    self._connected_at = self._loop.time()
-                is_diverted = await self._diversions.follow(error, endpoint, self._left / 4)
-                wait = 0.0 if is_diverted and not self._pool.is_closed else self._wait_after(error, endpoint)
-                if wait is None:
+                first_attempt = None
+                self._note_failure(error, endpoint)
+                if not await self._back_off(error, endpoint):
                     raise self._final(error) from None
-                left = self._left
-                await asyncio.sleep(min(wait, left))
-                if wait >= left or not self._left:  # uvloop's timers may fire a little early
-                    raise self._final(error) from None
+
+    def _note_failure(self, error: ClientError, endpoint: Endpoint) -> None:
+        if isinstance(error, Unavailable) or is_wrong_member(error, self._pool):
+            self._pool.failed(endpoint)
+
+        if not endpoint.is_connected:
+            return
+        is_failed_login = isinstance(error, NotConnected)
+        if self.waits_for_login or not is_failed_login:
+            self._connected_at = self._loop.time()
+
+    async def _back_off(self, error: ClientError, endpoint: Endpoint) -> bool:
+        """Wait until the next attempt is due. Returns False if there is to be none."""
+        is_diverted = await self._diversions.follow(error, endpoint, self._left / 4)
+        wait: float | None = 0.0
+        if not is_diverted or self._pool.is_closed:
+            wait = self._wait_after(error, endpoint)
+        if wait is None:
+            return False
+
+        left = self._left
+        await asyncio.sleep(min(wait, left))
+        return wait < left and self._left > 0  # uvloop's timers may fire a little early
 
     @property
     def _left(self) -> float:
-        left = self._deadline - self._loop.time()
-        return left if left > 0 else 0.0
+        """The seconds until the deadline."""
+        return max(0.0, self._deadline - self._loop.time())
 
     def _share(self, seconds: float) -> float:
         """Return the part of `seconds` to spend on one member: half if there are other members to try, or else all."""
@@ -176,7 +206,8 @@ class Call(Generic[Q, R]):
         left = self._left
         login_seconds = left
         if len(self._pool.endpoints) > 1:  # a login that hangs must not use up half of a long timeout
-            login_seconds = min(left, LOGIN_SECONDS + 2 * (self._timeout - left)) / 2
+            elapsed = self._timeout - left
+            login_seconds = min(left / 2, LOGIN_SECONDS / 2 + elapsed)
         await endpoint.connect(self._share(min(self._dial_timeout, left)), login_seconds)
 
     def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
@@ -184,15 +215,16 @@ class Call(Generic[Q, R]):
             return self._send(endpoint, self._left)
         return self._send_hedged(endpoint)
 
-    def _resume(self, begun: Begun[R]) -> Awaitable[R]:
-        self._connected_at, self._deadline = begun.since, begun.since + self._timeout
-        if begun.is_hedged:
-            return self._send_hedged(begun.endpoint, begun)
-        return self._send(begun.endpoint, self._left, begun)
+    def _resume(self, first_attempt: FirstAttempt[R]) -> Awaitable[R]:
+        self._connected_at = first_attempt.since
+        self._deadline = first_attempt.since + self._timeout
+        if first_attempt.is_hedged:
+            return self._send_hedged(first_attempt.endpoint, first_attempt)
+        return self._send(first_attempt.endpoint, self._left, first_attempt)
 
-    async def _send(self, endpoint: Endpoint, seconds: float, begun: Begun[R] | None = None) -> R:
+    async def _send(self, endpoint: Endpoint, seconds: float, first_attempt: FirstAttempt[R] | None = None) -> R:
         try:
-            response = await self._start(endpoint, seconds, begun)
+            response = await self._start(endpoint, seconds, first_attempt)
         except rpc_error() as failure:
             raise self._convert(failure, endpoint) from None
         self._pool.succeeded(endpoint)
@@ -200,20 +232,23 @@ class Call(Generic[Q, R]):
             endpoint.balancer.sample(response)
         return response
 
-    async def _send_hedged(self, endpoint: Endpoint, begun: Begun[R] | None = None) -> R:
+    async def _send_hedged(self, endpoint: Endpoint, first_attempt: FirstAttempt[R] | None = None) -> R:
         """Like `_send`, but if the member is slow, continue with the other members in a second task."""
-        seconds = self.hedge_after(self._pool, self._timeout, self._hedges)
-        allowed = self._share(self._left) if self.shares_time else self._left
-        if seconds is None:
-            return await self._send(endpoint, allowed, begun)
-        since = self._loop.time() if begun is None else begun.since
-        hedge = Hedge(self, endpoint, self._loop, self._pool.timers, since + seconds)
+        hedge_seconds = self.hedge_after(self._pool, self._timeout, self._hedges)
+        attempt_seconds = self._share(self._left) if self.shares_time else self._left
+        if hedge_seconds is None:
+            return await self._send(endpoint, attempt_seconds, first_attempt)
+
+        since = self._loop.time() if first_attempt is None else first_attempt.since
+        hedge = Hedge(self, endpoint, self._loop, self._pool.timers, since + hedge_seconds)
         try:
-            response = await self._send(endpoint, allowed, begun)
+            response = await self._send(endpoint, attempt_seconds, first_attempt)
         except BaseException as error:
             is_interrupted = hedge.stop_waiting()
+            if hedge.task is None:
+                raise
             is_unsettled = isinstance(error, ClientError) and not self.is_outcome(error)
-            if hedge.task is None or not (is_interrupted or is_unsettled):
+            if not (is_interrupted or is_unsettled):
                 raise
             self._busy -= {endpoint}
             return cast(R, await hedge.task)
@@ -225,11 +260,16 @@ class Call(Generic[Q, R]):
                 hedge.task.cancel()
 
     def start_hedge(self, slow: Endpoint) -> "asyncio.Task[R] | None":
-        if 1 < len(self._pool.endpoints) <= len(self._busy) + 1:
+        """Continue the call in a new task, or return None if a second attempt would not help now."""
+        is_only_endpoint = len(self._pool.endpoints) == 1
+        free_endpoints = len(self._pool.endpoints) - len(self._busy) - 1
+        if not is_only_endpoint and free_endpoints <= 0:
             return None
-        needs_evidence = len(self._pool.endpoints) == 1 or not self.is_prompt
+
+        needs_evidence = is_only_endpoint or not self.is_prompt
         if needs_evidence and not self._pool.hangs_at(slow, self.probe_seconds):
             return None
+
         self._hedges += 1
         self._busy |= {slow}
         self._pool.failed(slow)
@@ -245,19 +285,24 @@ class Call(Generic[Q, R]):
         # "Delete too large" is not final: an earlier attempt may have matched fewer keys, and succeeded.
         if error.reason_code == Reason.DELETE_TOO_LARGE:
             return False
-        is_refusal = error.code in _OUTCOME_CODES and (self.is_idempotent or not error.outcome_unknown)
-        return is_refusal and KvError(error.code, error.message) not in _NOT_OUTCOMES
+        if error.code not in _OUTCOME_CODES:
+            return False
+        if error.outcome_unknown and not self.is_idempotent:
+            return False
+        return KvError(error.code, error.message) not in _NOT_OUTCOMES
 
-    def _start(self, endpoint: Endpoint, seconds: float, begun: Begun[R] | None) -> Awaitable[R]:
-        response = None if begun is None else begun.response
+    def _start(self, endpoint: Endpoint, seconds: float, first_attempt: FirstAttempt[R] | None) -> Awaitable[R]:
+        response = None if first_attempt is None else first_attempt.response
         if seconds <= 0 and response is None:
             raise DeadlineExceeded("the deadline expired before the request could be sent")
-        # Round up to whole milliseconds, so that calls share the same timeout header. Repeated headers are much
-        # cheaper.
+
+        # Calls that round to the same millisecond share a timeout header, and repeated headers are much cheaper.
         seconds = ceil(1000 * seconds) / 1000
-        if self._pool.credentials is None:
-            return self._send_copies(endpoint, seconds) if response is None else response
-        return endpoint.call_with_login(partial(self._send_copies, endpoint, seconds), seconds, response)
+        if self._pool.credentials is not None:
+            return endpoint.call_with_login(partial(self._send_copies, endpoint, seconds), seconds, response)
+        if response is not None:
+            return response
+        return self._send_copies(endpoint, seconds)
 
     def _send_copies(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         if self._is_repeatable and endpoint.balancer.has_hung_member():
@@ -265,6 +310,7 @@ class Call(Generic[Q, R]):
         return self._send_once(endpoint, seconds)
 
     async def _send_pair(self, endpoint: Endpoint, seconds: float) -> R:
+        """Send the request twice, so that one copy gets past a member that hangs behind a load balancer."""
         statuses: list[KvError] = []
 
         async def receive(response: Awaitable[R]) -> R:
@@ -278,7 +324,7 @@ class Call(Generic[Q, R]):
         try:
             return await balancer.first_success(pair)
         except rpc_error() as failure:
-            if statuses != [error_of(failure)] * 2:  # this failure says nothing about the other copy
+            if statuses.count(error_of(failure)) < len(pair):  # this failure says nothing about the other copy
                 self._abandon(endpoint)
             raise
 
@@ -294,7 +340,9 @@ class Call(Generic[Q, R]):
 
     def _headers(self) -> Headers:
         headers = trace_headers()
-        return [*(headers or ()), MAY_FAIL_OVER] if self._diversions.are_wanted else headers
+        if self._diversions.are_wanted:
+            return [*(headers or ()), MAY_FAIL_OVER]
+        return headers
 
     def _convert(self, failure: "AioRpcError", endpoint: Endpoint) -> ClientError:
         return to_client_error(failure, endpoint.url, mutation=False)
@@ -304,12 +352,17 @@ class Call(Generic[Q, R]):
         left = self._left
         if isinstance(error, RateLimited):
             on_rate_limit.get()()
-            # Add jitter, but let it use at most half of the time that remains after the required wait.
             wait = error.retry_after
-            return min(with_jitter(wait), (wait + left) / 2) if wait < left else None
-        if left and not self._pool.is_closed and self._may_retry(error):
-            return self._pool.wait_seconds(self._busy)
-        return None
+            if wait >= left:
+                return None
+            # Jitter may use at most half of the time that remains after the required wait.
+            return min(with_jitter(wait), (wait + left) / 2)
+
+        if not left or self._pool.is_closed:
+            return None
+        if not self._may_retry(error):
+            return None
+        return self._pool.wait_seconds(self._busy)
 
     def _may_retry(self, error: ClientError) -> bool:
         if isinstance(error, LoginTimeout):  # the login had only a part of the call's time
@@ -358,7 +411,9 @@ class Write(Call[Q, R]):
         self._doubt = DeadlineExceeded(f"{endpoint.url} did not respond", outcome_unknown=True)
 
     def _may_retry(self, error: ClientError) -> bool:
-        return (self.is_idempotent or not error.outcome_unknown) and super()._may_retry(error)
+        if error.outcome_unknown and not self.is_idempotent:
+            return False
+        return super()._may_retry(error)
 
     def _final(self, error: ClientError) -> ClientError:
         if self._doubt is None or error.outcome_unknown:

@@ -22,6 +22,8 @@ PAIR_SECONDS: Final = 0.25  # after one request of a pair has failed, the other 
 
 @final
 class Balancer:
+    """What the client knows about the load balancer that an endpoint may be."""
+
     def __init__(self, query: Query, detector: HangDetector) -> None:
         self.is_present = False  # different members have responded on one connection
         self.samples_left = SAMPLES
@@ -36,16 +38,20 @@ class Balancer:
     def sample(self, response: Any) -> None:
         """Note which member has sent a response."""
         member_id = response.header.member_id if hasattr(response, "header") else 0
-        if member_id:
-            self.samples_left = max(0, self.samples_left - 1)
-            self.is_present |= self._member_id not in (0, member_id)
-            self._member_id = member_id
+        if not member_id:
+            return
+
+        self.samples_left = max(0, self.samples_left - 1)
+        if self._member_id and self._member_id != member_id:
+            self.is_present = True
+        self._member_id = member_id
 
     def reconnecting(self) -> None:
-        """That a new connection leads to another member says nothing about the calls of one connection."""
+        """Forget the last member. Only different members on the same connection prove a load balancer."""
         self._member_id = 0
 
     def has_hung_member(self) -> bool:
+        """Return whether a member hangs behind the load balancer. While one does, keep renewing the evidence."""
         if not (self.is_present and self._detector.hangs):
             return False
         self.probe(ROUND_SECONDS)
@@ -84,8 +90,11 @@ async def first_success(responses: Sequence[Awaitable[T]]) -> T:
             # After a diversion, the other copy is the one at a healthy member.
             seconds = None if any(map(_is_diverted, done)) else PAIR_SECONDS
             done, _ = await asyncio.wait(attempts, timeout=seconds)
-        successes = [attempt for attempt in done if not attempt.exception()]
-        return successes[0].result() if successes else done.pop().result()
+
+        for attempt in done:
+            if not attempt.exception():
+                return attempt.result()
+        return done.pop().result()  # raises its error
     finally:
         for attempt in attempts:
             attempt.cancel()
@@ -93,4 +102,6 @@ async def first_success(responses: Sequence[Awaitable[T]]) -> T:
 
 def _is_diverted(attempt: "asyncio.Future[Any]") -> bool:
     error = attempt.exception()
-    return isinstance(error, rpc_error()) and reason_of(error.details() or "") == Reason.DIVERTED
+    if not isinstance(error, rpc_error()):
+        return False
+    return reason_of(error.details() or "") == Reason.DIVERTED

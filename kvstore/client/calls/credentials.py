@@ -28,6 +28,8 @@ Hedged = Callable[[Callable[[], Awaitable[str]]], Awaitable[str]]  # sends a log
 
 
 class Credentials:
+    """A user's name and password, and the token of the last login."""
+
     def __init__(self, user: str, password: str) -> None:
         self._user = user
         self._password = password
@@ -92,7 +94,10 @@ class TokenFile(Credentials):
 
     async def log_in(self, channel: Any, timeout: float, hedged: Hedged = operator.call) -> None:
         """Read the file if needed. Raises Unauthenticated if it has never held a token."""
-        if not self.is_done and (problem := self._read()) and not self._token:
+        if self.is_done:
+            return
+        problem = self._read()
+        if problem and not self._token:
             raise Unauthenticated(f"the token file {self._path} {problem}")
         self.is_done = True
 
@@ -126,7 +131,9 @@ class TokenChannel:
 
     def unary_unary(self, *arguments: Any, **options: Any) -> Any:
         call = self.channel.unary_unary(*arguments, **options)
-        return (_NativeWithToken if hasattr(call, "begin") else _WithToken)(call, self._credentials)
+        if hasattr(call, "begin"):
+            return _NativeWithToken(call, self._credentials)
+        return _WithToken(call, self._credentials)
 
     def unary_stream(self, *arguments: Any, **options: Any) -> Any:
         return _WithToken(self.channel.unary_stream(*arguments, **options), self._credentials)

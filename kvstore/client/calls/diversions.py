@@ -1,14 +1,15 @@
-"""A call or a stream asks to be refused by a member that is not fit, as long as the client has somewhere else to go.
+"""Diversions: a member that is not fit refuses a call or a stream, so that the client tries another member.
 
-If the client reaches no fit member, it stops asking for a while. A slow member then serves it, and one without a leader
-lets it wait.
+The client asks for that with a header. If it reaches no fit member, it omits the header for a while. A slow member then
+serves the client, and a member without a leader lets it wait.
 """
 
 import asyncio
 import math
 from typing import Final, final
 
-from kvstore.client.calls.endpoints import Endpoint, EndpointPool
+from kvstore.client.calls.endpoint import Endpoint
+from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.errors import ClientError
 from kvstore.common.reserved import FAILOVER
 from kvstore.errors import Reason

@@ -13,7 +13,7 @@ from typing import Any, Final, final
 PROBE_SECONDS: Final = 0.4  # a response within this time is quick
 FACTOR: Final = 5  # a member hangs if it is not quick, and takes this many times as long as the first response
 ROUND_SECONDS: Final = 2.0  # the mean time between rounds of queries, which must not add to an overload
-BURST_ROUNDS: Final = 20  # so many may come sooner, which is enough for an election
+BURST_ROUNDS: Final = 20  # this many rounds may come sooner, which is enough to outlast an election
 MEMORY_SECONDS: Final = 5.0  # how long the evidence of a round counts
 
 Query = Callable[[], Awaitable[Any]]
@@ -21,6 +21,8 @@ Query = Callable[[], Awaitable[Any]]
 
 @final
 class HangDetector:
+    """Collects the evidence for one endpoint, in rounds of queries."""
+
     def __init__(self) -> None:
         self._hangs_until = 0.0
         self._rounds: set[asyncio.Task[None]] = set()

@@ -12,7 +12,7 @@ attempt would cost more than the attempt itself, and hardly any attempt is slow.
 import asyncio
 from typing import Any, Final, Protocol, final
 
-from kvstore.client.calls.endpoints import Endpoint
+from kvstore.client.calls.endpoint import Endpoint
 from kvstore.rpc.wire.deadlines import Deadlines
 
 ATTEMPT_SECONDS: Final = 1.0  # delay before trying the next member; equal to the shortest election timeout
@@ -57,6 +57,7 @@ class Hedge:
         self._grain = timers.add(self, start_at)
 
     def expire(self) -> None:
+        """Start the second attempt, or try again later. The timers call this when the delay is over."""
         self.task = self._call.start_hedge(self._endpoint)
         if self.task is None:
             self._grain = self._timers.add(self, self._caller.get_loop().time() + self._call.poll_seconds)
@@ -65,14 +66,14 @@ class Hedge:
 
     def _done(self, task: "asyncio.Task[Any]") -> None:
         error = None if task.cancelled() else task.exception()
-        if self._is_waiting and (error is None or self._call.is_outcome(error)):
+        if not self._is_waiting:
+            return
+        if error is None or self._call.is_outcome(error):
             self._has_interrupted = True
             self._caller.cancel()
 
     def stop_waiting(self) -> bool:
-        """Stop the timer once the slow attempt has ended. Return True if only this hedge cancelled the
-        caller's task.
-        """
+        """Stop the timer once the slow attempt has ended. Returns True if only this hedge has cancelled the caller."""
         self._is_waiting = False
         self._timers.remove(self, self._grain)
         return self._has_interrupted and self._caller.uncancel() <= self._cancelling

@@ -10,7 +10,7 @@ import sys
 import time
 from typing import Any, Final, NamedTuple, final
 
-from kvstore.client.calls.endpoints import Endpoint
+from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.statuses import has_no_route, rpc_error, to_client_error
 from kvstore.client.errors import Overloaded, Unavailable
 from kvstore.common.idempotency import KEY_LENGTH_MAX, KEYED_METHODS, timed_key
@@ -88,7 +88,8 @@ class KeySource:
         else:
             endpoint.balancer.sample(features)
             self.is_supported = features.retention_ms > 0
-            self.cluster_id, self.level = features.header.cluster_id, features.level
+            self.cluster_id = features.header.cluster_id
+            self.level = features.level
             self.limits = Limits(features.max_txn_ops, features.max_request_bytes)
             self._log_time_offset = features.log_time_ms / 1000 - time.monotonic()
         self._fresh_until = time.monotonic() + REFRESH_SECONDS
@@ -96,9 +97,13 @@ class KeySource:
     def new_key(self) -> str:
         """Return a new idempotency key. Random digits cost a system call, so they are drawn once per millisecond."""
         log_time_ms = int((time.monotonic() + self._log_time_offset) * 1000)
-        if log_time_ms != self._prefix_ms or self._prefix_forks != _Forks.count or self._used == len(_SUFFIXES):
-            self._prefix = timed_key(max(0, log_time_ms), os.urandom(RANDOM_DIGITS).translate(_DIGITS).decode())
-            self._prefix_ms, self._prefix_forks, self._used = log_time_ms, _Forks.count, 0
+        is_outdated = log_time_ms != self._prefix_ms or self._prefix_forks != _Forks.count
+        if is_outdated or self._used == len(_SUFFIXES):
+            digits = os.urandom(RANDOM_DIGITS).translate(_DIGITS).decode()
+            self._prefix = timed_key(max(0, log_time_ms), digits)
+            self._prefix_ms = log_time_ms
+            self._prefix_forks = _Forks.count
+            self._used = 0
         self._used += 1
         return self._prefix + _SUFFIXES[self._used - 1]
 
@@ -107,13 +112,12 @@ class KeySource:
 def takes_key(request_type: Any) -> bool:
     """Return whether the RPC with this request type supports idempotency keys."""
     message = request_type.DESCRIPTOR
-    paths = {
-        f"/{service.full_name}/{method.name}"
-        for service in message.file.services_by_name.values()
-        for method in service.methods
-        if method.input_type is message
-    }
-    return not paths.isdisjoint(KEYED_METHODS)
+    for service in message.file.services_by_name.values():
+        for method in service.methods:
+            path = f"/{service.full_name}/{method.name}"
+            if method.input_type is message and path in KEYED_METHODS:
+                return True
+    return False
 
 
 def check_key(key: str) -> None:

@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Callable
 from typing import Final, final
 
 from kvstore import errors as table
-from kvstore.client.calls.attempts import Begun, Call, Method, Q, R, Write
-from kvstore.client.calls.endpoints import Endpoint, EndpointPool
+from kvstore.client.calls.attempts import Call, FirstAttempt, Method, Q, R, Write
+from kvstore.client.calls.endpoint import Endpoint
+from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.hedge import slow_seconds
 from kvstore.client.calls.idempotency import KeySource
 from kvstore.client.errors import (
@@ -40,6 +41,8 @@ NOT_SUPPORTED: Final = (
 
 @final
 class KeyedWrite(Write[Q, R]):
+    """A write with a generated idempotency key, or with the program's `own_key`."""
+
     is_prompt = True
     shares_time = False
     _query_timeouts = 0
@@ -54,7 +57,8 @@ class KeyedWrite(Write[Q, R]):
         keys: KeySource,
         own_key: str | None = None,
     ) -> None:
-        timeout = timeout if own_key is None else min(timeout, OWN_KEY_SECONDS_MAX)
+        if own_key is not None:
+            timeout = min(timeout, OWN_KEY_SECONDS_MAX)
         Call.__init__(self, pool, method, request, timeout, dial_timeout)  # `super` is slow before Python 3.12
         self._keys = keys
         self._own_key = own_key
@@ -67,31 +71,47 @@ class KeyedWrite(Write[Q, R]):
     def _is_repeatable(self) -> bool:
         return self.is_idempotent or self._key is not None
 
-    def _resume(self, begun: Begun[R]) -> Awaitable[R]:
-        self._key, self._cluster_id, self._has_user = begun.key or None, begun.cluster_id, begun.has_user
-        return super()._resume(begun)
+    def _resume(self, first_attempt: FirstAttempt[R]) -> Awaitable[R]:
+        self._key = first_attempt.key or None
+        self._cluster_id = first_attempt.cluster_id
+        self._has_user = first_attempt.has_user
+        return super()._resume(first_attempt)
 
     async def _connect(self, endpoint: Endpoint) -> None:
         if not endpoint.is_connected:
             self._keys.forget()  # the cluster may have been restored or upgraded meanwhile
         await super()._connect(endpoint)
 
-    def _attempt(self, endpoint: Endpoint, has_queried: bool = False) -> Awaitable[R]:
-        keys = self._keys
+    def _attempt(self, endpoint: Endpoint) -> Awaitable[R]:
+        if self._must_query():
+            return self._query_and_attempt(endpoint)
+        return self._send_with_key(endpoint)
+
+    def _must_query(self) -> bool:
+        """Return whether the member must first confirm that the cluster supports idempotency keys."""
+        if self._doubt is not None:
+            return not self.is_idempotent  # the cluster may have been downgraded since the first attempt
+        if self._own_key and not self._keys.is_supported:
+            return True  # the cluster may have been upgraded
+        return not self._keys.is_fresh()
+
+    def _send_with_key(self, endpoint: Endpoint) -> Awaitable[R]:
         if self._doubt is None:  # no earlier attempt can have been applied, so the key may still change
-            if not has_queried and (not keys.is_fresh() or (self._own_key and not keys.is_supported)):
-                return self._query_and_attempt(endpoint)
-            if self._own_key and not keys.is_supported:
-                raise Unimplemented(NOT_SUPPORTED)
-            self._key = (self._own_key or keys.new_key()) if keys.is_supported else None
-        elif not self.is_idempotent:
-            if not has_queried:  # check again before retrying, in case the cluster was downgraded
-                return self._query_and_attempt(endpoint)
-            if not keys.is_supported:  # this member may only be lagging, so raise to try the next one
-                raise Unavailable(f"{endpoint.url} does not support idempotency keys")
+            self._key = self._choose_key()
+        elif not (self.is_idempotent or self._keys.is_supported):
+            # This member may only be lagging, so the call goes on to the next one.
+            raise Unavailable(f"{endpoint.url} does not support idempotency keys")
+
         if self._key is None:
             return super()._attempt(endpoint)
         return self._send_hedged(endpoint)
+
+    def _choose_key(self) -> str | None:
+        if self._keys.is_supported:
+            return self._own_key or self._keys.new_key()
+        if self._own_key:
+            raise Unimplemented(NOT_SUPPORTED)
+        return None
 
     async def _query_and_attempt(self, endpoint: Endpoint) -> R:
         """Query whether the member supports idempotency keys, and then send the write.
@@ -106,23 +126,32 @@ class KeyedWrite(Write[Q, R]):
         except DeadlineExceeded:
             self._query_timeouts += 1
             raise
-        return await self._attempt(endpoint, has_queried=True)
+        return await self._send_with_key(endpoint)
 
     def _send_once(self, endpoint: Endpoint, seconds: float) -> Awaitable[R]:
         if self._key is None:
             return super()._send_once(endpoint, seconds)
+
         credentials = self._pool.credentials
-        cluster_id = self._keys.cluster_id
         has_user = credentials is not None and credentials.token != ""
         if self._doubt is None:
-            self._cluster_id = cluster_id
+            self._cluster_id = self._keys.cluster_id
             self._has_user = has_user
-        elif (cluster_id, has_user) != (self._cluster_id, self._has_user) and not self.is_idempotent:
-            reason = "authentication was switched" if cluster_id == self._cluster_id else "the cluster was replaced"
-            raise PreconditionFailed(f"cannot repeat the write safely, because {reason}", outcome_unknown=True)
+        elif not self.is_idempotent:
+            self._check_retry_is_recognised(has_user)
+
         headers = self._headers() or []
         headers.append((IDEMPOTENCY_KEY, self._key))  # members parse a request faster if the key is last
         return self._method(endpoint)(self._request, timeout=seconds, metadata=headers)
+
+    def _check_retry_is_recognised(self, has_user: bool) -> None:
+        if self._keys.cluster_id != self._cluster_id:
+            reason = "the cluster was replaced"
+        elif has_user != self._has_user:
+            reason = "authentication was switched"
+        else:
+            return
+        raise PreconditionFailed(f"cannot repeat the write safely, because {reason}", outcome_unknown=True)
 
     def _wait_after(self, error: ClientError, endpoint: Endpoint) -> float | None:
         if self._key is None or isinstance(error, RateLimited):
@@ -150,4 +179,6 @@ class KeyedWrite(Write[Q, R]):
         return status in (table.RESPONSE_DROPPED, table.NOT_SUPPORTED_FOR_LEARNER)
 
     def _final(self, error: ClientError) -> ClientError:
-        return error if self._key is not None and self.is_outcome(error) else super()._final(error)
+        if self._key is not None and self.is_outcome(error):
+            return error
+        return super()._final(error)

@@ -10,11 +10,12 @@ import weakref
 from contextlib import suppress
 from typing import Final, final
 
-from kvstore.client.calls.endpoints import Endpoint, EndpointPool, with_jitter
+from kvstore.client.calls.endpoint import Endpoint
+from kvstore.client.calls.endpoints import EndpointPool, with_jitter
 from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import ClientError, Overloaded, QuotaExceeded, Unavailable, Unimplemented
 from kvstore.common.urls import is_secure
-from kvstore.pb.rpc_pb2 import MemberListRequest, MemberListResponse
+from kvstore.pb.rpc_pb2 import Member, MemberListRequest, MemberListResponse
 from kvstore.rpc.address import host_port
 
 POLL_SECONDS: Final = 10.0
@@ -24,12 +25,12 @@ TIMEOUT_SECONDS: Final = 2.0  # for each member that is asked
 
 @final
 class Membership:
-    """Between its polls it holds no reference to the pool, so that a client that was dropped can be collected."""
+    """Polls the list of members. It refers to the pool only weakly, so that a dropped client can be collected."""
 
     def __init__(self, pool: EndpointPool, *, has_tls: bool) -> None:
         self._pool = weakref.ref(pool)
         self._configured = list(pool.given)
-        self._is_secure = any(is_secure(url) or (has_tls and "://" not in url) for url in map(str, pool.given))
+        self._is_secure = any(_uses_tls(str(url), has_tls) for url in pool.given)
         self._cluster_id = 0
         self._voters: list[str] = []  # their URLs at the last poll
         self._removed: set[str] = set()  # the URLs of former members
@@ -37,22 +38,31 @@ class Membership:
         self._is_stopped = False
 
     def copy_from(self, other: "Membership") -> None:
-        self._cluster_id, self._voters, self._removed = other._cluster_id, other._voters, set(other._removed)
-        if (pool := self._pool()) is not None:
+        self._cluster_id = other._cluster_id
+        self._voters = other._voters
+        self._removed = set(other._removed)
+        pool = self._pool()
+        if pool is not None:
             self._follow(pool)
 
     def wake(self) -> None:
         """Poll soon. The pool calls this whenever the client connects, or tries to."""
-        if self._is_stopped or (pool := self._pool()) is None:
+        pool = self._pool()
+        if self._is_stopped or pool is None:
             return
+        if isinstance(self._pending, asyncio.Task):
+            return  # a poll is under way
+
+        seconds = POLL_SECONDS
+        if self._voters and all(map(_is_failing, pool.endpoints)):
+            seconds = URGENT_SECONDS
+
         loop = asyncio.get_running_loop()
-        pending = self._pending
-        is_urgent = self._voters and all(endpoint.failures and not endpoint.is_open for endpoint in pool.endpoints)
-        seconds = URGENT_SECONDS if is_urgent else POLL_SECONDS
-        if pending is None or (not isinstance(pending, asyncio.Task) and pending.when() > loop.time() + 2 * seconds):
-            if pending is not None:
-                pending.cancel()
-            self._pending = loop.call_later(with_jitter(seconds), self._start)
+        if self._pending is not None:
+            if self._pending.when() <= loop.time() + 2 * seconds:
+                return  # the next poll comes soon enough
+            self._pending.cancel()
+        self._pending = loop.call_later(with_jitter(seconds), self._start)
 
     def close(self) -> None:
         self._is_stopped = True
@@ -60,53 +70,86 @@ class Membership:
             self._pending.cancel()
 
     def _start(self) -> None:
-        if (pool := self._pool()) is not None:
+        pool = self._pool()
+        if pool is not None:
             self._pending = asyncio.create_task(self._poll(pool))
 
     async def _poll(self, pool: EndpointPool) -> None:
-        own = sorted(pool.endpoints, key=lambda endpoint: not endpoint.is_open)
-        others = [pool.only(url).preferred for url in self._voters if url not in [one.url for one in own]]
         try:
             await pool.forget(self._removed)
-            for endpoint in [*own, *others] if own[0].is_open else [*others, *own]:
+            for endpoint in self._sources(pool):
                 with suppress(Unavailable, Overloaded, QuotaExceeded):
                     if self._apply(pool, await _members(endpoint)):
                         break
-        except (ClientError, ValueError) as error:  # such as a refused login; the program's next connection tries again
-            self._is_stopped |= isinstance(error, Unimplemented | ValueError)
+        except (Unimplemented, ValueError):
+            self._is_stopped = True
+            return
+        except ClientError:  # such as a refused login; the program's next connection tries again
             return
         finally:
             self._pending = None
+
         if any(endpoint.is_open for endpoint in pool.endpoints):
             self.wake()
 
-    def _apply(self, pool: EndpointPool, found: MemberListResponse) -> bool:
-        """Returns False if another cluster has taken the member's address."""
-        if self._cluster_id not in (0, found.header.cluster_id):
+    def _sources(self, pool: EndpointPool) -> list[Endpoint]:
+        """Return the endpoints to query, beginning with those that are most likely to respond."""
+        in_use = sorted(pool.endpoints, key=lambda endpoint: not endpoint.is_open)
+        urls_in_use = {endpoint.url for endpoint in in_use}
+        other_voters = [pool.only(url).preferred for url in self._voters if url not in urls_in_use]
+        if in_use[0].is_open:
+            return in_use + other_voters
+        return other_voters + in_use
+
+    def _apply(self, pool: EndpointPool, response: MemberListResponse) -> bool:
+        """Adopt a list of members. Returns False if another cluster has taken the member's address."""
+        is_first_poll = not self._cluster_id
+        if not is_first_poll and response.header.cluster_id != self._cluster_id:
             return False
-        # Where a proxy ends TLS, the members advertise plain addresses, to which no password may go.
-        urls = {url: one for one in found.members for url in one.clientURLs if is_secure(url) == self._is_secure}
-        advertised = set(map(host_port, urls))
-        removed = {url for url in (*self._configured, *self._voters) if host_port(url) not in advertised}
-        if removed and not self._cluster_id:
+
+        members = self._members_by_url(response)
+        advertised = set(map(host_port, members))
+        known_urls = {*self._configured, *self._voters, *self._removed}
+        removed = {url for url in known_urls if host_port(url) not in advertised}
+        if is_first_poll and removed:  # a configured endpoint may be a proxy
             self._is_stopped = True
-        else:
-            self._cluster_id, self._voters = found.header.cluster_id, [url for url in urls if not urls[url].isLearner]
-            self._removed = {url for url in self._removed | removed if host_port(url) not in advertised}
-            self._follow(pool)
+            return True
+
+        self._cluster_id = response.header.cluster_id
+        self._voters = [url for url, member in members.items() if not member.isLearner]
+        self._removed = removed
+        self._follow(pool)
         return True
 
+    def _members_by_url(self, response: MemberListResponse) -> dict[str, Member]:
+        members = {}
+        for member in response.members:
+            for url in member.clientURLs:
+                # Where a proxy ends TLS, the members advertise plain addresses, to which no password may go.
+                if is_secure(url) == self._is_secure:
+                    members[url] = member
+        return members
+
     def _follow(self, pool: EndpointPool) -> None:
-        if not self._removed.isdisjoint([*self._configured, *[endpoint.url for endpoint in pool.endpoints]]):
+        urls_in_use = [endpoint.url for endpoint in pool.endpoints]
+        if self._removed.intersection(self._configured + urls_in_use):
             pool.learn(self._voters, self._removed)
+
+
+def _uses_tls(url: str, has_tls: bool) -> bool:
+    return is_secure(url) if "://" in url else has_tls
+
+
+def _is_failing(endpoint: Endpoint) -> bool:
+    return endpoint.failures > 0 and not endpoint.is_open
 
 
 async def _members(endpoint: Endpoint) -> MemberListResponse:
     await endpoint.open(TIMEOUT_SECONDS)
     try:
-        found: MemberListResponse = await endpoint.call_with_login(
+        response: MemberListResponse = await endpoint.call_with_login(
             lambda: endpoint.cluster.MemberList(MemberListRequest(), timeout=TIMEOUT_SECONDS), TIMEOUT_SECONDS
         )
     except rpc_error() as failure:
         raise to_client_error(failure, endpoint.url, mutation=False) from None
-    return found
+    return response

@@ -8,7 +8,7 @@ import asyncio
 from typing import Any, Final, final
 
 from kvstore.client.calls.attempts import Headers
-from kvstore.client.calls.endpoints import Endpoint
+from kvstore.client.calls.endpoint import Endpoint
 from kvstore.client.calls.idempotency import REFRESH_SECONDS
 from kvstore.client.errors import NotConnected
 from kvstore.common.idempotency import IDEMPOTENCY_KEY
@@ -44,14 +44,16 @@ class PutBatch:
 
     def add(self, key: bytes, value: bytes, idempotency_key: str, size: int) -> "tuple[int, asyncio.Future[None]]":
         """Return the put's position, and a future that is resolved when the batch has ended or is slow."""
-        at = len(self._keys)
+        position = len(self._keys)
         waiter = self._loop.create_future()
         self._keys.append(key)
         self._values.append(value)
         self._idempotency_keys.append(idempotency_key)
         self._waiters.append(waiter)
-        self.room_bytes = self.room_bytes - size if at + 1 < PUTS_MAX else 0
-        return at, waiter
+        self.room_bytes -= size
+        if position + 1 >= PUTS_MAX:
+            self.room_bytes = 0
+        return position, waiter
 
     def _send(self) -> None:
         self.room_bytes = 0
@@ -62,30 +64,33 @@ class PutBatch:
         if stream.code is not None:
             stream.wake()
 
-    def revision(self, at: int) -> int:
+    def revision(self, position: int) -> int:
         """Return the revision of a put, or 0 unless the put is known to have succeeded."""
         response = self._stream.response
-        return 0 if response is None else response.revisions[at]
+        return 0 if response is None else response.revisions[position]
 
-    async def response(self, at: int, request: PutRequest) -> PutResponse:
+    async def response(self, position: int, request: PutRequest) -> PutResponse:
         """Wait for the outcome of a put, and return or raise what a call of KV.Put would."""
         stream = self._stream
         while stream.code is None:
             await stream.waiter()  # a cancellation leaves the stream open, because the other puts need it
+
         is_refused = stream.code is Code.UNIMPLEMENTED
-        if (is_refused or stream.session is None) and not self.endpoint.is_connected:
+        is_unsent = is_refused or stream.session is None
+        if is_unsent and not self.endpoint.is_connected:
             raise NotConnected(f"no connection to {self.endpoint.url}")
         if is_refused:
             now = self._loop.time()
             self.endpoint.batches_from = now + REFRESH_SECONDS
-            metadata = [(IDEMPOTENCY_KEY, self._idempotency_keys[at])]
+            metadata = [(IDEMPOTENCY_KEY, self._idempotency_keys[position])]
             return await self.endpoint.kv.Put(request, timeout=stream.deadline - now, metadata=metadata)
         if stream.code is not Code.OK:
             raise stream.error()
+
         for failure in stream.response.failures:
-            if failure.position == at:
+            if failure.position == position:
                 raise _as_rpc_error(failure.code, failure.error)
-        return PutResponse(header=ResponseHeader(revision=self.revision(at)))
+        return PutResponse(header=ResponseHeader(revision=self.revision(position)))
 
 
 def _as_rpc_error(code: int, message: str) -> Exception:

@@ -1,4 +1,4 @@
-"""How a long-lived stream reconnects: that of the watches, that of the keep-alives, and a worker's or consumer's."""
+"""Reconnects the long-lived streams: those of watches, keep-alives, workers and consumers."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
@@ -8,7 +8,8 @@ from typing import Any, Final, TypeVar, final
 from kvstore.client.calls.attempts import is_wrong_member
 from kvstore.client.calls.credentials import TokenFile
 from kvstore.client.calls.diversions import MAY_FAIL_OVER, Diversions
-from kvstore.client.calls.endpoints import LOGIN_SECONDS, Endpoint, EndpointPool, wait_for_quota, with_jitter
+from kvstore.client.calls.endpoint import LOGIN_SECONDS, Endpoint
+from kvstore.client.calls.endpoints import EndpointPool, wait_for_quota, with_jitter
 from kvstore.client.calls.silence import POLLS_PER_HEARTBEAT, Silence
 from kvstore.client.calls.statuses import rpc_error, to_client_error
 from kvstore.client.errors import (
@@ -27,7 +28,7 @@ T = TypeVar("T")
 
 OUTAGE_SECONDS: Final = 2.0  # a shorter interruption, such as a proxy's reset or an election, is no outage
 LATE_TOKEN_SECONDS: Final = 60.0  # how long a stream that has worked waits for its expired token file to be replaced
-# Without a leader, a member has no news, and closes a stream that has "hasleader".
+# A member without a leader gets no events, so "hasleader" makes it close the stream.
 STREAM_METADATA: Final = (("hasleader", "true"), (HEARTBEATS, FREQUENT))
 
 
@@ -51,7 +52,7 @@ class Resumption:
         self._refused_at: float | None = None  # the first refusal of a token file since the last message
         self._has_responded = False
         self._silence = Silence(pool)
-        self._silent = self._endpoint
+        self._silent = self._endpoint  # the endpoint that is avoided until `_avoids_until`
         self._avoids_until = 0.0
         self._diversions = Diversions(pool)
 
@@ -74,29 +75,33 @@ class Resumption:
 
     async def connect(self, dial_timeout: float) -> None:
         """Connect to the endpoint of the last `pick`. Like a call, the first login leaves time for a second member."""
-        has_second_chance = len(self._pool.endpoints) > 1 and not isinstance(self.last_failure, NotConnected)
-        await self._endpoint.connect(dial_timeout, LOGIN_SECONDS / 2 if has_second_chance else LOGIN_SECONDS)
+        login_seconds = LOGIN_SECONDS
+        if len(self._pool.endpoints) > 1 and not isinstance(self.last_failure, NotConnected):
+            login_seconds /= 2
+        await self._endpoint.connect(dial_timeout, login_seconds)
 
     async def messages(self, call: Any) -> AsyncGenerator[Any, None]:
         """Yield the messages of a call that was made with `metadata`, and cancel it at the end. Raises ClientError."""
         loop = asyncio.get_running_loop()
         endpoint = self._endpoint
-        wait: asyncio.Timeout | None = None
+        read_timeout: asyncio.Timeout | None = None
         timer: asyncio.TimerHandle
 
         def poll() -> None:
             nonlocal timer
-            if wait is not None and not wait.expired() and self._silence.poll():
-                wait.reschedule(0)
+            if read_timeout is not None and not read_timeout.expired():
+                is_given_up = self._silence.poll()
+                if is_given_up:
+                    read_timeout.reschedule(0)
             timer = loop.call_later(HEARTBEAT_SECONDS / POLLS_PER_HEARTBEAT, poll)
 
         self._silence.begin()
         poll()
         try:
             while True:
-                async with asyncio.timeout(None) as wait:
+                async with asyncio.timeout(None) as read_timeout:
                     message = await call.read()
-                wait = None
+                read_timeout = None
                 if not message:  # EOF
                     return
                 is_heartbeat = self._silence.heard(message)
@@ -117,13 +122,16 @@ class Resumption:
         return Unavailable(f"{problem} within {seconds:.1f} s{reason}")
 
     def avoid(self, silent: Endpoint) -> None:
-        """The others refuse streams while they replace a leader that hangs. That must not lead back to it."""
+        """Avoid a member for a while, even if the others refuse streams while they replace it as their leader."""
         self._silent = silent
         self._avoids_until = asyncio.get_running_loop().time() + OUTAGE_SECONDS
 
     def _avoided(self) -> list[Endpoint]:
-        is_over = asyncio.get_running_loop().time() >= self._avoids_until
-        return [] if is_over or isinstance(self.last_failure, NotConnected) else [self._silent]
+        if asyncio.get_running_loop().time() >= self._avoids_until:
+            return []
+        if isinstance(self.last_failure, NotConnected):  # the avoided member may be the only one within reach
+            return []
+        return [self._silent]
 
     def pick(self) -> Endpoint:
         self._endpoint = self._pool.pick(self._avoided())
@@ -140,10 +148,12 @@ class Resumption:
 
     async def may_resume(self, error: ClientError) -> bool:
         """Wait until the next stream may be opened. Returns False if that would not help."""
-        self.last_failure, now = error, asyncio.get_running_loop().time()
+        self.last_failure = error
+        now = asyncio.get_running_loop().time()
+        waits_for_quota = self._waits_for_quota or self._has_responded
         if isinstance(error, RateLimited) and not self._is_urgent:
             await asyncio.sleep(with_jitter(error.retry_after))
-        elif isinstance(error, QuotaExceeded) and (self._waits_for_quota or self._has_responded):
+        elif isinstance(error, QuotaExceeded) and waits_for_quota:
             await wait_for_quota(error)  # the broken stream may still count towards the quota
         elif self._is_temporary(error):
             self._pool.failed(self._endpoint)
@@ -171,11 +181,13 @@ class Resumption:
         if self._refused_at is None:
             self._refused_at = now
             return True
-        is_late = self._has_responded and error.reason_code == Reason.TOKEN_EXPIRED
-        if is_late:
-            self._failed_at = self._failed_at or now
-            self.on_outage(error)
-        return is_late and now < self._refused_at + LATE_TOKEN_SECONDS
+
+        is_replacement_late = self._has_responded and error.reason_code == Reason.TOKEN_EXPIRED
+        if not is_replacement_late:
+            return False
+        self._failed_at = self._failed_at or now
+        self.on_outage(error)
+        return now < self._refused_at + LATE_TOKEN_SECONDS
 
 
 async def requests_from(outbox: asyncio.Queue[T]) -> AsyncIterator[T]:

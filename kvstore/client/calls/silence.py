@@ -29,6 +29,7 @@ class Silence:
         self.begin()
 
     def begin(self) -> None:
+        """Begin to time a new stream."""
         self._seconds = 0.0
         self._has_responded = False
         self._has_heartbeats = False
@@ -44,7 +45,7 @@ class Silence:
         if self._has_heartbeats:
             self._stretch = 1
         self._has_heartbeats = True
-        self._has_rare_heartbeats = not message.ByteSize()
+        self._has_rare_heartbeats = not message.ByteSize()  # a frequent heartbeat has an undeclared field
         return True
 
     def poll(self) -> bool:

@@ -18,8 +18,17 @@ if TYPE_CHECKING:
 
 # How the texts of etcd and of older members begin, and those of a channel that cannot encode or decode a message.
 _KNOWN: Final = (
-    *("etcdserver: ", "kvstore: ", "grpc: ", "auth: ", "bcrypt: ", "mvcc: ", "membership: ", "mutex: ", "election: "),
-    *("Exception ", "received unexpected content-type"),
+    "etcdserver: ",
+    "kvstore: ",
+    "grpc: ",
+    "auth: ",
+    "bcrypt: ",
+    "mvcc: ",
+    "membership: ",
+    "mutex: ",
+    "election: ",
+    "Exception ",
+    "received unexpected content-type",
 )
 # What a channel, native or grpcio, reports if a call has got no gRPC status
 _NEVER_SENT: Final = "failed to connect to all addresses"
@@ -52,16 +61,18 @@ def error_of(failure: "AioRpcError") -> KvError:
 
 def to_client_error(error: "AioRpcError", url: str, *, mutation: bool, is_stream: bool = False) -> ClientError:
     """Convert the failure of a call that was passed to the channel for `url`."""
-    details = error.details() or ""
-    code = Code(error.code().value[0])
-    trailers: Any = error.trailing_metadata() or ()
-    reason = next((str(value) for name, value in trailers if name == REASON), "")
+    status = error_of(error)
+    code = status.code
+    details = status.message
     if code is Code.UNAVAILABLE and details.startswith(_NEVER_SENT):
         return not_connected(url, details)
     if has_no_route(error):
         return Unavailable(f"the proxy at {url} has no route for the call")
-    # The program's own cancellation is no status, so this one is a proxy's, or that of a member which is stopping.
-    if code is Code.CANCELLED or (not reason and _is_interruption(code, details, is_stream)):
+
+    reason = _reason_code(error)
+    is_interrupted = not reason and _is_interruption(code, details, is_stream)
+    # The program's own cancellation has no status, so CANCELLED comes from a proxy or from a member that is stopping.
+    if is_interrupted or code is Code.CANCELLED:
         return Unavailable(f"the call to {url} was interrupted: {details}", outcome_unknown=mutation)
     return from_status(code, details, mutation=mutation, reason=reason)
 
@@ -74,6 +85,14 @@ def has_no_route(error: "AioRpcError") -> bool:
 def not_connected(url: str, details: str) -> NotConnected:
     cause = _CAUSE.search(details)
     return NotConnected(f"cannot connect to {url}: {cause[1] if cause else details}")
+
+
+def _reason_code(error: "AioRpcError") -> str:
+    trailers: Any = error.trailing_metadata() or ()
+    for name, value in trailers:
+        if name == REASON:
+            return str(value)
+    return ""
 
 
 def _is_interruption(code: Code, details: str, is_stream: bool) -> bool:

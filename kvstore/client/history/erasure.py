@@ -6,6 +6,7 @@ while (await client.erasures()).pending(erasure.number):
     await asyncio.sleep(1)
 """
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import final
 
@@ -69,7 +70,7 @@ class Erasures:
 
     def pending(self, number: int) -> tuple[ErasureProgress, ...]:
         """Return the members whose files may still hold values of the erasure with this number."""
-        return tuple(one for one in self.members if one.finished < number)
+        return tuple(progress for progress in self.members if progress.finished < number)
 
 
 class ErasureCalls:
@@ -99,19 +100,26 @@ class ErasureCalls:
             raise ValueError("the key or prefix to erase must not be empty")
         first, end = key_range(key, range_end, prefix, False)
         request = pb.EraseRequest(key=first, range_end=end, revision=revision, dry_run=dry_run)
-        # A request with a fixed revision is idempotent, so it is safe to retry.
-        send = self._calls.read if dry_run else self._calls.repeat if revision else self._calls.mutate
-        found = await send(lambda e: e.history.Erase, request, timeout)
-        if found.kept and not (dry_run or found.values or found.more):
+        send: Callable[..., Awaitable[pb.EraseResponse]]
+        if dry_run:
+            send = self._calls.read
+        elif revision:  # a request with a fixed revision is idempotent
+            send = self._calls.repeat
+        else:
+            send = self._calls.mutate
+        response = await send(lambda e: e.history.Erase, request, timeout)
+
+        has_past_values = response.values or response.more
+        if response.kept and not has_past_values and not dry_run:
             warn("the erasure found no past values, and keeps current ones; to erase those, delete their keys first")
         return EraseResult(
-            Erasure.of(found.erasure),
-            found.values,
-            found.keys,
-            tuple(found.first_keys),
-            found.kept,
-            tuple(found.first_kept),
-            found.more,
+            Erasure.of(response.erasure),
+            response.values,
+            response.keys,
+            tuple(response.first_keys),
+            response.kept,
+            tuple(response.first_kept),
+            response.more,
         )
 
     async def erasures(self, *, before: int = 0, timeout: float | None = None) -> Erasures:
@@ -119,13 +127,12 @@ class ErasureCalls:
 
         before: list the erasures with lower numbers, for pagination. The default is the newest.
         """
-        found = await self._calls.read(lambda e: e.history.Erasures, pb.ErasuresRequest(before=before), timeout)
-        return Erasures(
-            tuple(map(Erasure.of, found.erasures)),
-            tuple(
-                ErasureProgress(one.member, one.name, one.finished, one.activity, one.problem) for one in found.members
-            ),
-        )
+        response = await self._calls.read(lambda e: e.history.Erasures, pb.ErasuresRequest(before=before), timeout)
+        members = [
+            ErasureProgress(progress.member, progress.name, progress.finished, progress.activity, progress.problem)
+            for progress in response.members
+        ]
+        return Erasures(tuple(map(Erasure.of, response.erasures)), tuple(members))
 
 
 __getattr__ = client_alias(__name__)  # provides `ErasureClient`

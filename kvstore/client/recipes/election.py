@@ -53,9 +53,11 @@ class Election(LockBase):
     async def campaign(self, value: Bytes) -> None:
         """Wait, without a timeout, until this candidate is elected. Raises `SessionExpired` if the lease is lost."""
         if self._contender is None:
-            if (name := to_bytes(self._name)) in self._session._locks:
+            name = to_bytes(self._name)
+            if name in self._session._locks:
                 warn(f"this session already campaigns in {name!r}, so both lead; call `election` with a new session")
             self._session._locks.append(name)
+
         contender = self._contender = Contender(self._session, self._name)
         try:
             await contender.win(value)
@@ -71,23 +73,26 @@ class Election(LockBase):
 
     async def resign(self) -> None:
         """Give up leadership to the next candidate. Does nothing if this candidate is not the leader."""
-        if self._contender is not None:
-            contender = self._contender
-            self._contender = None
-            self._session._locks.remove(to_bytes(self._name))
-            if contender.header is not None and self._session.is_lost and not self._has_told_loss:
-                log.warning("the leadership was lost before resigning; another client may lead", election=self._name)
-            await contender.delete()
+        contender = self._contender
+        if contender is None:
+            return
+        self._contender = None
+        self._session._locks.remove(to_bytes(self._name))
+
+        has_lost_leadership = contender.header is not None and self._session.is_lost
+        if has_lost_leadership and not self._has_told_loss:
+            log.warning("the leadership was lost before resigning; another client may lead", election=self._name)
+        await contender.delete()
 
     async def leader(self) -> KeyValue | None:
         """Return the leader's key and proclaimed value, or None if there is no leader."""
-        found = await lock_queue.first(self._client, self._name)
-        return found.kvs[0] if found.kvs else None
+        result = await lock_queue.first(self._client, self._name)
+        return result.kvs[0] if result.kvs else None
 
     async def observe(self) -> AsyncIterator[KeyValue]:
         """Yield the current leader, and again whenever the leader or its value has changed, indefinitely."""
-        async for found in lock_queue.observe(self._client, self._name):
-            yield found.kvs[0]
+        async for result in lock_queue.observe(self._client, self._name):
+            yield result.kvs[0]
 
     def _not_held(self) -> NotLeader:
         return NotLeader("election: not leader")

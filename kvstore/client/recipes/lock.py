@@ -51,6 +51,7 @@ class Lock(LockBase):
         locks = self._session._locks
         if name in locks:
             warn(f"this session already uses the lock {name!r}, so both enter it; call `lock` with a new session")
+
         self._has_told_loss = False
         async with AsyncExitStack() as stack:
             locks.append(name)

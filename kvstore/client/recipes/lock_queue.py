@@ -11,6 +11,7 @@ contender. Here, each step is retried until the session is lost, which is safe b
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -19,6 +20,7 @@ from kvstore.client.errors import CLIENT_CLOSED, Compacted, LockTimeout, Session
 from kvstore.client.kv import KeysAndLeases
 from kvstore.client.recipes.session import Session
 from kvstore.client.types import Bytes, GetResult, Header, KeyValue, to_bytes
+from kvstore.client.watch import Watch
 
 _FIRST: Any = {"prefix": True, "limit": 1, "sort_by": "create", "order": "ascend"}
 
@@ -43,10 +45,11 @@ class Contender:
         await self._session.run(self._win(to_bytes(value), timeout))
 
     async def _win(self, value: bytes, timeout: float | None) -> None:
-        joined, holder = await self._join(value)
+        header, holder = await self._join(value)
         if holder.key == self.key:
-            self.header = joined
+            self.header = header
             return
+
         limit = asyncio.timeout(timeout)
         try:
             async with limit:
@@ -56,32 +59,33 @@ class Contender:
                 raise
             name = self._prefix.removesuffix(b"/").decode(errors="replace")
             raise LockTimeout(f"the lock {name!r} was not free within {timeout:g} s") from None
-        found = await self._session.retry(partial(self._client.get, self.key))
-        if not found.kvs or found.kvs[0].create_revision != self.revision:
+
+        own = await self._session.retry(partial(self._client.get, self.key))
+        if not own.kvs or own.kvs[0].create_revision != self.revision:
             raise SessionExpired("the session expired while waiting")
-        self.header = found.header
+        self.header = own.header
 
     async def _join(self, value: bytes) -> tuple[Header, KeyValue]:
         """Create the key unless the session already has it. Returns the response header and the queue's first key."""
-        own = txn.get(self.key)
-        first = txn.get(self._prefix, **_FIRST)
-        absent = [txn.create_revision(self.key).equals(0)]
+        is_absent = txn.create_revision(self.key).equals(0)
         put = txn.put(self.key, value, lease=self._session.lease)
-        joined = await self._session.retry(partial(self._client.txn, absent, [put, own, first], [own, first]))
-        found, holder = (_only(result) for result in joined.responses[-2:])
-        self.revision = found.create_revision
-        if found.value != value:
+        reads = [txn.get(self.key), txn.get(self._prefix, **_FIRST)]
+        result = await self._session.retry(partial(self._client.txn, [is_absent], [put, *reads], reads))
+
+        own, holder = map(_only, result.responses[-2:])
+        self.revision = own.create_revision
+        if own.value != value:
             await self.put(value)
-        return joined.header, holder
+        return result.header, holder
 
     async def _wait_first(self) -> None:
         """Wait until the queue has no key that is older than this contender's."""
         youngest_older = _FIRST | {"order": "descend", "max_create_revision": self.revision - 1}
         while True:
-            found = await self._session.retry(partial(self._client.get, self._prefix, **youngest_older))
-            if not found.kvs:
+            ahead = await self._session.retry(partial(self._client.get, self._prefix, **youngest_older))
+            if not ahead.kvs:
                 return
-            await self._session.retry(partial(wait_deleted, self._client, found.kvs[0].key, found.header.revision))
+            await self._session.retry(partial(wait_deleted, self._client, ahead.kvs[0].key, ahead.header.revision))
 
     async def put(self, value: Bytes) -> bool:
         """Change the value. Returns False if the contender's key has been deleted since it joined the queue."""
@@ -103,7 +107,7 @@ class LockBase(ABC):
         self._session = Session(client, ttl) if session is None else session
         self._name = name
         self._contender: Contender | None = None
-        self._has_told_loss = False
+        self._has_told_loss = False  # the program has learned of the loss, so it need not be logged
 
     @property
     def key(self) -> bytes:
@@ -160,29 +164,32 @@ async def observe(client: KeysAndLeases, name: Bytes) -> AsyncIterator[GetResult
     """Yield the current holder, and then every new value and every new holder. Compacted values are skipped."""
     last = None
     while True:
-        found = await first(client, name)
-        options: Any = {"start_revision": found.header.revision + 1}
-        if found.kvs:
-            key = found.kvs[0].key
-            if found.kvs[0] != last:  # a restart after a compaction may find the same holder again
-                last = found.kvs[0]
-                yield found
-        else:
-            key = _prefix_of(name)
-            options = options | {"prefix": True, "only": "PUT"}
-        async with client.watch(key, **options) as watch:
-            try:
-                async for response in watch:
-                    for event in response.events:
-                        if not found.kvs or event.type == "DELETE":
-                            break  # look up the new holder
-                        last = event.kv
-                        yield GetResult(response.header, (event.kv,), False, 1)
-                    else:
-                        continue
-                    break
-            except Compacted:
-                continue
+        holders = await first(client, name)
+        start = holders.header.revision + 1
+        if not holders.kvs:
+            async with client.watch(_prefix_of(name), prefix=True, only="PUT", start_revision=start) as watch:
+                with suppress(Compacted):
+                    await anext(watch, None)
+            continue
+
+        holder = holders.kvs[0]
+        if holder != last:  # a restart after a compaction may find the same holder again
+            last = holder
+            yield holders
+
+        async with client.watch(holder.key, start_revision=start) as watch:
+            async for result in _values_until_deleted(watch):
+                last = result.kvs[0]
+                yield result
+
+
+async def _values_until_deleted(watch: Watch) -> AsyncIterator[GetResult]:
+    with suppress(Compacted):
+        async for response in watch:
+            for event in response.events:
+                if event.type == "DELETE":
+                    return
+                yield GetResult(response.header, (event.kv,), more=False, count=1)
 
 
 def _prefix_of(name: Bytes) -> bytes:

@@ -47,9 +47,9 @@ class Session:
         self.lease = await self._grant()
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._revoke)
-            kept = self.client.lease_keep_alive(self.lease)
-            kept._expires_locally = not self._outlasts_outages
-            self._kept = await stack.enter_async_context(kept)
+            keep_alive = self.client.lease_keep_alive(self.lease)
+            keep_alive._expires_locally = not self._outlasts_outages
+            self._kept = await stack.enter_async_context(keep_alive)
             self._stack = stack.pop_all()
         return self
 
@@ -66,7 +66,8 @@ class Session:
         # A worker must be able to start during a NOSPACE alarm, so mark this lease request as a worker's.
         header = ("request-id", WORKER_LEASE)
         request = LeaseGrantRequest(TTL=self._ttl)
-        return (await self.client._calls.mutate(lambda e: with_header(e.lease.LeaseGrant, header), request, None)).ID
+        response = await self.client._calls.mutate(lambda e: with_header(e.lease.LeaseGrant, header), request, None)
+        return response.ID
 
     async def _revoke(self) -> None:
         with suppress(ClientError):  # the lease has expired already, or will after its TTL
@@ -75,9 +76,11 @@ class Session:
     @property
     def is_lost(self) -> bool:
         """Whether the lease may have expired."""
-        if self._kept is not None and self._kept.is_lost:
+        if self._kept is None:
+            return True
+        if self._kept.is_lost:
             self._logs_loss = False
-        return self._kept is None or self._kept.is_lost
+        return self._kept.is_lost
 
     @property
     def _is_client_closed(self) -> bool:

@@ -28,19 +28,19 @@ class AdministrationCalls(TaskCallsBase):
         response = await self._read(lambda e: e.tasks.Queues, request, timeout)
         return [
             QueueInfo(
-                name=one.name,
-                paused=one.paused,
-                concurrency=one.concurrency,
-                rate=one.rate,
-                waiting=one.waiting,
-                delayed=one.delayed,
-                running=one.running,
-                dead=one.dead,
-                workers=one.workers,
-                stored_bytes=one.stored_bytes,
+                name=queue.name,
+                paused=queue.paused,
+                concurrency=queue.concurrency,
+                rate=queue.rate,
+                waiting=queue.waiting,
+                delayed=queue.delayed,
+                running=queue.running,
+                dead=queue.dead,
+                workers=queue.workers,
+                stored_bytes=queue.stored_bytes,
             )
-            for one in response.queues
-            if not names or one.name in names  # an older member ignores `names` and returns all queues
+            for queue in response.queues
+            if not names or queue.name in names  # an older member ignores `names` and returns all queues
         ]
 
     async def set_queue(
@@ -62,27 +62,34 @@ class AdministrationCalls(TaskCallsBase):
 
     async def schedules(self, *, name: str = "", owner: str = "", timeout: float | None = None) -> list[ScheduleInfo]:
         """Return all schedules, the one with this `name`, or those that the app named `owner` has declared."""
-        return [ScheduleInfo.of(one) for one in await self._schedules(name, owner, timeout)]
+        return [ScheduleInfo.of(schedule) for schedule in await self._schedules(name, owner, timeout)]
 
     async def _schedules(self, name: str, owner: str, timeout: float | None) -> list[pb.TaskSchedule]:
         await self._require_owners(owner, timeout)
-        found: list[pb.TaskSchedule] = []
+        schedules: list[pb.TaskSchedule] = []
         more = True
         while more:
-            request = pb.TaskSchedulesRequest(after=found[-1].name if found else "", name=name, owner=owner)
+            after = schedules[-1].name if schedules else ""
+            request = pb.TaskSchedulesRequest(after=after, name=name, owner=owner)
             response = await self._read(lambda e: e.tasks.Schedules, request, timeout)
-            found += response.schedules
+            schedules += response.schedules
             more = response.more
-        return [one for one in found if name in ("", one.name)]  # an older member ignores `name`
+
+        if name:  # an older member ignores `name`
+            return [schedule for schedule in schedules if schedule.name == name]
+        return schedules
 
     async def _schedule(self, name: str, queue: str, timeout: float | None) -> pb.TaskSchedule:
-        found = [one for one in await self._schedules(name, "", timeout) if name and queue in ("", one.task.queue)]
-        if not found:
+        schedules = await self._schedules(name, "", timeout)
+        if queue:
+            schedules = [schedule for schedule in schedules if schedule.task.queue == queue]
+
+        if not name or not schedules:
             raise NotFound("kvstore: there is no such schedule")
-        if found[1:]:
-            queues = ", ".join([one.task.queue for one in found])
+        if len(schedules) > 1:
+            queues = ", ".join(schedule.task.queue for schedule in schedules)
             raise PreconditionFailed(f"several queues have a schedule {name}; give one of these queues: {queues}")
-        return found[0]
+        return schedules[0]
 
     async def _require_owners(self, owner: str, timeout: float | None) -> None:
         if owner:
@@ -134,9 +141,11 @@ class AdministrationCalls(TaskCallsBase):
         for option, text in (("name", name), ("cron", cron), ("time_zone", time_zone)):
             if not isinstance(text, str | None):
                 raise InvalidOption(f"{option} must be text, not {text!r}")
+
         for option, flag in (("paused", paused), ("may_overlap", may_overlap)):
             if flag not in (True, False, None):
                 raise InvalidOption(f"{option} must be True or False, not {flag!r}")
+
         schedule = pb.TaskSchedule(
             name=name,
             cron=cron,
@@ -150,15 +159,16 @@ class AdministrationCalls(TaskCallsBase):
         await require_features(self._calls, [task], None, timeout)
         await self._require_owners(owner, timeout)
         request = pb.TaskSetScheduleRequest(schedule=schedule, owner=owner)
-        found = await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
-        for applies, text in (
-            (found.moved_from, f"has replaced the schedule {name} of the queue {found.moved_from}"),
-            (found.resumed and paused is None, f"has resumed the paused schedule {name}"),
-            (found.declared_by, f"lasts only until the app {found.declared_by} synchronizes its schedule {name}"),
-            (is_chosen(task.id), f"ignores the id {task.id}, because each run of a schedule gets its own"),
-        ):
-            if applies:
-                warn(f"this call {text}")
+        response = await self._write(lambda e: e.tasks.SetSchedule, request, timeout)
+
+        if response.moved_from:
+            warn(f"this call has replaced the schedule {name} of the queue {response.moved_from}")
+        if response.resumed and paused is None:
+            warn(f"this call has resumed the paused schedule {name}")
+        if response.declared_by:
+            warn(f"this call lasts only until the app {response.declared_by} synchronizes its schedule {name}")
+        if is_chosen(task.id):
+            warn(f"this call ignores the id {task.id}, because each run of a schedule gets its own")
 
     async def delete_schedule(
         self, name: str, *, owner: str = "", queue: str = "", timeout: float | None = None
@@ -170,27 +180,29 @@ class AdministrationCalls(TaskCallsBase):
         """
         await self._require_owners(owner, timeout)
         if queue:
-            name = (await self._schedule(name, queue, timeout)).qualified_name or name
+            schedule = await self._schedule(name, queue, timeout)
+            name = schedule.qualified_name or name
         request = pb.TaskDeleteScheduleRequest(name=name, owner=owner)
         await self._write(lambda e: e.tasks.DeleteSchedule, request, timeout)
 
     async def subscriptions(self, *, timeout: float | None = None) -> list[SubscriptionInfo]:
         """Return the consumer groups and ordered subscriptions that the user may read."""
-        found: list[SubscriptionInfo] = []
+        subscriptions: list[SubscriptionInfo] = []
         more = True
         while more:
-            request = pb.TaskSubscriptionsRequest(after=found[-1].name if found else "")
+            request = pb.TaskSubscriptionsRequest(after=subscriptions[-1].name if subscriptions else "")
             response = await self._read(lambda e: e.tasks.Subscriptions, request, timeout)
-            found += map(SubscriptionInfo.of, response.subscriptions)
+            subscriptions += map(SubscriptionInfo.of, response.subscriptions)
             more = response.more
-        return found
+        return subscriptions
 
     async def set_subscription(self, request: pb.TaskSetSubscriptionRequest, *, timeout: float | None = None) -> None:
         """Send the request behind `Client.consume` and `Client.set_subscription`.
 
         Raises `PreconditionFailed` if the request has `keep` set and the existing subscription reads other keys.
         """
-        warn((await self._write(lambda e: e.tasks.SetSubscription, request, timeout)).warning)
+        response = await self._write(lambda e: e.tasks.SetSubscription, request, timeout)
+        warn(response.warning)
 
     async def delete_subscription(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a subscription with its backlog and dead letters. The messages stay in their topic.

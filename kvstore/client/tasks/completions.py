@@ -25,20 +25,21 @@ class CompletionBatcher:
         self._sending: set[asyncio.Task[None]] = set()  # the loop keeps only weak references to tasks
 
     def complete(self, request: pb.TaskCompleteRequest, timeout: float | None) -> Awaitable[pb.TaskCompleteResponse]:
-        if timeout is not None or request.ByteSize() > COMPLETION_BYTES_MAX or self._calls.meets_hung_member():
+        fits_batch = timeout is None and request.ByteSize() <= COMPLETION_BYTES_MAX
+        if not fits_batch or self._calls.meets_hung_member():
             return self._write(lambda e: e.tasks.Complete, request, timeout)
         loop = asyncio.get_running_loop()
         if not self._waiting:
             loop.call_soon(self._flush)
-        one = _Completion(request, loop.create_future())
-        self._waiting.append(one)
-        return one.future
+        completion = _Completion(request, loop.create_future())
+        self._waiting.append(completion)
+        return completion.future
 
     def _flush(self) -> None:
         waiting = self._waiting
         self._waiting = []
-        for at in range(0, len(waiting), COMPLETIONS_MAX):
-            task = asyncio.create_task(self._send_batch(waiting[at : at + COMPLETIONS_MAX]))
+        for start in range(0, len(waiting), COMPLETIONS_MAX):
+            task = asyncio.create_task(self._send_batch(waiting[start : start + COMPLETIONS_MAX]))
             self._sending.add(task)
             task.add_done_callback(self._sending.discard)
 
@@ -46,31 +47,32 @@ class CompletionBatcher:
         if len(batch) == 1:
             await self._send_one(batch[0])
             return
-        request = pb.TaskCompleteManyRequest(attempts=[one.request for one in batch])
+
+        request = pb.TaskCompleteManyRequest(attempts=[completion.request for completion in batch])
         try:
             response = await self._write(lambda e: e.tasks.CompleteMany, request, None)
         except Unavailable as error:
-            for one in batch:
-                one.fail(type(error)(error.message, error.code, outcome_unknown=error.outcome_unknown))
+            for completion in batch:
+                completion.fail(type(error)(error.message, error.code, outcome_unknown=error.outcome_unknown))
         except Exception:  # one request is malformed, or the member predates CompleteMany
-            await asyncio.gather(*[self._send_one(one) for one in batch])
+            await asyncio.gather(*[self._send_one(completion) for completion in batch])
         else:
             refused = []
-            for one, found in zip(batch, response.attempts, strict=True):
-                if not found.code:
-                    one.succeed(found.response)
-                elif reason_of(found.error) == Reason.APPLIED:  # resending would run the transaction twice
-                    one.fail(from_status(Code(found.code), found.error, mutation=True))
+            for completion, outcome in zip(batch, response.attempts, strict=True):
+                if not outcome.code:
+                    completion.succeed(outcome.response)
+                elif reason_of(outcome.error) == Reason.APPLIED:  # resending would run the transaction twice
+                    completion.fail(from_status(Code(outcome.code), outcome.error, mutation=True))
                 else:
-                    refused.append(one)  # resend it alone; it may succeed after a retry or a new login
+                    refused.append(completion)  # resend it alone; it may succeed after a retry or a new login
             if refused:
-                await asyncio.gather(*[self._send_one(one) for one in refused])
+                await asyncio.gather(*[self._send_one(completion) for completion in refused])
 
-    async def _send_one(self, one: "_Completion") -> None:
+    async def _send_one(self, completion: "_Completion") -> None:
         try:
-            one.succeed(await self._write(lambda e: e.tasks.Complete, one.request, None))
+            completion.succeed(await self._write(lambda e: e.tasks.Complete, completion.request, None))
         except Exception as error:  # re-raised in the caller
-            one.fail(error)
+            completion.fail(error)
 
 
 @dataclass(slots=True)

@@ -15,11 +15,10 @@ from kvstore.client.errors import NotFound, PermissionDenied, PreconditionFailed
 from kvstore.client.logs import warn
 from kvstore.client.task_states import FINISHED, state_word
 from kvstore.client.tasks.finding import FindingCalls, TaskFilters, wire_state
-from kvstore.client.tasks.group_ids import chosen_ids, member_ids
+from kvstore.client.tasks.parts import PartFinder, Unreadable
 from kvstore.client.tasks.records import Deleted, TaskInfo
 from kvstore.common import levels
 from kvstore.common.reserved import DJANGO_KEYS, SUBSCRIPTION_QUEUE
-from kvstore.common.task_rules import qualified
 from kvstore.errors import Reason
 from kvstore.pb import tasks_pb2 as pb
 
@@ -35,15 +34,6 @@ def django_prefix(id_: str, root: str = DJANGO_KEYS) -> str:
 
 def is_django_attempt(key: bytes, prefix: str) -> bool:
     return bool(_TOKEN.fullmatch(key, len(prefix)))
-
-
-async def _without_messages(tasks: AsyncIterator[TaskInfo], spared: set[str]) -> AsyncIterator[TaskInfo]:
-    """Leave out the dead letters of subscriptions, and add their queues to `spared`."""
-    async for task in tasks:
-        if task.queue.startswith(SUBSCRIPTION_QUEUE):
-            spared.add(task.queue)
-        else:
-            yield task
 
 
 class DeletionFilters(TaskFilters, total=False):
@@ -98,7 +88,8 @@ class DeletingCalls(FindingCalls):
         await deletion.delete_postponed()
         result = deletion.result()
         if result.reasons and not (partly or dry_run):
-            reasons = "; ".join([f"{one}: {reason}" for one, reason in list(result.reasons.items())[-REASONS_MAX:]])
+            last_refusals = list(result.reasons.items())[-REASONS_MAX:]
+            reasons = "; ".join(f"{task_id}: {reason}" for task_id, reason in last_refusals)
             raise PreconditionFailed(f"deleted {len(result.ids)} tasks, but not these: {reasons}")
         return result
 
@@ -125,47 +116,54 @@ class DeletingCalls(FindingCalls):
         among: refuse the tasks with other ids. Pass the `ids` of a dry run to delete no more than it reported.
         dry_run, timeout: as for `delete`.
         """
-        for option, value in filters.items():
-            if value in ("", None):  # probably an unset variable, which must not widen the selection
-                raise InvalidOption(f"the filter {option} is empty; give it a value or leave it out")
+        _check_filters(filters, everything)
         state = wire_state("state", filters.get("state", ""))
-        if not (everything or state) and not any(value for name, value in filters.items() if name != "state"):
-            raise InvalidOption("give a filter, or everything=True to delete all finished tasks")
-        bound = filters.pop("finished_before", None)
+        bound_ms = _finished_before_ms(filters)
+        finished_before = filters.pop("finished_before", None)
+
         selection = cast(TaskFilters, filters)
-        bound_ms = math.inf
         queue = selection.get("queue", "")
-        if bound is not None:
-            bound_ms = time_ms("finished_before", bound)
-            selection.setdefault("until", bound)  # a task is submitted before it finishes, and the index has that time
-        elif (until := selection.get("until")) is not None:
-            bound_ms = time_ms("until", until)
         if queue.startswith(SUBSCRIPTION_QUEUE):
             selection.setdefault("state", "failed")
-        tasks = self.find_all(newest_first=True, timeout=timeout, **selection)
-        spared = set[str]()
-        if bound is not None:
-            tasks = (task async for task in tasks if task.state in FINISHED and task.time_ms < bound_ms)
+        if finished_before is not None:  # a task is submitted before it finishes, and the index has that time
+            selection.setdefault("until", finished_before)
+
+        tasks: AsyncIterator[TaskInfo] = self.find_all(newest_first=True, timeout=timeout, **selection)
+        if finished_before is not None:
+            tasks = _only_finished(tasks, bound_ms)
+        spared_queues: set[str] = set()
+        if not queue:
+            tasks = _without_messages(tasks, spared_queues)
+
         deletion = await self._begin(dry_run, among, timeout)
-        deletion.finished_before_ms, deletion.spares_dead_letters = bound_ms, state not in (pb.UNKNOWN, pb.FAILED)
-        await deletion.delete_each(tasks if queue else _without_messages(tasks, spared))
+        deletion.finished_before_ms = bound_ms
+        deletion.spares_dead_letters = state not in (pb.UNKNOWN, pb.FAILED)
+        await deletion.delete_each(tasks)
         await deletion.delete_postponed()
-        if names := ", ".join(sorted(spared)[:REASONS_MAX]):
+
+        if spared_queues:
+            names = ", ".join(sorted(spared_queues)[:REASONS_MAX])
             warn(f"matching dead letters of subscriptions stay; to delete them, filter by their queue: {names}")
         return deletion.result()
 
     async def _delete_django_errors(self, task: TaskInfo, timeout: float | None) -> None:
         """Delete the keys in which the Django backend keeps the attempts of a task that has not succeeded."""
-        if task.state == "done" or not task.attempt or task.is_workflow or "." not in task.name:
+        has_failed_attempts = task.attempt > 0 and task.state != "done"
+        may_be_django_task = "." in task.name and not task.is_workflow
+        if not (has_failed_attempts and may_be_django_task):
             return
+
         prefix = django_prefix(task.id)
-        deleted = False
+        has_deleted = False
         with suppress(PermissionDenied):  # a task that a schedule has submitted cannot be told from other programs'
-            found = await self._calls.read(lambda e: e.kv.Range, ops.get(prefix, prefix=True, keys_only=True), timeout)
-            for key in [kv.key for kv in found.kvs if is_django_attempt(kv.key, prefix)]:
-                await self._calls.mutate(lambda e: e.kv.DeleteRange, ops.delete(key), timeout)
-                deleted = True
-        if not deleted and b'"django.tasks":' in task.payload:
+            request = ops.get(prefix, prefix=True, keys_only=True)
+            response = await self._calls.read(lambda e: e.kv.Range, request, timeout)
+            for kv in response.kvs:
+                if is_django_attempt(kv.key, prefix):
+                    await self._calls.mutate(lambda e: e.kv.DeleteRange, ops.delete(kv.key), timeout)
+                    has_deleted = True
+
+        if not has_deleted and b'"django.tasks":' in task.payload:
             where = f"under a `prefix` of its own, or the user may not delete {DJANGO_KEYS}"
             warn(f"the errors of a deleted Django task stay: they are {where}")
 
@@ -175,32 +173,38 @@ class DeletingCalls(FindingCalls):
         return _Deletion(self, dry_run, None if among is None else frozenset(among), timeout)
 
 
-@final
-class _GroupScan:
-    """Finds the tasks of groups whose final tasks do not name them. No period is listed twice."""
+def _check_filters(filters: DeletionFilters, everything: bool) -> None:
+    for option, value in filters.items():
+        if value in ("", None):  # probably an unset variable, which must not widen the selection
+            raise InvalidOption(f"the filter {option} is empty; give it a value or leave it out")
 
-    def __init__(self, calls: FindingCalls, timeout: float | None) -> None:
-        self._calls = calls
-        self._timeout = timeout
-        self._listed: tuple[int, int] | None = None  # Unix times of submission, in milliseconds
-        self._members: dict[str, dict[str, int]] = {}  # by final task: the ids, with their times of submission
-        self._lock = asyncio.Lock()
+    has_state = wire_state("state", filters.get("state", "")) != pb.UNKNOWN
+    has_other_filter = any(value for option, value in filters.items() if option != "state")
+    if not (everything or has_state or has_other_filter):
+        raise InvalidOption("give a filter, or everything=True to delete all finished tasks")
 
-    async def members(self, last: TaskInfo) -> list[str]:
-        since = last.submitted_ms
-        until = last.time_ms + 1
-        async with self._lock:
-            low, high = self._listed or (since, since)
-            await self._list(since, low)
-            await self._list(high, until)
-            self._listed = min(since, low), max(high, until)
-        return [id_ for id_, submitted in self._members.get(last.id, {}).items() if submitted >= since]
 
-    async def _list(self, since_ms: int, until_ms: int) -> None:
-        if since_ms < until_ms:
-            async for task in self._calls.find_all(since=since_ms / 1000, until=until_ms / 1000, timeout=self._timeout):
-                if task.then:
-                    self._members.setdefault(task.then, {})[task.id] = task.submitted_ms
+def _finished_before_ms(filters: DeletionFilters) -> float:
+    if "finished_before" in filters:
+        return time_ms("finished_before", filters["finished_before"])
+    if "until" in filters:
+        return time_ms("until", filters["until"])
+    return math.inf
+
+
+async def _only_finished(tasks: AsyncIterator[TaskInfo], before_ms: float) -> AsyncIterator[TaskInfo]:
+    async for task in tasks:
+        if task.state in FINISHED and task.time_ms < before_ms:
+            yield task
+
+
+async def _without_messages(tasks: AsyncIterator[TaskInfo], spared_queues: set[str]) -> AsyncIterator[TaskInfo]:
+    """Leave out the dead letters of subscriptions, and add their queues to `spared_queues`."""
+    async for task in tasks:
+        if task.queue.startswith(SUBSCRIPTION_QUEUE):
+            spared_queues.add(task.queue)
+        else:
+            yield task
 
 
 @final
@@ -216,20 +220,22 @@ class _Deletion:
     ) -> None:
         self.finished_before_ms = math.inf
         self.spares_dead_letters = False
-        self._groups = _GroupScan(calls, timeout)
+
         self._calls = calls
         self._dry_run = dry_run
         self._among = among
         self._timeout = timeout
-        self._deleted: dict[str, str] = {}  # with their parents
-        self._reasons: dict[str, str] = {}
+        self._deleted: dict[str, str] = {}  # the id of each deleted task, and that of its parent
+        self._finder = PartFinder(calls, self._deleted, timeout)
+        self._reasons: dict[str, str] = {}  # why each refused task stays
         self._seen: set[str] = set()  # a filter may match a task and its parts, and reused ids may form a cycle
         self._missing: set[str] = set()  # the tasks that someone else has deleted meanwhile
         self._postponed: dict[str, TaskInfo] = {}  # the tasks of groups whose final task may yet be deleted
         self._kept: dict[str, tuple[TaskInfo, list[str]]] = {}  # the tasks that stay for their parts, with those ids
 
     def result(self) -> Deleted:
-        return Deleted(tuple(self._deleted), self._reasons, frozenset(self._deleted.values()) - {""})
+        parents = frozenset(parent for parent in self._deleted.values() if parent)
+        return Deleted(tuple(self._deleted), self._reasons, parents)
 
     async def delete_id(self, id_: str, exact: bool) -> None:
         try:
@@ -255,6 +261,7 @@ class _Deletion:
         await self._delete_batch(batch)
 
     async def delete_postponed(self) -> None:
+        """Delete the tasks that had to wait for others, until no further task can be deleted."""
         while True:
             ready = [task for task in self._postponed.values() if task.then in self._deleted]
             ready += [task for task, parts in self._kept.values() if not self._staying(task, parts)]
@@ -264,15 +271,16 @@ class _Deletion:
                 self._seen.remove(task.id)
                 self._postponed.pop(task.id, None)
                 self._kept.pop(task.id, None)
-            for at in range(0, len(ready), CONCURRENCY):
-                await self._delete_batch(ready[at : at + CONCURRENCY])
+            for start in range(0, len(ready), CONCURRENCY):
+                await self._delete_batch(ready[start : start + CONCURRENCY])
 
     async def _delete_with_parts(self, task: TaskInfo, concurrency: int, exact: bool = True) -> None:
         parts: list[str] = []
         if task.is_workflow or task.group_size:
             await self.delete_each(self._parts(task, parts, exact), concurrency)
         if staying := self._staying(task, parts):
-            self._reasons[task.id] = f"its {'group member' if task.group_size else 'child'} {staying} stays"
+            relation = "group member" if task.group_size else "child"
+            self._reasons[task.id] = f"its {relation} {staying} stays"
             self._kept[task.id] = task, parts
             return
         if not self._dry_run:
@@ -284,18 +292,20 @@ class _Deletion:
     def _staying(self, task: TaskInfo, parts: list[str]) -> str:
         """Return a part that keeps the task, or "". A part that can only go after its final task does not."""
         for id_ in parts:
-            follows = id_ in self._postponed and self._postponed[id_].then == task.id
-            if not (follows or id_ in self._deleted or id_ in self._missing):
+            if id_ in self._deleted or id_ in self._missing:
+                continue
+            postponed = self._postponed.get(id_)
+            if postponed is None or postponed.then != task.id:
                 return id_
         return ""
 
     async def _parts(self, task: TaskInfo, ids: list[str], exact: bool) -> AsyncIterator[TaskInfo]:
         """Yield the parts that the user may read, and refuse the others. The ids of both are appended to `ids`."""
         is_checked = self._dry_run
-        async for part in self._find_parts(task):
-            ids.append(part if isinstance(part, str) else part.id)
-            if isinstance(part, str):
-                self._reasons[part] = "the user may not read its queue"
+        async for part in self._finder.parts(task):
+            ids.append(part.id)
+            if isinstance(part, Unreadable):
+                self._reasons[part.id] = "the user may not read its queue"
                 continue
             if not is_checked:
                 # This raises `PermissionDenied` before any part is gone. No finished task has the state, so it stays.
@@ -303,57 +313,6 @@ class _Deletion:
                     await self._calls.dismiss(task.id, if_state="blocked", exact=exact, timeout=self._timeout)
                 is_checked = True
             yield part
-
-    async def _find_parts(self, task: TaskInfo) -> AsyncIterator[TaskInfo | str]:
-        """Yield each part, or its id if the user may not read it."""
-        final = pb.Task(id=task.id, payload=task.payload, waits_for=task.group_size)
-        found = set[str]()
-        for id_ in member_ids(final, chosen_ids(final)):
-            if id_ in self._deleted:
-                found.add(id_)
-            elif part := await self._read_part(task, id_):
-                found.add(id_)
-                yield part
-        if len(found) < task.group_size:  # the others have expired, or got their ids through the low-level API
-            for id_ in await self._groups.members(task):
-                if id_ not in found and (part := await self._read_part(task, id_)):
-                    yield part
-        if task.is_workflow:
-            async for part in self._find_children(task):
-                yield part
-
-    async def _find_children(self, run: TaskInfo) -> AsyncIterator[TaskInfo | str]:
-        """Like `_find_parts`. In place of a child that has expired, yield that child's children."""
-        journal = [] if run.is_pruned else await self._calls.journal(run.id, timeout=self._timeout)
-        starts = {entry.data.decode(): entry for entry in journal if entry.kind == "child" and not entry.error}
-        ends = {entry.key: entry.time_ms + 1 for entry in journal if entry.kind == "child_end"}
-        async for child in self._calls.find_all(parent=run.id, timeout=self._timeout):
-            starts.pop(child.id, None)
-            yield child
-        for id_, start in starts.items():
-            if id_ in self._deleted:
-                continue
-            if part := await self._read_part(run, id_):
-                yield part
-            elif start.key in ends:
-                since, until = start.time_ms / 1000, ends[start.key] / 1000  # at other times, the id was another run's
-                async for child in self._calls.find_all(parent=id_, since=since, until=until, timeout=self._timeout):
-                    yield child
-
-    async def _read_part(self, task: TaskInfo, id_: str) -> TaskInfo | str:
-        """Return the part with this id, the id if the user may not read it, or "" if there is no such part."""
-        found = ""
-        for stored in (id_, qualified(task.queue, id_)):  # the plain id may belong to a task of another queue
-            try:
-                part = await self._calls.get(stored, timeout=self._timeout)
-            except NotFound:
-                break
-            except PermissionDenied:
-                found = id_
-            else:
-                if part.then == task.id:  # a child that can be read has been listed
-                    return part
-        return found
 
     async def _delete_batch(self, tasks: Sequence[TaskInfo]) -> None:
         # Wait for all, so that nothing is deleted after the call has raised an error.
@@ -367,6 +326,7 @@ class _Deletion:
         if task.is_partial_match:  # not marked as seen, since it may yet go as a part of a whole match
             self._reasons[task.id] = "the text may be a part of a longer word, number or address; delete the task by id"
             return
+
         self._seen.add(task.id)
         try:
             if reason := await self._obstacle(task):
@@ -394,7 +354,8 @@ class _Deletion:
         # The member would keep such a dead letter as cancelled, and its response would not show that.
         if task.then and task.then not in self._deleted:
             with suppress(NotFound):
-                if (await self._calls.get(task.then, timeout=self._timeout)).state != "done":
+                final_task = await self._calls.get(task.then, timeout=self._timeout)
+                if final_task.state != "done":
                     self._postponed[task.id] = task
                     return f"the final task of its group, {task.then}, still needs it"
         return ""

@@ -32,7 +32,10 @@ class TaskFilters(TypedDict, total=False):
 
 
 def wire_state(option: str, word: str) -> "TaskState.ValueType":
-    state = api_state(word) if word and word.lower() != "unknown" else "unknown"
+    """Convert the word for a state to its value in a request. Raises `InvalidOption`, which names `option`."""
+    if not word or word.lower() == "unknown":
+        return pb.UNKNOWN
+    state = api_state(word)
     if state is None:
         raise InvalidOption(f"{option} must be one of {', '.join(WORDS)}, not {word!r}")
     return TaskState.Value(state.upper())
@@ -51,7 +54,8 @@ class FindingCalls(TaskCallsBase):
         """
         request = pb.TaskGetRequest(id=id_, wait=wait, is_exact=exact)
         read = self._calls.long_poll if wait else self._calls.read_small
-        return TaskInfo.of((await read(lambda e: e.tasks.Get, request, timeout)).status)
+        response = await read(lambda e: e.tasks.Get, request, timeout)
+        return TaskInfo.of(response.status)
 
     async def _definition(self, id_: str) -> Task:
         response: pb.TaskGetResponse = await self._read(lambda e: e.tasks.Get, pb.TaskGetRequest(id=id_), None)
@@ -93,25 +97,43 @@ class FindingCalls(TaskCallsBase):
         text: return only tasks whose id or JSON arguments contain this text as words, also within a longer number or
             email address (`is_partial_match`). Case matters, except in an email address. No index serves this filter.
         """
-        only_suspended = (state or "").lower() == "suspended"
-        request = pb.TaskListRequest(name=name, parent=parent, text=text, only_workflows=only_workflows)
-        request.only_workflows |= only_suspended
-        request.since_ms = 0 if since is None else max(time_ms("since", since), 1)
-        request.until_ms = 0 if until is None else max(time_ms("until", until), 1)  # 0 would mean no limit
-        request.newest_first = bool(newest_first or request.ListFields())
-        wanted = wire_state("state", state)
-        request.MergeFrom(pb.TaskListRequest(queue=queue, state=wanted, after=after, limit=limit, prefix=prefix))
-        if request.newest_first and request.queue.startswith(SUBSCRIPTION_QUEUE) and wanted != pb.FAILED and not after:
+        only_suspended = bool(state) and state.lower() == "suspended"
+        # These filters are served by the index, which is ordered by time.
+        request = pb.TaskListRequest(
+            name=name,
+            parent=parent,
+            text=text,
+            only_workflows=only_suspended or only_workflows,
+            since_ms=_bound_ms("since", since),
+            until_ms=_bound_ms("until", until),
+        )
+        if newest_first or request.ListFields():
+            request.newest_first = True
+
+        state_code = wire_state("state", state)
+        request.MergeFrom(pb.TaskListRequest(queue=queue, state=state_code, after=after, limit=limit, prefix=prefix))
+        if _omits_messages(request) and not after:
             warn("this list has only the dead letters; for all messages, list by id and filter only by queue and state")
+        return await self._next_page(request, only_suspended, timeout)
+
+    async def _next_page(
+        self, request: pb.TaskListRequest, only_suspended: bool, timeout: float | None
+    ) -> tuple[list[TaskInfo], str]:
+        """Read until a page has a task or is the last one."""
         while True:
             response = await self._read(lambda e: e.tasks.List, request, timeout)
             if request.newest_first and not response.is_newest_first:
                 raise UpgradeRequired(
                     "cannot list tasks newest first, or by name, parent, time or text: the member runs an older release"
                 )
-            page = [TaskInfo.of(one) for one in response.tasks if one.is_suspended or not only_suspended]
-            if page or not response.more:
-                return page, response.after if response.more else ""
+
+            page = [TaskInfo.of(status) for status in response.tasks]
+            if only_suspended:
+                page = [task for task in page if task.is_suspended]
+            if not response.more:
+                return page, ""
+            if page:
+                return page, response.after
             request.after = response.after
 
     async def find_all(
@@ -142,13 +164,27 @@ class FindingCalls(TaskCallsBase):
 
     async def journal(self, id_: str, *, timeout: float | None = None) -> list[JournalEntry]:
         """Return the journal of a workflow run: its steps, waits, signals and children, in order."""
-        found: list[JournalEntry] = []
+        entries: list[JournalEntry] = []
         more = True
         while more:
-            page = await self._journal_page(id_, found[-1].number if found else 0, timeout)
-            found += [JournalEntry.of(entry, page.offset_ms) for entry in page.entries]
+            after = entries[-1].number if entries else 0
+            page = await self._journal_page(id_, after, timeout)
+            entries += [JournalEntry.of(entry, page.offset_ms) for entry in page.entries]
             more = page.more
-        return found
+        return entries
 
     async def _journal_page(self, id_: str, after: int, timeout: float | None = None) -> pb.TaskJournalResponse:
         return await self._read(lambda e: e.tasks.Journal, pb.TaskJournalRequest(id=id_, after=after), timeout)
+
+
+def _bound_ms(option: str, time: datetime | float | None) -> int:
+    if time is None:
+        return 0
+    return max(time_ms(option, time), 1)  # 0 would mean no limit
+
+
+def _omits_messages(request: pb.TaskListRequest) -> bool:
+    """Of a subscription's messages, the index has only the dead letters."""
+    if not request.newest_first:
+        return False
+    return request.queue.startswith(SUBSCRIPTION_QUEUE) and request.state != pb.FAILED

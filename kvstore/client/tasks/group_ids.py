@@ -36,7 +36,8 @@ def enroll(tasks: Iterable[Task], last: Task) -> list[Task]:
         task.then = last.id
         members.append(copy(task))
     if chosen:
-        last.payload = b"%b,%b]" % (last.payload[:-1], json.dumps(chosen).encode())
+        open_list = last.payload[:-1]
+        last.payload = b"%b,%b]" % (open_list, json.dumps(chosen).encode())
     return members
 
 
@@ -50,11 +51,14 @@ def chosen_ids(last: Task) -> dict[int, str]:
 
 
 def member_ids(last: Task, chosen: dict[int, str]) -> list[str]:
+    """Return the ids of the tasks for which the final task `last` waits, in order."""
     group = asked_id(last.id)
     return [chosen.get(number) or group_task_id(group, number) for number in range(last.waits_for)]
 
 
 def _has_chosen_id(task: Task) -> bool:
-    if not task.id or (task.then and re.fullmatch(rf"{re.escape(task.then)}/\d{{6}}", task.id)):
+    if not task.id:
         return False
+    if task.then and re.fullmatch(rf"{re.escape(task.then)}/\d{{6}}", task.id):
+        return False  # an earlier `enroll` has given it this id
     return not is_generated(task.id)

@@ -20,6 +20,7 @@ async def submit_in_parts(
     if not others:
         response = await send(TaskSubmitRequest(tasks=first))
         return response.ids[0], bool(response.duplicates)
+
     position = GroupPart(group=secrets.token_hex(16))
     response = await send(TaskSubmitRequest(tasks=first, part=position))
     position.offset = len(first)
@@ -32,6 +33,7 @@ async def submit_in_parts(
             task.then = final_id
         response = await send(request)
         position.offset += len(part)
+
     final_id = final_id or response.group
     duplicate = bool(response.duplicates)
     # The group is committed. These requests only speed up moving its remaining tasks into their queues.

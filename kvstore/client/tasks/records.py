@@ -62,7 +62,9 @@ class TaskInfo:
     @property
     def duration(self) -> float | None:
         """The seconds from `started_ms` until the task finished, or None if it is unfinished or has no known start."""
-        return max(self.time_ms - self.started_ms, 0) / 1000 if self.started_ms and self.state in FINISHED else None
+        if not self.started_ms or self.state not in FINISHED:
+            return None
+        return max(self.time_ms - self.started_ms, 0) / 1000
 
     @staticmethod
     def of(message: pb.TaskStatus) -> "TaskInfo":
@@ -87,7 +89,7 @@ class TaskInfo:
             unread_signals=message.unread_signals,
             has_compensated=message.has_compensated,
             is_suspended=message.is_suspended,
-            headers={one.name: one.value for one in task.headers},
+            headers={header.name: header.value for header in task.headers},
             submitted_ms=message.submitted_ms,
             started_ms=message.started_ms,
             is_pruned=message.is_pruned,

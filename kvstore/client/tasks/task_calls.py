@@ -34,13 +34,27 @@ _COMPLETED: Final = Completed(True, None)
 
 def _first_entry(journal: Sequence[JournalEntry], step: str | int) -> int:
     """Return the number of the first entry of a step or a child, given its name or the number of any of its entries."""
-    steps = [one for one in journal if one.kind in ("step", "retry", "child")]
-    first = {one.key: one.number for one in reversed(steps)}
-    found = sorted({first[one.key] for one in steps if step in (one.name, one.number)})
-    if len(found) != 1:
-        problem = f"several such steps; give one of the numbers {found[:20]}" if found else "no such step"
-        raise InvalidOption(f"from_step is {step!r}, but the run's journal has {problem}")
-    return found[0]
+    entries = [entry for entry in journal if entry.kind in ("step", "retry", "child")]
+    first_numbers = {entry.key: entry.number for entry in reversed(entries)}
+    matching_keys = {entry.key for entry in entries if step in (entry.name, entry.number)}
+    numbers = sorted(first_numbers[key] for key in matching_keys)
+    if len(numbers) == 1:
+        return numbers[0]
+
+    problem = f"several such steps; give one of the numbers {numbers[:20]}" if numbers else "no such step"
+    raise InvalidOption(f"from_step is {step!r}, but the run's journal has {problem}")
+
+
+def _duplicate_ids(tasks: Sequence[Task], response: pb.TaskSubmitResponse) -> tuple[str, ...]:
+    if response.duplicates:
+        return tuple(tasks[position].id for position in response.duplicates)
+
+    # Below feature level 4, the response does not list the duplicates.
+    duplicates = []
+    for task, stored_id in zip(tasks, response.ids, strict=False):
+        if response.repeated or not stored_id.endswith(task.id):
+            duplicates.append(task.id)
+    return tuple(duplicates)
 
 
 @final
@@ -73,20 +87,21 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             # or may report the retry as a duplicate task. So send an idempotency key.
             if task.unique_key or task.keep_ms or not is_generated(task.id):
                 write = self._write
-        request = pb.TaskSubmitRequest(tasks=tasks, **await self._field(txn, timeout))
+        request = pb.TaskSubmitRequest(tasks=tasks, **await self._txn_field(txn, timeout))
         with tracing.sending(request, self._calls):
             response = await write(lambda e: e.tasks.Submit, request, timeout)
-        ids = tuple(response.ids[:])
-        if txn is None and len(tasks) == 1 and ids == (tasks[0].id,) and not (response.repeated or response.duplicates):
-            return Submitted(ids, False, None)
-        # Below feature level 4, the response does not list the duplicates.
-        duplicates = [tasks[at].id for at in response.duplicates] or [
-            task.id for task, id_ in zip(tasks, ids, strict=False) if response.repeated or not id_.endswith(task.id)
-        ]
-        outcome = None if txn is None else txn_result(response)
-        return Submitted(ids, response.repeated, outcome, tuple(duplicates))
 
-    async def _field(self, txn: AnyTxn | None, timeout: float | None) -> dict[str, Any]:
+        ids = tuple(response.ids[:])
+        if txn is not None:
+            return Submitted(ids, response.repeated, txn_result(response), _duplicate_ids(tasks, response))
+
+        is_single_task = len(tasks) == 1 and ids == (tasks[0].id,)
+        has_duplicates = response.repeated or response.duplicates
+        if is_single_task and not has_duplicates:  # the common case
+            return Submitted(ids, False, None)
+        return Submitted(ids, response.repeated, None, _duplicate_ids(tasks, response))
+
+    async def _txn_field(self, txn: AnyTxn | None, timeout: float | None) -> dict[str, Any]:
         if isinstance(txn, KeysTxnRequest):
             await self._calls.require_level(levels.TRANSACTIONS, "TTLs and increments together with tasks", timeout)
         return txn_field(txn)
@@ -98,27 +113,34 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
 
         part_tasks: the maximum number of tasks in one request. `timeout` applies to each request.
         """
-        return (await self._submit_group(tasks, last, part_tasks, timeout))[0]
+        final_id, _ = await self._submit_group(tasks, last, part_tasks, timeout)
+        return final_id
 
     async def _submit_group(
         self, tasks: Sequence[Task], last: Task, part_tasks: int, timeout: float | None
     ) -> tuple[str, bool]:
-        if any(task.unique_key for task in (last, *tasks)):
+        """Return the final task's id, and whether the group existed already."""
+        group = [last, *tasks]
+        if any(task.unique_key for task in group):
             raise InvalidOption("a task of a group cannot have a unique key: if it were skipped, the group would hang")
+
         last.id = last.id or new_id()
         last.waits_for = len(tasks)
-        last.allow_failures &= bool(tasks)  # the final task of an empty group is an ordinary task
+        if not tasks:
+            last.allow_failures = False  # the final task of an empty group is an ordinary task
+
         for task in tasks:
-            task.id, task.then = task.id or new_id(), last.id
-        if len({task.id for task in (last, *tasks)}) <= len(tasks):
+            task.id = task.id or new_id()
+            task.then = last.id
+        if len({task.id for task in group}) < len(group):
             raise InvalidOption("two tasks of the group have the same id")
-        await require_features(self._calls, (last, *tasks), None, timeout)
+        await require_features(self._calls, group, None, timeout)
 
         async def send(request: pb.TaskSubmitRequest) -> pb.TaskSubmitResponse:
             with tracing.sending(request, self._calls):
                 return await self._write(lambda e: e.tasks.Submit, request, timeout)
 
-        return await submit_in_parts(send, [last, *tasks], part_tasks)
+        return await submit_in_parts(send, group, part_tasks)
 
     async def complete(
         self,
@@ -143,11 +165,15 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             request = pb.TaskCompleteRequest(
                 id=id_, token=token, result=result, received_signals=received_signals, took_ms=took_ms
             )
-            unread = (await self._completions.complete(request, timeout)).unread_signals
-            return Completed(True, None, (), unread) if unread else _COMPLETED  # no comparison can have failed
+            response = await self._completions.complete(request, timeout)
+            if response.unread_signals:
+                return Completed(True, None, (), response.unread_signals)
+            return _COMPLETED  # no comparison can have failed
+
         await require_features(self._calls, tasks, txn, timeout)
         for task in tasks:
             task.id = task.id or new_id()
+
         request = pb.TaskCompleteRequest(
             id=id_,
             token=token,
@@ -155,7 +181,7 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             tasks=tasks,
             received_signals=received_signals,
             took_ms=took_ms,
-            **await self._field(txn, timeout),
+            **await self._txn_field(txn, timeout),
         )
         request.stores_ids = stores_ids(request)
         # A transaction with a failure branch needs an idempotency key. That branch does not complete the attempt, so a
@@ -165,7 +191,8 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
                 response = await self._write(lambda e: e.tasks.Complete, request, timeout)
             else:
                 response = await self._completions.complete(request, timeout)
-        duplicates = [tasks[at] for at in response.duplicates]
+
+        duplicates = [tasks[position] for position in response.duplicates]
         warn_if_reused(duplicates)
         ids = tuple(task.id for task in duplicates)
         outcome = txn_result(response)
@@ -181,7 +208,8 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             request.attempts.add(id=id_, token=token)
         with suppress(Unimplemented):  # the member predates CompleteMany
             response = await self._write_without_key(lambda e: e.tasks.CompleteMany, request, None)
-            attempts = [one for one, found in zip(attempts, response.attempts, strict=False) if found.code]
+            outcomes = zip(attempts, response.attempts, strict=False)
+            attempts = [attempt for attempt, outcome in outcomes if outcome.code]  # these are retried one by one
         for id_, token in attempts:
             with suppress(PreconditionFailed):
                 await self.complete(id_, token)
@@ -218,7 +246,8 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
             request.took_ms = took_ms
         if delay is not None:
             request.delay_ms = max(round(delay * 1000), 0)
-        return state_name((await self._write(lambda e: e.tasks.Fail, request, timeout)).state)
+        response = await self._write(lambda e: e.tasks.Fail, request, timeout)
+        return state_name(response.state)
 
     async def cancel(
         self, id_: str, *, force: bool = False, exact: bool | None = None, timeout: float | None = None
@@ -229,9 +258,11 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         exact: as for `get`.
         """
         request = pb.TaskCancelRequest(id=id_, force=force, is_exact=exact)
-        return state_name((await self._write(lambda e: e.tasks.Cancel, request, timeout)).state)
+        response = await self._write(lambda e: e.tasks.Cancel, request, timeout)
+        return state_name(response.state)
 
     async def _append_entry(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
+        """Send a checkpoint of a workflow run, which leaves its attempt open."""
         if request.checkpoint.is_status:
             await self._calls.require_level(levels.RUN_STATUS, "set_status", None)
         if request.checkpoint.drop:
@@ -262,7 +293,8 @@ class TaskCalls(DeletingCalls, AdministrationCalls):
         if from_step is not None:
             await self._calls.require_level(levels.RUN_STATUS, "from_step", timeout)
             request.from_entry = _first_entry(await self.journal(id_, timeout=timeout), from_step)
-        if (await self._write(lambda e: e.tasks.Retry, request, timeout)).has_compensated and not confirmed:
+        response = await self._write(lambda e: e.tasks.Retry, request, timeout)
+        if response.has_compensated and not confirmed:
             warn(f"the run {id_} was resumed although it has compensated; that is not undone")
 
     def work(self, worker: int, queues: Sequence[str], capacity: int, *, reports_starts: bool = False) -> WorkStream:

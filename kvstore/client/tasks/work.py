@@ -5,7 +5,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
 from typing import Final, final
 
-from kvstore.client.calls.endpoints import Endpoint, EndpointPool
+from kvstore.client.calls.endpoint import Endpoint
+from kvstore.client.calls.endpoints import EndpointPool
 from kvstore.client.calls.resumption import Resumption, requests_from
 from kvstore.client.errors import ClientError, Unavailable
 from kvstore.common.task_rules import needs_start
@@ -68,7 +69,8 @@ class WorkStream:
         """
         if not must_confirm(attempt):
             return True
-        response = self._starts[attempt.token] = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._starts[attempt.token] = response
         try:
             while not (response.done() or self._has_ended):
                 self._outbox.put_nowait(pb.TaskWorkRequest(starting=[attempt.token], is_beat=True))

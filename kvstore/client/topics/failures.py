@@ -26,7 +26,9 @@ BLAMELESS: Final = (
 
 def count_failure(earlier: int, subscription: str, error: ClientError) -> int:
     """Return the number of a call's failed tries, and log the second, the fourth, the eighth and so on."""
-    if (tries := earlier + 1) > 1 and tries.bit_count() == 1:
+    tries = earlier + 1
+    is_power_of_two = tries.bit_count() == 1
+    if tries > 1 and is_power_of_two:
         log.warning("a call keeps failing; retrying", subscription=subscription, tries=tries, reason=error.message)
     return tries
 
@@ -40,7 +42,9 @@ def error_text(error: object) -> str:
 
 def failure_of(error: BaseException | None) -> str:
     """Describe the exception that ended a consumer's `with` block. Returns "" if it is not the message's fault."""
-    return error_text(error) if error is not None and _is_failure(error) else ""
+    if error is None or not _is_failure(error):
+        return ""
+    return error_text(error)
 
 
 def _is_failure(error: BaseException) -> bool:

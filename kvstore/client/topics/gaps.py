@@ -25,7 +25,7 @@ from kvstore.client.errors import (
 from kvstore.client.history import CaughtUp, follow_lists
 from kvstore.client.topics.options import OnGap
 from kvstore.client.types import Change
-from kvstore.common.offsets import END_OF_REVISION, Offset
+from kvstore.common.offsets import END_OF_REVISION, Offset, next_revision
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb.history_pb2 import FollowRequest, Place
 from kvstore.pb.tasks_pb2 import TaskAttempt, TaskSkipPrunedRequest, TaskSkipPrunedResponse
@@ -36,25 +36,33 @@ RETRY_SECONDS: Final = 0.2
 @final
 @dataclass(frozen=True, slots=True)
 class PendingGap:
+    """A gap that the consumer has not been told of yet."""
+
     error: MessagesPruned
     on_gap: OnGap | None
     mark_seen: Callable[[], Coroutine[Any, Any, object]]
 
     async def report(self) -> None:
         """Call `on_gap`, or raise `self.error` if `on_gap` is None. If `on_gap` raises, the gap is reported again."""
-        if self.on_gap is not None and inspect.isawaitable(result := self.on_gap(self.error)):
+        if self.on_gap is None:
+            await self.mark_seen()
+            raise self.error
+
+        result = self.on_gap(self.error)
+        if inspect.isawaitable(result):
             await result
         await self.mark_seen()
-        if self.on_gap is None:
-            raise self.error
 
     def report_blocking(self, run: Callable[[Coroutine[Any, Any, object]], object]) -> None:
         """Like `report`, but `on_gap` runs in the calling thread, so that it can use a blocking client."""
-        if self.on_gap is not None and inspect.iscoroutine(result := self.on_gap(self.error)):
+        if self.on_gap is None:
+            run(self.mark_seen())
+            raise self.error
+
+        result = self.on_gap(self.error)
+        if inspect.iscoroutine(result):
             run(result)
         run(self.mark_seen())
-        if self.on_gap is None:
-            raise self.error
 
 
 def gap_in(attempt: TaskAttempt) -> MessagesPruned | None:
@@ -75,35 +83,50 @@ async def follow_past_gaps(
     """
     refused: RevisionError | None = None
     while True:
-        found = await _skip_pruned(calls, name, after)
-        if refused is not None and found.from_revision <= request.from_revision:
+        retained = await _skip_pruned(calls, name, after)
+        if refused is not None and retained.from_revision <= request.from_revision:
             raise refused
-        if found.HasField("gap"):
-            yield MessagesPruned(name, found.gap.first_revision, found.gap.last_revision)
-            after = found.gap.last_revision, END_OF_REVISION
-        if found.from_revision > request.from_revision:
-            request.from_revision = found.from_revision
+        if retained.HasField("gap"):
+            yield MessagesPruned(name, retained.gap.first_revision, retained.gap.last_revision)
+            after = retained.gap.last_revision, END_OF_REVISION
+        if retained.from_revision > request.from_revision:
+            request.from_revision = retained.from_revision
             request.from_time = 0
         try:
             # Pruning waits for a subscription, so a warning about it concerns topics that this one does not read.
-            items_of = follow_lists(calls, request, calls.timeout, request.from_revision - 1, lambda _: None)
-            async with aclosing(items_of) as lists:
+            stream = follow_lists(calls, request, calls.timeout, request.from_revision - 1, lambda _: None)
+            async with aclosing(stream) as lists:
                 async for items in lists:
-                    if isinstance(last := items[-1], Change):
+                    last = items[-1]
+                    if isinstance(last, Change):
                         after = max(after, (last.revision, last.sub))
                     yield items
         except RevisionError as error:
             refused = error
         except (Unavailable, QuotaExceeded, RateLimited) as error:
             refused = None
-            if after[0] >= max(request.from_revision, 1):
-                request.from_revision = after[0] + (after[1] == END_OF_REVISION)
-                request.from_time = 0
-            await (wait_for_quota(error) if isinstance(error, QuotaExceeded) else asyncio.sleep(RETRY_SECONDS))
+            _resume_after(request, after)
+            await _pause_after(error)
+
+
+def _resume_after(request: FollowRequest, offset: Offset) -> None:
+    revision, _ = offset
+    if revision >= max(request.from_revision, 1):
+        request.from_revision = next_revision(offset)
+        request.from_time = 0
+
+
+async def _pause_after(error: Exception) -> None:
+    if isinstance(error, QuotaExceeded):
+        await wait_for_quota(error)
+    else:
+        await asyncio.sleep(RETRY_SECONDS)
 
 
 async def _skip_pruned(calls: Calls, name: str, after: Offset) -> TaskSkipPrunedResponse:
-    request = TaskSkipPrunedRequest(name=name, after=Place(revision=after[0], sub=after[1]))
+    """Query where the retained changes after an offset begin."""
+    revision, sub = after
+    request = TaskSkipPrunedRequest(name=name, after=Place(revision=revision, sub=sub))
     while True:
         try:
             return await calls.read(lambda e: e.tasks.SkipPruned, request, None)

@@ -33,6 +33,8 @@ STALL_SECONDS: Final = 0.1
 
 @final
 class Inbox:
+    """The messages of one consumer, with its session and its stream."""
+
     def __init__(
         self, client: KeysAndLeases, tasks: TaskCalls, queue: str, prefetch: int, ttl: int, on_gap: OnGap | None
     ) -> None:
@@ -87,12 +89,11 @@ class Inbox:
                 await asyncio.wait([self._reading])
             assigned = self._assigned
             self._assigned = {}
-            errors = {self._current: failure}
-            leave = partial(self._tasks.fail, is_leaving=True)
-            returns = [
-                until_admitted(partial(leave, id_, token, errors.get(token, ""), is_released=not errors.get(token)))
-                for token, id_ in assigned.items()
-            ]
+            returns = []
+            for token, id_ in assigned.items():
+                error = failure if token == self._current else ""
+                give_back = partial(self._tasks.fail, id_, token, error, is_released=not error, is_leaving=True)
+                returns.append(until_admitted(give_back))
             # Errors are ignored: revoking the lease releases the messages too
             await asyncio.gather(*returns, return_exceptions=True)
 
@@ -106,7 +107,8 @@ class Inbox:
                 attempt, gap = self._buffer.popleft()
             except IndexError:
                 break
-            message = None if gap is not None or must_confirm(attempt) else _decode(attempt)
+            must_wait = gap is not None or must_confirm(attempt)
+            message = None if must_wait else _decode(attempt)
             if not isinstance(message, Message):
                 self._buffer.appendleft((attempt, gap))
                 break
@@ -123,41 +125,58 @@ class Inbox:
         self._current = 0
         if not self._is_opened:
             raise RuntimeError("the consumer has not been entered; use it in a `with` block")
+
         while not self._is_closed:
             if self._session.needs_pause:
                 await self._session.pause()
                 continue
             self.check_client()
             self.check()
-            if self._reading is None or self._reading.done():
-                self._reading = asyncio.create_task(self._read_all())
-            if self._is_stalled and self._stream is not None:
-                self._is_stalled = False
-                self._stream.set_capacity(self._prefetch)
-            try:
-                attempt, gap = first = self._buffer.popleft()  # other threads or tasks may share the consumer
-            except IndexError:
-                first = None
-            if first is None:
+            self._keep_receiving()
+
+            entry = None
+            with suppress(IndexError):  # other threads or tasks may share the consumer
+                entry = self._buffer.popleft()
+            if entry is None:
                 self._changed.clear()
                 await self._changed.wait()
                 continue
-            message = _decode(attempt) if gap is None else gap
-            if isinstance(message, str):
-                await asyncio.shield(self.fail(attempt.task.id, attempt.token, message, is_final=True))
-                continue
-            try:
-                is_started = self.has(attempt.token) and self._stream is not None and await self._stream.start(attempt)
-            except asyncio.CancelledError:
-                self._buffer.appendleft(first)
-                self._changed.set()
-                raise
-            if is_started and self.has(attempt.token):
-                self._session.run_timeout = attempt.task.run_timeout_ms / 1000
-                if isinstance(message, Message):
-                    self._current, self.is_start_stored = message.token, must_confirm(attempt)
-                return message
+
+            item = await self._start(*entry)
+            if item is not None:
+                return item
         return None
+
+    def _keep_receiving(self) -> None:
+        if self._reading is None or self._reading.done():
+            self._reading = asyncio.create_task(self._read_all())
+        if self._is_stalled and self._stream is not None:
+            self._is_stalled = False
+            self._stream.set_capacity(self._prefetch)
+
+    async def _start(self, attempt: TaskAttempt, gap: PendingGap | None) -> Message | PendingGap | None:
+        """Start an attempt from the buffer. Returns None if its message is malformed or has been reassigned."""
+        item = _decode(attempt) if gap is None else gap
+        if isinstance(item, str):
+            await asyncio.shield(self.fail(attempt.task.id, attempt.token, item, is_final=True))
+            return None
+        if self._stream is None or not self.has(attempt.token):
+            return None
+
+        try:
+            is_started = await self._stream.start(attempt)
+        except asyncio.CancelledError:
+            self._buffer.appendleft((attempt, gap))
+            self._changed.set()
+            raise
+        if not is_started or not self.has(attempt.token):
+            return None
+
+        self._session.run_timeout = attempt.task.run_timeout_ms / 1000
+        if isinstance(item, Message):
+            self._current = item.token
+            self.is_start_stored = must_confirm(attempt)
+        return item
 
     def check(self) -> None:
         """Raise the error that has occurred in the background, if there is one."""
@@ -249,6 +268,7 @@ class Inbox:
         self._has_connected = True
         if response.is_deleted:
             self.interrupt(NotFound("the subscription has been deleted"))
+
         for attempt in response.attempts:
             if attempt.token not in self._assigned:  # assignments are resent after a reconnect
                 self._assigned[attempt.token] = attempt.task.id
@@ -259,17 +279,22 @@ class Inbox:
                 else:
                     log.warning("dead-lettering a message", id=attempt.task.id, reason=PRUNED)
                     await self.fail(attempt.task.id, attempt.token, PRUNED, is_final=True)
+
         for token in response.cancelled:
             if token == self._current:
                 self._is_stalled = True
                 stream.set_capacity(0)
             if token in self._assigned:
                 await self.fail(self._assigned[token], token, "cancelled")
-        if self._is_stalled:  # release the prefetched messages, so that they do not wait for this handler
-            waiting = [attempt for attempt, _ in list(self._buffer) if self.has(attempt.token)]
-            for attempt in waiting:
-                self.forget(attempt.token)
-            await asyncio.gather(*[self.fail(one.task.id, one.token, is_released=True) for one in waiting])
+        if self._is_stalled:
+            await self._release_prefetched()
+
+    async def _release_prefetched(self) -> None:
+        """Return the buffered messages to the group, so that they do not wait for a stalled handler."""
+        waiting = [attempt for attempt, _ in list(self._buffer) if self.has(attempt.token)]
+        for attempt in waiting:
+            self.forget(attempt.token)
+        await asyncio.gather(*[self.fail(attempt.task.id, attempt.token, is_released=True) for attempt in waiting])
 
 
 def _decode(attempt: TaskAttempt) -> Message | str:

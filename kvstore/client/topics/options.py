@@ -49,32 +49,23 @@ def subscription_request(
     run_timeout: Duration | None = None,
 ) -> pb.TaskSetSubscriptionRequest:
     """Build a request that sets a subscription. With `keep`, an existing subscription is left unchanged."""
-    retries = UNLIMITED_RETRIES if retries == math.inf else retries
-    for option, value, end_of_range in (("retries", retries, 2**32), ("from_revision", from_revision, 2**63)):
-        if value is not None and not (isinstance(value, int) and 0 <= value < end_of_range):
-            raise InvalidOption(f"{option} must be a whole number from 0 to {end_of_range - 1}, not {value!r}")
-    if not isinstance(name, str | bytes) or not name:
-        raise InvalidOption(f"the name of a subscription must be text that is not empty, not {name!r}")
-    if not isinstance(topic, str | bytes):
-        raise InvalidOption(f"topic must be one name or one pattern with * and ?, not {topic!r}")
-    if topic and key:
-        raise InvalidOption("a subscription reads either a topic or keys, not both")
-    if only_new and (from_revision or from_time):
-        raise InvalidOption("only_new cannot be combined with from_revision or from_time")
-    # An int is Unix time in nanoseconds. Reject seconds and milliseconds, which would be read as a time in 1970 and
-    # would replay every message.
-    if not isinstance(from_time, datetime | int | None) or (isinstance(from_time, int) and 10**9 < from_time < 10**13):
-        raise InvalidOption(f"from_time must be a datetime, or Unix time in nanoseconds, not {from_time!r}")
-    first, end = key_range(key, range_end, prefix, False) if key or prefix else (b"", b"")
-    subscription = pb.Subscription(
-        name=name,
-        pattern=topic,
-        key=first,
-        range_end=end,
-        retries=None if retries is None else int(retries),
-        backoff_ms=None if backoff is None else max(duration_ms("backoff", backoff), 1),  # 0 means the default
-        run_timeout_ms=None if run_timeout is None else duration_ms("run_timeout", run_timeout),
-    )
+    if retries == math.inf:
+        retries = UNLIMITED_RETRIES
+    _check_number("retries", retries, UNLIMITED_RETRIES)
+    _check_number("from_revision", from_revision, 2**63 - 1)
+    _check_source(name, topic, key)
+    _check_start(from_revision, from_time, only_new)
+
+    subscription = pb.Subscription(name=name, pattern=topic)
+    if key or prefix:
+        subscription.key, subscription.range_end = key_range(key, range_end, prefix, False)
+    if retries is not None:
+        subscription.retries = int(retries)
+    if backoff is not None:
+        subscription.backoff_ms = max(duration_ms("backoff", backoff), 1)  # 0 means the default
+    if run_timeout is not None:
+        subscription.run_timeout_ms = duration_ms("run_timeout", run_timeout)
+
     return pb.TaskSetSubscriptionRequest(
         subscription=subscription,
         from_revision=from_revision,
@@ -89,3 +80,33 @@ def check_on_gap(on_gap: object) -> None:
     """Raise `InvalidOption` unless `on_gap` is callable or None, so that a mistake shows before the first gap."""
     if on_gap is not None and not callable(on_gap):
         raise InvalidOption(f"on_gap must be a function, not {on_gap!r}")
+
+
+def _check_number(option: str, value: object, maximum: int) -> None:
+    if value is None:
+        return
+    if not isinstance(value, int) or not 0 <= value <= maximum:
+        raise InvalidOption(f"{option} must be a whole number from 0 to {maximum}, not {value!r}")
+
+
+def _check_source(name: object, topic: object, key: Bytes) -> None:
+    if not isinstance(name, str | bytes) or not name:
+        raise InvalidOption(f"the name of a subscription must be text that is not empty, not {name!r}")
+    if not isinstance(topic, str | bytes):
+        raise InvalidOption(f"topic must be one name or one pattern with * and ?, not {topic!r}")
+    if topic and key:
+        raise InvalidOption("a subscription reads either a topic or keys, not both")
+
+
+def _check_start(from_revision: int | None, from_time: object, only_new: bool) -> None:
+    if only_new and (from_revision or from_time):
+        raise InvalidOption("only_new cannot be combined with from_revision or from_time")
+    if not _is_time(from_time):
+        raise InvalidOption(f"from_time must be a datetime, or Unix time in nanoseconds, not {from_time!r}")
+
+
+def _is_time(value: object) -> bool:
+    if isinstance(value, int):
+        # Seconds and milliseconds would be read as a time in 1970, and would replay every message.
+        return not 10**9 < value < 10**13
+    return isinstance(value, datetime | None)

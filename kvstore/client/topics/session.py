@@ -28,13 +28,15 @@ TRUSTED_PART: Final = 0.8
 
 @final
 class SubscriptionSession(Session):
+    """A session with a watchdog, whose calls wait out rate limits."""
+
     def __init__(self, client: KeysAndLeases, ttl: Duration) -> None:
         super().__init__(client, math.ceil(duration_ms("ttl", ttl) / 1000), outlasts_outages=True)
         self.run_timeout = 0.0  # the handler's run timeout in seconds
         self.needs_pause = False  # the next delivery must first await `pause`
         self._is_pinged = False
-        # When the handler's loop last ran, and when the lease was last renewed.
-        self._ran_at = self._renewed_at = time.monotonic()
+        self._ran_at = time.monotonic()  # when the handler's loop last ran
+        self._renewed_at = self._ran_at
         self._renewals = 0
 
     async def __aenter__(self) -> Self:
@@ -59,16 +61,19 @@ class SubscriptionSession(Session):
     def _is_in_doubt(self) -> bool:
         assert self._kept is not None
         if self._renewals != self._kept.renewals:
-            self._renewals, self._renewed_at = self._kept.renewals, time.monotonic()
+            self._renewed_at = time.monotonic()
+            self._renewals = self._kept.renewals
         return time.monotonic() - self._renewed_at > TRUSTED_PART * self._kept.ttl
 
     def _receive_ping(self) -> None:
-        self._is_pinged, self._ran_at = False, time.monotonic()
+        self._ran_at = time.monotonic()
+        self._is_pinged = False
 
     async def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Ping the handler's loop, and renew the lease while a ping is unanswered. Runs on the background loop."""
         assert self._kept is not None
         ttl = self._kept.ttl
-        stand_in = None
+        second_client = None
         async with AsyncExitStack() as stack:
             while not (self.is_lost or loop.is_closed()):
                 if self._is_in_doubt() or self._is_pinged:
@@ -77,13 +82,15 @@ class SubscriptionSession(Session):
                     self._is_pinged = True
                     loop.call_soon_threadsafe(self._receive_ping)
                 elif self._should_renew(ttl) and self.client._connect_again is not None:
-                    if stand_in is None:
-                        stand_in = await stack.enter_async_context(self.client._connect_again())
+                    if second_client is None:
+                        second_client = await stack.enter_async_context(self.client._connect_again())
                     with suppress(ClientError):
-                        await stand_in.lease_keep_alive_once(self.lease, timeout=ttl / 3)
+                        await second_client.lease_keep_alive_once(self.lease, timeout=ttl / 3)
                         self._renewed_at = time.monotonic()
                 await asyncio.sleep(min(ttl / PINGS_PER_TTL, PING_SECONDS_MAX))
 
     def _should_renew(self, ttl: int) -> bool:
         now = time.monotonic()
-        return now - self._renewed_at > ttl / 4 and now - self._ran_at < (self.run_timeout or BLOCKED_SECONDS_MAX)
+        is_due = now - self._renewed_at > ttl / 4
+        blocked_seconds_max = self.run_timeout or BLOCKED_SECONDS_MAX
+        return is_due and now - self._ran_at < blocked_seconds_max

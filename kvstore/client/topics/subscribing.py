@@ -141,7 +141,8 @@ class SubscriptionCalls:
         """
         request = subscription_request(name, key, keep=False, **options)
         if ordered:
-            warn((await self._calls.repeat(lambda e: e.tasks.SetOrderedSubscription, request, timeout)).warning)
+            response = await self._calls.repeat(lambda e: e.tasks.SetOrderedSubscription, request, timeout)
+            warn(response.warning)
         else:
             await self.tasks.set_subscription(request, timeout=timeout)
 

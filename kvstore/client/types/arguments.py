@@ -23,17 +23,23 @@ def _buffer_to_bytes(data: object) -> bytes:
 def prefix_end(prefix: bytes) -> bytes:
     """Return the first key after all keys with this prefix, or a NUL byte (no upper bound) if there is none."""
     stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes((stem[-1] + 1,)) if stem else b"\0"
+    if not stem:
+        return b"\0"
+    return stem[:-1] + bytes([stem[-1] + 1])
 
 
 def key_range(key: Bytes, range_end: Bytes | None, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
     """Return (key, range_end) for a request. Give at most one of range_end, prefix and from_key."""
-    if prefix + from_key + (range_end is not None) > 1:
+    if sum((prefix, from_key, range_end is not None)) > 1:
         raise ValueError("give at most one of range_end, prefix and from_key")
+
     first = to_bytes(key)
+    if range_end is not None:
+        return first, to_bytes(range_end)
+    if not (prefix or from_key):
+        return first, b""
+    if not first:
+        return b"\0", b"\0"  # all keys: "\0" is the first one, since a key cannot be empty
     if prefix:
-        # The empty prefix matches all keys. "\0" is the first key, since a key cannot be empty.
-        return (first, prefix_end(first)) if first else (b"\0", b"\0")
-    if from_key:
-        return first or b"\0", b"\0"
-    return first, to_bytes(range_end) if range_end is not None else b""
+        return first, prefix_end(first)
+    return first, b"\0"

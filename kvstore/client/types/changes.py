@@ -110,8 +110,9 @@ class Message(_LazyChange):
 
     @classmethod
     def _of_key(cls, change: Any, key: bytes, value: bytes, attempt: int, task: str, token: int) -> Message:
-        found = topics.split_key(key)
-        if found is None:
+        topic_and_key = topics.split_key(key)
+        if topic_and_key is None:
             return cls(change, "", key, value, {}, attempt, task, token)
-        value, headers = topics.decode(value)
-        return cls(change, *found, value, headers, attempt, task, token)
+        topic, message_key = topic_and_key
+        body, headers = topics.decode(value)
+        return cls(change, topic, message_key, body, headers, attempt, task, token)

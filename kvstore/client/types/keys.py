@@ -76,7 +76,8 @@ class PutResult:
 
     @classmethod
     def of(cls, message: rpc_pb2.PutResponse) -> PutResult:
-        return cls(Header.of(message.header), KeyValue.of(message.prev_kv) if message.HasField("prev_kv") else None)
+        prev_kv = KeyValue.of(message.prev_kv) if message.HasField("prev_kv") else None
+        return cls(Header.of(message.header), prev_kv)
 
 
 @dataclass(frozen=True, slots=True)

@@ -115,10 +115,10 @@ class ClusterTime:
 
     @classmethod
     def of(cls, message: peer_pb2.TimeResponse) -> ClusterTime:
-        clocks = [
-            MemberClock(Member.of(one.member), one.skew / 1e9 if one.HasField("skew") else None)
-            for one in message.clocks
-        ]
+        clocks = []
+        for clock in message.clocks:
+            skew = clock.skew / 1e9 if clock.HasField("skew") else None
+            clocks.append(MemberClock(Member.of(clock.member), skew))
         return cls(Header.of(message.header), message.time, message.ahead / 1e9, message.is_agreed, tuple(clocks))
 
 
@@ -132,28 +132,27 @@ class PeerList:
 
     @classmethod
     def of(cls, message: peer_pb2.ListPeersResponse) -> PeerList:
-        # Take the leader's id from the member that reports the highest term. The leader itself may run a release that
-        # is too old to send a report.
-        newest = max([(peer.standing.term, peer.standing.leader) for peer in message.peers], default=(0, 0))
-        return cls(
-            Header.of(message.header),
-            tuple(
-                Peer(
-                    Member.of(one.member),
-                    newest[1] == one.member.ID,
-                    one.answers,
-                    one.standing.version,
-                    one.standing.zone,
-                    one.lag,
-                    tuple(PeerLink(link.member, link.answers, link.since_ms / 1000) for link in one.standing.links),
-                    one.next,
-                    Shipping.of(one.standing.shipping) if one.standing.HasField("shipping") else None,
-                    one.standing.unfit,
-                )
-                for one in message.peers
-            ),
-            message.voters_wanted or None,
-        )
+        # The member that reports the highest term knows the leader, which may not have sent a report itself.
+        reports = [(peer.standing.term, peer.standing.leader) for peer in message.peers]
+        _term, leader_id = max(reports, default=(0, 0))
+        peers = tuple(_peer_of(peer, leader_id) for peer in message.peers)
+        return cls(Header.of(message.header), peers, message.voters_wanted or None)
+
+
+def _peer_of(message: peer_pb2.PeerStatus, leader_id: int) -> Peer:
+    report = message.standing
+    return Peer(
+        member=Member.of(message.member),
+        is_leader=leader_id == message.member.ID,
+        answers=message.answers,
+        version=report.version,
+        zone=report.zone,
+        lag=message.lag,
+        links=tuple(PeerLink(link.member, link.answers, link.since_ms / 1000) for link in report.links),
+        next=message.next,
+        shipping=Shipping.of(report.shipping) if report.HasField("shipping") else None,
+        unfit=report.unfit,
+    )
 
 
 @dataclass(frozen=True, slots=True)

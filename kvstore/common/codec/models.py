@@ -44,16 +44,23 @@ def _unset(value: Any) -> dict[Any, Any]:
     value in the worker (a timestamp, for example).
     """
     parts = _parts(value)
-    found: dict[Any, Any] = {key: inner for key, part in parts.items() if (inner := _unset(part))}
+    exclude: dict[Any, Any] = {}
+    for key, part in parts.items():
+        nested = _unset(part)
+        if nested:
+            exclude[key] = nested
     if not is_model(type(value)):
-        return found
+        return exclude
+
     kind = type(value)
     if kind.__pydantic_root_model__:
-        return dict(found.get("root", {}))
+        return dict(exclude.get("root", {}))
+
     for name, field in kind.model_fields.items():
-        if field.default is None and parts.get(name) is None and name not in value.model_fields_set:
-            found[name] = True
-    return found
+        has_default_none = field.default is None and parts.get(name) is None
+        if has_default_none and name not in value.model_fields_set:
+            exclude[name] = True
+    return exclude
 
 
 def _check_arrived(sent: Any, arrived: Any) -> None:

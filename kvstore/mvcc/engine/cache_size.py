@@ -6,7 +6,7 @@ small share of the store is enough.
 
 from typing import Final
 
-from kvstore.common.memory_budget import usable_bytes
+from kvstore.common.memory_limits import usable_bytes
 
 CACHE_BYTES_MIN: Final = 32 << 20
 _CACHE_BYTES_MAX: Final = 1 << 30

@@ -23,6 +23,7 @@ async def main():
 asyncio.run(main())
 print(*sys.modules)
 assert kvstore.client.tasks.TaskCalls
+assert kvstore.client.topics.inbox.Inbox
 """
 
 

@@ -23,6 +23,8 @@ SUBSCRIBER_GONE: Final = "the subscriber is gone"
 
 
 class Failure(NamedTuple):
+    """How often a change has failed, and what happens to it next."""
+
     attempts: int
     error: str  # the last attempt's error; "" unless the change is to be dead-lettered
     is_dead_letter: bool
@@ -31,6 +33,8 @@ class Failure(NamedTuple):
 
 @final
 class Attempts:
+    """The failed attempts of the changes after the offset, during one turn."""
+
     def __init__(self, turn: Turn, source: Subscription) -> None:
         self.failures: dict[Offset, Failure] = {}
         self._turn = turn
@@ -48,17 +52,28 @@ class Attempts:
         return not (self.failures or self._suspects or self._started)
 
     async def open(self) -> None:
+        """Take over the counts of the previous subscriber, and mark this one as active."""
         if not self._is_stored:
             return
         session = self._turn.session
-        value = (await session.retry(lambda: session.client.get(self._key))).value
-        with suppress(ValueError, TypeError, KeyError):  # if someone has overwritten the key, counting starts again
-            found = json.loads(value or b"")
-            self.failures = {(int(rev), int(sub)): Failure(*rest) for rev, sub, *rest in found["failures"]}
-            self._suspects = SUSPECTS_MAX if found["is_active"] else 0
-            if found["started"]:
-                self._count((found["started"][0], found["started"][1]), SUBSCRIBER_GONE, is_final=False)
+        result = await session.retry(lambda: session.client.get(self._key))
+        if result.value:
+            with suppress(ValueError, TypeError, KeyError):  # if someone has overwritten the key, counting starts again
+                self._load(result.value)
         await self._store()
+
+    def _load(self, value: bytes) -> None:
+        record = json.loads(value)
+        failures = {}
+        for revision, sub, *fields in record["failures"]:
+            failures[int(revision), int(sub)] = Failure(*fields)
+        self.failures = failures
+
+        if record["is_active"]:  # the previous subscriber has crashed
+            self._suspects = SUSPECTS_MAX
+        if record["started"]:
+            revision, sub = record["started"]
+            self._count((revision, sub), SUBSCRIBER_GONE, is_final=False)
 
     async def close(self) -> None:
         self._started = None
@@ -66,9 +81,12 @@ class Attempts:
 
     async def start(self, offset: Offset) -> None:
         """Record that a change is about to be delivered, if it has failed before or may have caused a crash."""
-        if offset[0] > self._turn.first_revision:
+        revision, _ = offset
+        if revision > self._turn.first_revision:
             self._suspects = 0  # this change was made after the crash, so it cannot have caused the crash
-        if self._is_stored and (self._suspects or offset in self.failures):
+
+        is_suspect = self._suspects > 0 or offset in self.failures
+        if self._is_stored and is_suspect:
             self._suspects = max(self._suspects - 1, 0)
             self._started = offset
             await self._store()
@@ -85,7 +103,8 @@ class Attempts:
 
     async def fail(self, offset: Offset, error: str, *, is_final: bool, delay: float | None = None) -> Failure:
         failure = self._count(offset, error, is_final=is_final, delay=delay)
-        self._started, self._failed_at = None, time.monotonic()
+        self._started = None
+        self._failed_at = time.monotonic()
         await self._store()
         return failure
 
@@ -98,16 +117,24 @@ class Attempts:
             return failure.delay
         first = self._source.backoff_ms or BACKOFF_MS
         longest = self._source.backoff_max_ms or BACKOFF_MAX_MS
-        return min(first << min(failure.attempts - 1, 40), longest) / 1000
+        doublings = min(failure.attempts - 1, 40)
+        return min(first << doublings, longest) / 1000
 
     def _count(self, offset: Offset, error: str, *, is_final: bool, delay: float | None = None) -> Failure:
-        attempts = self.failures[offset].attempts + 1 if offset in self.failures else 1
-        is_dead_letter = is_final or (self._is_stored and attempts > self._source.retries)
-        self.failures[offset] = Failure(attempts, error if is_dead_letter else "", is_dead_letter, delay)
-        return self.failures[offset]
+        attempts = 1
+        if offset in self.failures:
+            attempts += self.failures[offset].attempts
+
+        has_no_retries_left = self._is_stored and attempts > self._source.retries
+        if is_final or has_no_retries_left:
+            failure = Failure(attempts, error, is_dead_letter=True, delay=delay)
+        else:
+            failure = Failure(attempts, "", is_dead_letter=False, delay=delay)
+        self.failures[offset] = failure
+        return failure
 
     def _forget_committed(self) -> None:
-        self.failures = {offset: one for offset, one in self.failures.items() if offset > self._turn.offset}
+        self.failures = {offset: failure for offset, failure in self.failures.items() if offset > self._turn.offset}
 
     async def _store(self, *, is_active: bool = True) -> None:
         if self._is_stored:

@@ -20,6 +20,8 @@ SHARED: Final = (
 
 @final
 class LoopGuard:
+    """Remembers which thread or task is iterating."""
+
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._owner: asyncio.Task[Any] | threading.Thread | None = None
@@ -35,12 +37,15 @@ class LoopGuard:
         with self._lock:
             if owner is not self._owner and self._is_reading():
                 raise RuntimeError(SHARED)
-            self._owner, self._loop = owner, weakref.ref(loop)
+            self._loop = weakref.ref(loop)
+            self._owner = owner
         return loop
 
     def _is_reading(self) -> bool:
-        loop = self._loop()
-        owner = self._owner
-        if owner is None or not (getattr(loop, "gi_frame", None) or getattr(loop, "ag_frame", None)):
+        generator = self._loop()
+        frame = getattr(generator, "gi_frame", None) or getattr(generator, "ag_frame", None)  # None once it has ended
+        if self._owner is None or frame is None:
             return False
-        return owner.is_alive() if isinstance(owner, threading.Thread) else not owner.done()
+        if isinstance(self._owner, threading.Thread):
+            return self._owner.is_alive()
+        return not self._owner.done()

@@ -13,7 +13,7 @@ from kvstore.client.history import CaughtUp
 from kvstore.client.logs import Logger
 from kvstore.client.topics.gaps import follow_past_gaps
 from kvstore.client.types import Change
-from kvstore.common.offsets import END_OF_REVISION, Offset
+from kvstore.common.offsets import Offset, next_revision
 from kvstore.common.reserved import SUBSCRIPTION_KEYS
 from kvstore.common.topics import is_reclaim, split_key
 from kvstore.pb.history_pb2 import FollowRequest
@@ -39,14 +39,17 @@ class ChangeReader:
         self._has_room = asyncio.Event()
         source = request.subscription
         self._name = source.name
-        self._pattern = re.compile(translate(source.pattern)) if {"*", "?"} & set(source.pattern) else None
+        self._pattern: re.Pattern[str] | None = None
+        if "*" in source.pattern or "?" in source.pattern:
+            self._pattern = re.compile(translate(source.pattern))
+
         self._reads_topics = bool(source.pattern)
         self._request = FollowRequest(key=source.key, range_end=source.range_end)
         if after == (0, 0):
             self._request.from_revision = request.from_revision
             self._request.from_time = request.from_time
         else:
-            self._request.from_revision = after[0] + (after[1] == END_OF_REVISION)
+            self._request.from_revision = next_revision(after)
         self._task = asyncio.create_task(self._read())
 
     def request_more(self) -> None:
@@ -72,7 +75,7 @@ class ChangeReader:
                     self._changed.set()
                 elif isinstance(items[0], CaughtUp):
                     self.backlog_end = self.backlog_end or self._last
-                elif changes := self._wanted(items):
+                elif changes := self._select(items):
                     await self._wait_for_room()
                     self._last = changes[-1].revision, changes[-1].sub
                     self.pending.extend(changes)
@@ -83,23 +86,35 @@ class ChangeReader:
             self._has_room.clear()
             await self._has_room.wait()
 
-    def _wanted(self, items: list[Change | CaughtUp]) -> list[Change]:
-        """Return the changes to deliver.
+    def _select(self, items: list[Change | CaughtUp]) -> list[Change]:
+        """Return the changes to deliver."""
+        changes = [item for item in items if isinstance(item, Change)]
+        # A subscriber to all keys must not see its own commits.
+        changes = [change for change in changes if not change.event.kv.key.startswith(SUBSCRIPTION_KEYS)]
 
-        Keys that store the state of subscriptions are left out. Otherwise a subscriber to all keys would see its own
-        commits.
-        """
-        changes = [one for one in items if type(one) is Change and not one.event.kv.key.startswith(SUBSCRIPTION_KEYS)]
-        if changes and changes[0].revision <= self._last[0]:
-            changes = [one for one in changes if (one.revision, one.sub) > self._last]
+        last_revision, _ = self._last
+        if changes and changes[0].revision <= last_revision:
+            changes = [change for change in changes if (change.revision, change.sub) > self._last]
         if self._reads_topics:
-            changes = [one for one in changes if not (one.request_id and _is_reclaimed(one))]
+            changes = [change for change in changes if not (change.request_id and _is_reclaimed(change))]
         if self._pattern is not None:
-            topics = [(one, split_key(one.event.kv.key)) for one in changes]
-            changes = [one for one, found in topics if found is not None and self._pattern.fullmatch(found[0])]
-        if erased := [one.revision for one in changes if one.event.kv.erased]:
-            log.warning("skipped changes whose values were erased", subscription=self._name, revisions=erased)
-        return [one for one in changes if not one.event.kv.erased] if erased else changes
+            changes = [change for change in changes if _has_topic(change, self._pattern)]
+        return self._without_erased(changes)
+
+    def _without_erased(self, changes: list[Change]) -> list[Change]:
+        revisions = [change.revision for change in changes if change.event.kv.erased]
+        if not revisions:
+            return changes
+        log.warning("skipped changes whose values were erased", subscription=self._name, revisions=revisions)
+        return [change for change in changes if not change.event.kv.erased]
+
+
+def _has_topic(change: Change, pattern: re.Pattern[str]) -> bool:
+    topic_and_key = split_key(change.event.kv.key)
+    if topic_and_key is None:
+        return False
+    topic, _ = topic_and_key
+    return pattern.fullmatch(topic) is not None
 
 
 def _is_reclaimed(change: Change) -> bool:

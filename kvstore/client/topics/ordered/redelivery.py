@@ -20,7 +20,7 @@ from kvstore.client.topics.ordered.turn import Turn
 from kvstore.client.types import Change
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.pb.rpc_pb2 import Compare
-from kvstore.pb.tasks_pb2 import Task, TaskAttempt
+from kvstore.pb.tasks_pb2 import Task, TaskAttempt, TaskWorkResponse
 
 log = Logger(__name__)
 
@@ -29,6 +29,8 @@ REFUSED_SECONDS: Final = 5.0
 
 @final
 class Redelivery:
+    """A worker that holds one retried dead letter at a time."""
+
     def __init__(self, turn: Turn, tasks: TaskCalls, name: str) -> None:
         self.waiting: TaskAttempt | None = None  # a retried dead letter that is assigned but not yet delivered
         self.change: Change | None = None  # the change that was delivered last
@@ -44,17 +46,20 @@ class Redelivery:
         while True:
             with suppress(ClientError):  # ignore errors: ordinary changes do not depend on this stream
                 async for response in self._stream:
-                    if response.HasField("is_paused"):
-                        self._turn.is_paused = response.is_paused
-                        self._turn.changed.set()
-                    for attempt in response.attempts:
-                        if attempt.token != self._attempt.token:  # assignments are resent after a reconnect
-                            self.waiting = attempt
-                            self._turn.changed.set()
-                    if self._attempt.token in response.cancelled:
-                        await self.fail("cancelled")
+                    await self._receive(response)
             await asyncio.sleep(REFUSED_SECONDS)
             self._stream = self._tasks.work(self._turn.session.lease, [self._queue], 1, reports_starts=True)
+
+    async def _receive(self, response: TaskWorkResponse) -> None:
+        if response.HasField("is_paused"):
+            self._turn.is_paused = response.is_paused
+            self._turn.changed.set()
+        for attempt in response.attempts:
+            if attempt.token != self._attempt.token:  # assignments are resent after a reconnect
+                self.waiting = attempt
+                self._turn.changed.set()
+        if self._attempt.token in response.cancelled:
+            await self.fail("cancelled")
 
     async def take(self) -> Change | None:
         """Return the waiting change, or None if it cannot be delivered."""
@@ -96,8 +101,13 @@ class Redelivery:
 
     async def release(self) -> None:
         """Return the assigned dead letters to the queue, without counting an attempt."""
-        held = [self._attempt] if self.is_held else []
+        assigned = []
+        if self.is_held:
+            assigned.append(self._attempt)
+        if self.waiting is not None:
+            assigned.append(self.waiting)
         self.is_held = False
-        for attempt in [*held, *([self.waiting] if self.waiting else [])]:
+
+        for attempt in assigned:
             with suppress(PreconditionFailed):
                 await self._tasks.fail(attempt.task.id, attempt.token, is_released=True, is_leaving=True)

@@ -17,6 +17,7 @@ from kvstore.client.topics.ordered.reader import ChangeReader
 from kvstore.client.topics.ordered.redelivery import Redelivery
 from kvstore.client.topics.ordered.turn import NO_OFFSET, Turn
 from kvstore.client.types import Change, Message
+from kvstore.common.key_ranges import contains, range_bounds
 from kvstore.common.offsets import END_OF_REVISION, Offset
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.rpc_pb2 import Compare
@@ -33,8 +34,16 @@ def _offset(change: Change) -> Offset:
     return change.event.kv.mod_revision, change.sub
 
 
+def _offset_before(change: Change) -> Offset:
+    if change.sub:
+        return change.revision, change.sub - 1
+    return change.revision - 1, END_OF_REVISION
+
+
 @final
 class Subscriber:
+    """The active subscriber, during one turn."""
+
     def __init__(
         self, calls: Calls, tasks: TaskCalls, turn: Turn, request: TaskSetSubscriptionRequest, *, is_first: bool
     ) -> None:
@@ -46,7 +55,9 @@ class Subscriber:
         self._attempts = Attempts(turn, self._source)
         self._redelivery = Redelivery(turn, tasks, self._source.name)
         self._reader: ChangeReader | None = None
-        self._delivered = self._previous = turn.offset  # the offsets of the last two changes that were delivered
+
+        self._delivered = turn.offset  # the offset of the last change that was delivered
+        self._previous = turn.offset  # the offset of the change before that one
         self._handling: Change | None = None  # the last delivered change, until it is acknowledged or has failed
         # True once delivery has restarted from an earlier offset. Changes that were delivered before the restart must
         # then not be committed.
@@ -55,11 +66,15 @@ class Subscriber:
         self._refused: set[Offset] = set()  # the changes whose `done` has failed, until they are dealt with
         # The offset at which this subscriber regained the lock. Changes up to it can no longer be committed.
         self._floor = NO_OFFSET if is_first else turn.offset
-        self._run_timeout = turn.session.run_timeout = self._source.run_timeout_ms / 1000
+
+        self._run_timeout = self._source.run_timeout_ms / 1000
+        turn.session.run_timeout = self._run_timeout
         turn.is_paused = self._source.queue.paused
         self._timer: asyncio.Task[None] | None = None
         self._expiring: asyncio.Task[None] | None = None  # the task that handles a run timeout, once it has fired
-        self._background = [asyncio.create_task(turn.watch())]
+
+        self._lock_watch = asyncio.create_task(turn.watch())  # completes when the lock is lost
+        self._background = [self._lock_watch]
         if self._source.id:
             self._background.append(asyncio.create_task(self._redelivery.watch()))
 
@@ -91,18 +106,25 @@ class Subscriber:
 
     @property
     def is_caught_up(self) -> bool:
-        end = None if self._reader is None else self._reader.backlog_end
-        return end is not None and self._delivered >= end
+        if self._reader is None or self._reader.backlog_end is None:
+            return False
+        return self._delivered >= self._reader.backlog_end
 
     # Delivering
 
     def next_ready(self) -> Change | None:
         """Return the next change if it is available without waiting or using the event loop. Callable on any thread."""
         reader = self._reader
-        if reader is None or not reader.pending or self.turn.is_over or self._redelivery.waiting is not None:
+        if reader is None or not reader.pending:
             return None
-        if self._run_timeout or not self._attempts.is_idle or self.turn.is_paused or self.turn.session.needs_pause:
+
+        turn = self.turn
+        if turn.is_over or turn.is_paused or turn.session.needs_pause:
             return None
+        if self._redelivery.waiting is not None:
+            return None  # a retried dead letter comes first
+        if self._run_timeout or not self._attempts.is_idle:
+            return None  # the attempt needs a timer, or its start must be recorded
         return self._deliver(reader.pending.popleft())
 
     def _deliver(self, change: Change) -> Change:
@@ -127,6 +149,7 @@ class Subscriber:
         self._stop_timer()
         if self._expiring is not None:
             await asyncio.wait([self._expiring])
+
         self._handling = None
         await self._attempts.finish()
         while not self.turn.is_over:
@@ -170,20 +193,28 @@ class Subscriber:
         """Deliver the first pending change once its backoff is over, or dead-letter it if it has no attempts left."""
         change = reader.pending[0]
         failure = self._attempts.failures.get(_offset(change))
-        if failure is not None and failure.is_dead_letter:
-            if await self._add_dead_letter(change, failure):
-                self._dead_letter = _offset(reader.pending.popleft())
-                await self._skip(self._dead_letter)
-            return
-        if failure is not None and (backoff := self._attempts.backoff(failure)):
-            # Sleep for the backoff, but wake up early if the lock is lost. `_background[0]` is `Turn.watch`, which
-            # returns in that case.
-            await asyncio.wait(self._background[:1], timeout=backoff)
+        if failure is not None:
+            if failure.is_dead_letter:
+                if await self._add_dead_letter(change, failure):
+                    self._dead_letter = _offset(reader.pending.popleft())
+                    await self._skip(self._dead_letter)
+                return
+            backoff = self._attempts.backoff(failure)
+            if backoff:
+                await asyncio.wait([self._lock_watch], timeout=backoff)
+
         await self._attempts.start(_offset(change))
-        if not self.turn.is_over and reader is self._reader and reader.pending and reader.pending[0] is change:
+        if reader is self._reader and self._is_next(change):  # a restart may have come in between
             self._deliver(reader.pending.popleft())
             if self._run_timeout:
                 self._timer = asyncio.create_task(self._time_out(change))
+
+    def _is_next(self, change: Change) -> bool:
+        """Return whether this very object is the next change to be delivered."""
+        if self.turn.is_over or self._reader is None:
+            return False
+        pending = self._reader.pending
+        return bool(pending) and pending[0] is change
 
     async def _time_out(self, change: Change) -> None:
         """Fail an attempt that takes too long, and let a standby subscriber take over in case the handler hangs."""
@@ -205,33 +236,39 @@ class Subscriber:
 
     # Acknowledging and failing
 
-    def own(self, given: Change | Message) -> Change:
+    def own(self, item: Change | Message) -> Change:
         """Return the `Change` that the handler passed in, unwrapping a `Message` if necessary.
 
         Raises `InvalidOption` for a change of another subscription, because committing it would skip unread changes.
         """
-        change = given.change if isinstance(given, Message) else given
+        change = item.change if isinstance(item, Message) else item
         if not isinstance(change, Change):
-            raise InvalidOption(f"expected a change that the subscription has delivered, not {given!r:.200}")
-        if change is self._handling or self._has_gone_back or _offset(change) <= self._delivered:
+            raise InvalidOption(f"expected a change that the subscription has delivered, not {item!r:.200}")
+        if change is self._handling:
             return change
+        may_have_been_delivered = self._has_gone_back or _offset(change) <= self._delivered
+        if may_have_been_delivered:
+            return change
+
         key = change.event.kv.key
-        first = self._source.key
-        end = self._source.range_end
-        if key != first and not (first < key and (end == b"\0" or key < end)):
+        low, high = range_bounds(self._source.key, self._source.range_end)
+        if key != low and not contains(low, high, key):
             raise InvalidOption(f"the subscription {self._source.name} does not read the key {key!r:.200}")
         return change
 
     def has(self, change: Change) -> bool:
         if change is self._redelivery.change:
             return self._redelivery.is_held
-        return not self.turn.is_over and self._is_current(change) and _offset(change) > self.turn.offset
+        return self._may_commit(change) and _offset(change) > self.turn.offset
 
     def is_acknowledged(self, change: Change) -> bool:
         """Return whether an acknowledgement of this turn, sent or not, covers the change."""
-        if change is self._redelivery.change or self.turn.is_over or not self._is_current(change):
+        if change is self._redelivery.change or not self._may_commit(change):
             return False
         return _offset(change) <= max(self.turn.offset, self.turn.newest_ack)
+
+    def _may_commit(self, change: Change) -> bool:
+        return not self.turn.is_over and self._is_current(change)
 
     def _is_current(self, change: Change) -> bool:
         """Return False for a change that was delivered before a seek or a failure.
@@ -239,7 +276,11 @@ class Subscriber:
         Committing such a change would skip the changes that must be delivered again.
         """
         offset = _offset(change)
-        return offset != self._dead_letter and (not self._has_gone_back or self._floor < offset <= self._delivered)
+        if offset == self._dead_letter:
+            return False
+        if self._has_gone_back:
+            return self._floor < offset <= self._delivered
+        return True
 
     def _settle(self, change: Change) -> None:
         if change is self._handling:
@@ -251,30 +292,38 @@ class Subscriber:
     ) -> bool:
         if change is self._handling:
             self._stop_timer()
+
         if change is self._redelivery.change:
             is_done = await self._redelivery.done(operations, compares, tasks)
-        else:
-            is_done = self._is_current(change) and await self.turn.advance(_offset(change), operations, compares, tasks)
-            if not is_done and self.has(change):
-                self._refused.add(_offset(change))
-            elif is_done and self._refused:
+        elif self._is_current(change):
+            is_done = await self.turn.advance(_offset(change), operations, compares, tasks)
+            if is_done:
                 self._pass_refused(_offset(change))
+            elif self.has(change):
+                self._refused.add(_offset(change))
+        else:
+            return False
+
         if is_done:
             self._settle(change)
         return is_done
 
     def _pass_refused(self, offset: Offset) -> None:
-        is_skipping = any(one < offset for one in self._refused)
-        self._refused = {one for one in self._refused if one > offset}
+        """Forget the refused changes that a commit of `offset` covers, and warn if it skips one."""
+        if not self._refused:
+            return
+        is_skipping = any(refused < offset for refused in self._refused)
+        self._refused = {refused for refused in self._refused if refused > offset}
         if is_skipping:
             advice = "call `done` again, `failed` to retry the change, or `ack` to skip it"
             warn(f"the subscription {self._source.name} has skipped a change whose `done` returned False; {advice}")
 
     def try_ack(self, change: Change | Message) -> bool:
         """Acknowledge `change` on the fast path if it was just delivered. Otherwise do nothing and return False."""
-        if change is not self._handling or self._timer or change is self._redelivery.change or self.turn.is_over:
+        if change is not self._handling or change is self._redelivery.change:
             return False
-        if self._refused:
+        needs_bookkeeping = self._timer or self._refused
+        if needs_bookkeeping or self.turn.is_over:
             return False
         self._handling = None
         self.turn.ack(self._delivered)
@@ -284,7 +333,7 @@ class Subscriber:
         self._settle(change)
         if change is self._redelivery.change:
             await self._redelivery.done((), (), ())
-        elif self._is_current(change) and not self.turn.is_over:
+        elif self._may_commit(change):
             self.turn.ack(_offset(change))
             self._pass_refused(_offset(change))
 
@@ -294,33 +343,35 @@ class Subscriber:
         self._settle(change)
         if change is self._redelivery.change:
             await self._redelivery.fail(error, is_final=is_final, delay=delay)
-        elif self.has(change) and _offset(change) > self.turn.newest_ack:
-            if _offset(change) == self._delivered:
-                self._go_back(change)
-            else:
-                before = (change.revision, change.sub - 1) if change.sub else (change.revision - 1, END_OF_REVISION)
-                await self._read_after(before)
-            failure = await self._attempts.fail(_offset(change), error, is_final=is_final, delay=delay)
-            reader = self._reader
-            if (
-                failure.is_dead_letter
-                and reader
-                and reader.pending
-                and reader.pending[0] is change
-                and not self.turn.is_over
-            ):
-                await self._prepare(reader)  # store the dead letter now, since the program may be about to exit
+            return
+
+        offset = _offset(change)
+        if not self.has(change) or offset <= self.turn.newest_ack:
+            return
+        if offset == self._delivered:
+            self._go_back(change)
+        else:
+            await self._read_after(_offset_before(change))
+
+        failure = await self._attempts.fail(offset, error, is_final=is_final, delay=delay)
+        if failure.is_dead_letter and self._is_next(change):
+            assert self._reader is not None
+            await self._prepare(self._reader)  # store the dead letter now, since the program may be about to exit
 
     def _go_back(self, last: Change) -> None:
-        self._has_gone_back, self._delivered = True, self._previous
+        """Put the last delivered change back, so that it is delivered again."""
+        self._has_gone_back = True
+        self._delivered = self._previous
         self._refused.discard(_offset(last))
         if self._reader is not None:
             self._reader.pending.appendleft(last)
 
     async def _read_after(self, offset: Offset) -> None:
-        self._has_gone_back = self._has_gone_back or offset < self._delivered
+        """Discard the reader, so that delivery continues after `offset`."""
+        if offset < self._delivered:
+            self._has_gone_back = True
         self._delivered = offset
-        self._refused = {one for one in self._refused if one <= offset}
+        self._refused = {refused for refused in self._refused if refused <= offset}
         self._handling = None
         self._stop_timer()
         reader = self._reader

@@ -28,7 +28,7 @@ from kvstore.client.errors import (
 from kvstore.client.logs import warn
 from kvstore.client.recipes.lock_queue import Contender, first, wait_deleted
 from kvstore.client.task_ids import warn_if_reused
-from kvstore.client.tasks import TaskCalls
+from kvstore.client.tasks import Submitted, TaskCalls
 from kvstore.client.topics.failures import ALREADY_DONE, count_failure
 from kvstore.client.topics.session import SubscriptionSession
 from kvstore.common.offsets import Offset, decode_offset, encode_offset, offset_key
@@ -44,6 +44,8 @@ NO_OFFSET: Final[Offset] = (0, 0)
 
 @final
 class Turn:
+    """The lock and the offset of an ordered subscription, as one subscriber sees them."""
+
     def __init__(self, session: SubscriptionSession, tasks: TaskCalls, name: str) -> None:
         self.session = session
         self.offset = NO_OFFSET  # the offset that the cluster stores
@@ -81,16 +83,11 @@ class Turn:
         try:
             # Check the lock and the offset whenever `wait_deleted` returns. It also returns after a restore with
             # --mark-compacted, so even an idle subscriber notices such a restore.
-            while (revision := await self._check()) and not await self._is_rewound():
-                deleted = partial(wait_deleted, self._client, self._contender.key, revision)
-                try:
-                    await self.session.run(self.session.retry(deleted))
-                except SessionExpired:
-                    pass  # the next `_check` finds out whether the lock is lost
-                except WatchCanceled as refusal:
-                    if QUOTA_EXCEEDED not in refusal.message:
-                        raise
-                    await wait_for_quota(refusal)  # the subscriber's own streams may have used up the quota
+            while True:
+                revision = await self._check()
+                if not revision or await self._is_rewound():
+                    break
+                await self._wait_for_lock_deletion(revision)
         except ClientError as failure:
             error = failure
         finally:
@@ -98,8 +95,20 @@ class Turn:
                 self.end(SessionExpired(CLIENT_CLOSED))
         self.end(error)
 
+    async def _wait_for_lock_deletion(self, revision: int) -> None:
+        wait = partial(wait_deleted, self._client, self._contender.key, revision)
+        try:
+            await self.session.run(self.session.retry(wait))
+        except SessionExpired:
+            pass  # the next `_check` finds out whether the lock is lost
+        except WatchCanceled as refusal:
+            if QUOTA_EXCEEDED not in refusal.message:
+                raise
+            await wait_for_quota(refusal)  # the subscriber's own streams may have used up the quota
+
     def end(self, error: Exception | None = None) -> None:
-        self.is_over, self.error = True, self.error or error
+        self.is_over = True
+        self.error = self.error or error
         self.changed.set()
 
     async def give_up(self) -> None:
@@ -131,9 +140,10 @@ class Turn:
 
         If the lock is lost, call `end` and return 0. Raises SessionExpired if another subscriber has taken over.
         """
-        found = await self._persist(partial(self._client.get, self._contender.key))
-        if found.kvs and found.kvs[0].create_revision == self._contender.revision and not self.session.is_lost:
-            return found.header.revision
+        result = await self._persist(partial(self._client.get, self._contender.key))
+        has_key = any(kv.create_revision == self._contender.revision for kv in result.kvs)
+        if has_key and not self.session.is_lost:
+            return result.header.revision
         if await self.is_lease_lost():
             self._is_expired = True
             await self._check_not_replaced()
@@ -141,8 +151,10 @@ class Turn:
         return 0
 
     async def is_lease_lost(self) -> bool:
-        read_ttl = partial(self._client.lease_time_to_live, self.session.lease)
-        return self.session.is_lost or (await self._persist(read_ttl)).ttl < 0
+        if self.session.is_lost:
+            return True
+        lease = await self._persist(partial(self._client.lease_time_to_live, self.session.lease))
+        return lease.ttl < 0
 
     async def _check_not_replaced(self) -> None:
         """Raise SessionExpired if another subscriber holds the lock, or has moved the offset."""
@@ -150,11 +162,12 @@ class Turn:
         stored = (await self._persist(partial(self._client.get, self._key))).value
         if self._has_successor:
             return  # the lock's holder may be this same subscriber, under a new lease
-        is_held = bool(holders) and holders[0].key != self._contender.key
-        if not is_held and self._unsure is not None and stored == encode_offset(self._unsure):
-            self._stored, self.offset = stored, self._unsure
-        if is_held:
+        if holders and holders[0].key != self._contender.key:
             raise SessionExpired("the subscriber's lease has expired, and another subscriber has taken over")
+
+        if self._unsure is not None and stored == encode_offset(self._unsure):  # our last commit was applied
+            self._stored = stored
+            self.offset = self._unsure
         if stored != self._stored:
             raise SessionExpired(
                 "the subscriber's lease has expired, and another subscriber has taken over, "
@@ -181,7 +194,8 @@ class Turn:
 
     async def _is_rewound(self) -> bool:
         committed = self.offset  # copied first, since another commit may advance it during the read
-        return (await self._read_offset())[1] < committed
+        _, offset = await self._read_offset()
+        return offset < committed
 
     @property
     def is_held(self) -> Compare:
@@ -190,13 +204,14 @@ class Turn:
 
     async def write(self, operation: txn.Request) -> bool:
         """Apply an idempotent write. Returns False if this subscriber no longer holds the lock."""
-        done = await self._persist(partial(self._client.txn, [self.is_held], [operation]))
-        return done.succeeded or bool(await self._check())
+        result = await self._persist(partial(self._client.txn, [self.is_held], [operation]))
+        return result.succeeded or bool(await self._check())
 
     def ack(self, offset: Offset) -> None:
         """Advance the offset in the background. A non-retryable error stops the subscriber."""
         if offset > self.newest_ack:
-            self._acked = self.newest_ack = offset
+            self._acked = offset
+            self.newest_ack = offset
         if self._flushing is None or self._flushing.done():
             self._flushing = asyncio.create_task(self._flush_acks())
 
@@ -227,14 +242,8 @@ class Turn:
     ) -> bool:
         """Commit an offset with the writes. Returns False if a comparison fails or the lock is lost."""
         async with self._committing:
-            if offset < self.offset and (operations or tasks):
-                raise ValueError(f"subscription offset has already advanced past the change at revision {offset[0]}")
-            work = (offset, [*operations, *tasks])
+            self._note_work(offset, [*operations, *tasks])
             failures = 0
-            if offset > self.offset:
-                self._work = work
-            elif work[1] and work != self._work:
-                warn(ALREADY_DONE)
             while self.offset < offset:
                 self._unsure = offset
                 try:
@@ -250,6 +259,20 @@ class Turn:
                     await self._reload()
         return True
 
+    def _note_work(self, offset: Offset, writes: list[txn.Operation]) -> None:
+        """Remember what a commit writes. For a committed offset, object to writes that would be dropped."""
+        if offset > self.offset:
+            self._work = (offset, writes)
+            return
+        if not writes:
+            return
+
+        if offset < self.offset:
+            revision, _ = offset
+            raise ValueError(f"subscription offset has already advanced past the change at revision {revision}")
+        if (offset, writes) != self._work:
+            warn(ALREADY_DONE)
+
     async def _commit(
         self, offset: Offset, operations: Sequence[txn.AnyRequest], compares: Sequence[Compare], tasks: Sequence[Task]
     ) -> bool:
@@ -263,18 +286,16 @@ class Turn:
         when = [self.is_held, unchanged, *compares]
         then = [txn.put(key, value), *operations]
         if tasks:
-            made = await self._tasks.submit(tasks, txn.txn(when, then))
-            succeeded = made.txn is not None and made.txn.succeeded
+            submitted = await self._tasks.submit(tasks, txn.txn(when, then))
+            succeeded = submitted.txn is not None and submitted.txn.succeeded
             # Either this request was applied before, or a duplicate task kept the transaction from running.
-            if not succeeded and made.duplicates:
+            if not succeeded and submitted.duplicates:
                 await self._reload()
                 if self.offset != before:
                     return True
-                # Retry with `Client.txn`, which skips duplicate tasks instead of failing. It needs feature level 4 to
-                # submit tasks, so omit the tasks if they all exist already.
-                succeeded = (await self._client.txn(when, then if made.repeated else [*then, *tasks])).succeeded
-                tasks = tasks if made.repeated else ()  # `Client.txn` warns of the tasks that it gets
-            warn_if_reused([task for task in tasks if task.id in made.duplicates])
+                succeeded = await self._commit_without_duplicates(when, then, tasks, submitted)
+            else:
+                warn_if_reused(task for task in tasks if task.id in submitted.duplicates)
         else:
             succeeded = (await self._client.txn(when, then)).succeeded
         if succeeded:
@@ -284,3 +305,14 @@ class Turn:
             self._unsure = None
             await self._reload()
         return self.offset != before
+
+    async def _commit_without_duplicates(
+        self, when: Sequence[Compare], then: Sequence[txn.AnyRequest], tasks: Sequence[Task], submitted: Submitted
+    ) -> bool:
+        """Commit with `Client.txn`, which skips duplicate tasks instead of failing."""
+        if submitted.repeated:  # all tasks exist, and sending them would need feature level 4
+            result = await self._client.txn(when, then)
+            warn_if_reused(task for task in tasks if task.id in submitted.duplicates)
+        else:
+            result = await self._client.txn(when, [*then, *tasks])
+        return result.succeeded

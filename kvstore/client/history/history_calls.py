@@ -1,0 +1,291 @@
+"""The client's calls that read the history and set its retention policy."""
+
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from contextlib import aclosing
+from datetime import timedelta
+from typing import Literal, TypeAlias
+
+from kvstore.client.calls import Calls
+from kvstore.client.errors import Unimplemented
+from kvstore.client.history.changes import read_changes
+from kvstore.client.history.following import CaughtUp, follow_lists
+from kvstore.client.history.retention import HistoryRetention
+from kvstore.client.history.states import Differences, Past, PastKeys, differences_in, keys_in
+from kvstore.client.history.times import Time, nanoseconds
+from kvstore.client.types import Bytes, Change, key_range, to_bytes
+from kvstore.pb import history_pb2 as pb
+
+ChangeKind: TypeAlias = Literal["PUT", "DELETE"]
+
+
+class HistoryCalls:
+    """The part of `Client` that reads the history and sets its retention policy."""
+
+    _calls: Calls
+
+    def history(
+        self,
+        key: Bytes = b"",
+        range_end: Bytes | None = None,
+        *,
+        prefix: bool = False,
+        from_key: bool = False,
+        from_revision: int = 0,
+        to_revision: int = 0,
+        limit: int = 0,
+        serializable: bool = False,
+        timeout: float | None = None,
+        only_readable: bool = False,
+        backwards: bool = False,
+        user: str = "",
+        only: ChangeKind | None = None,
+        from_time: Time | None = None,
+        to_time: Time | None = None,
+        after: Change | tuple[int, int] | None = None,
+    ) -> AsyncIterator[Change]:
+        """Iterate over past changes, oldest first, including compacted ones that are retained. Not in etcd.
+
+        key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
+        only_readable: omit the keys that the user may not read, instead of raising `PermissionDenied`.
+        from_revision, to_revision, from_time, to_time: return only changes within these inclusive bounds.
+        limit: the maximum number of changes, or 0 for no limit.
+        serializable: read the member's local state, which may be stale.
+        timeout: the seconds to wait for each part of the response.
+        backwards: start with the newest change.
+        user: return only changes made by this user.
+        only: "PUT" or "DELETE" to return only changes of that type.
+        after: start after this change or (revision, sub), for pagination.
+
+        If the connection breaks, the stream resumes on another member.
+        """
+        first, end = _selected_range(key, range_end, prefix, from_key)
+        request = pb.ReadHistoryRequest(
+            key=first,
+            range_end=end,
+            only_readable=only_readable,
+            from_revision=from_revision,
+            to_revision=to_revision,
+            serializable=serializable,
+        )
+        filters = pb.ReadHistoryRequest(
+            backwards=backwards,
+            user=user,
+            kind=_wire_kind(only),
+            from_time=nanoseconds(from_time),
+            to_time=nanoseconds(to_time),
+            after=_wire_offset(after),
+        )
+        request.MergeFrom(filters)
+        has_filters = filters.ByteSize() > 0
+        return read_changes(self._calls, request, limit, timeout or self._calls.timeout, has_filters=has_filters)
+
+    async def state_at(
+        self,
+        key: Bytes = b"",
+        range_end: Bytes | None = None,
+        *,
+        revision: int = 0,
+        time: Time | None = None,
+        prefix: bool = False,
+        from_key: bool = False,
+        limit: int = 0,
+        keys_only: bool = False,
+        serializable: bool = False,
+        timeout: float | None = None,
+        only_readable: bool = False,
+    ) -> PastKeys:
+        """Read keys as of a past revision or time, even before the compact revision. Not in etcd.
+
+        key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
+        only_readable: omit the keys that the user may not read, instead of raising `PermissionDenied`.
+        revision, time: the point to read at. Give one of them, or neither for the current state.
+        limit: the maximum number of keys, or 0 for no limit. The result's `kvs.more` is True if keys were omitted.
+        keys_only: omit the values.
+        serializable: read the member's local state, which may be stale.
+        timeout: the seconds to wait for each part of the response.
+
+        Iterate over the result with `async for`. Its `revision` is the revision that was read.
+        """
+        first, end = _selected_range(key, range_end, prefix, from_key)
+        request = pb.StateAtRequest(
+            key=first,
+            range_end=end,
+            only_readable=only_readable,
+            revision=revision,
+            time=nanoseconds(time),
+            limit=limit,
+            keys_only=keys_only,
+            serializable=serializable,
+        )
+        timeout = timeout or self._calls.timeout
+        kvs = Past(self._calls, lambda e: e.history.StateAt, request, timeout, keys_in)
+        head = await kvs.open()
+
+        # A stream that resumes must read the same state.
+        request.revision = head.revision
+        request.time = 0
+        return PastKeys(head.revision, head.time, kvs)
+
+    async def diff(
+        self,
+        key: Bytes = b"",
+        range_end: Bytes | None = None,
+        *,
+        from_revision: int = 0,
+        from_time: Time | None = None,
+        to_revision: int = 0,
+        to_time: Time | None = None,
+        prefix: bool = False,
+        from_key: bool = False,
+        limit: int = 0,
+        serializable: bool = False,
+        timeout: float | None = None,
+        only_readable: bool = False,
+    ) -> Differences:
+        """Return the keys that were changed, created or deleted between two points in time. Not in etcd.
+
+        key, range_end, prefix, from_key: the keys to compare, as for `get`. An empty key selects all keys.
+        only_readable: omit the keys that the user may not read, instead of raising `PermissionDenied`.
+        from_revision, from_time: the first point. Give one of them.
+        to_revision, to_time: the second point, which may be the earlier one. The default is the current state.
+        limit: the maximum number of keys, or 0 for no limit. The result's `items.more` is True if keys were omitted.
+        serializable: read the member's local state, which may be stale.
+        timeout: the seconds to wait for each part of the response.
+
+        Iterate over the result with `async for`. Its `from_revision` and `to_revision` are the compared revisions.
+        """
+        first, end = _selected_range(key, range_end, prefix, from_key)
+        request = pb.DiffRequest(
+            key=first,
+            range_end=end,
+            only_readable=only_readable,
+            from_revision=from_revision,
+            from_time=nanoseconds(from_time),
+            to_revision=to_revision,
+            to_time=nanoseconds(to_time),
+            limit=limit,
+            serializable=serializable,
+        )
+        timeout = timeout or self._calls.timeout
+        items = Past(self._calls, lambda e: e.history.Diff, request, timeout, differences_in)
+        head = await items.open()
+
+        # A stream that resumes must read the same state.
+        request.from_revision = head.from_revision
+        request.to_revision = head.to_revision
+        request.from_time = request.to_time = 0
+        return Differences(head.from_revision, head.to_revision, head.from_time, head.to_time, items)
+
+    async def history_retention(self, *, timeout: float | None = None) -> HistoryRetention:
+        """Return the history's retention policy, size and oldest revision. Not in etcd."""
+        return await self._retention(pb.HistoryBudgetRequest(), timeout)
+
+    async def set_history_retention(
+        self,
+        size: int | None = None,
+        age: timedelta | None = None,
+        *,
+        prefixes: Mapping[str, timedelta] | Mapping[bytes, timedelta] | None = None,
+        timeout: float | None = None,
+    ) -> HistoryRetention:
+        """Replace the retention policy. Changes beyond its limits are pruned permanently, oldest first.
+
+        size: the limit in bytes for compacted changes. With 0, changes are pruned as soon as they are compacted.
+        age: the maximum age of a change.
+        prefixes: a shorter or longer maximum age by key prefix. The longest matching prefix applies.
+
+        A limit or a prefix that is left out is removed, so without arguments everything is retained. Revisions that
+        have not been compacted are never pruned.
+        """
+        seconds = None if age is None else round(age.total_seconds())
+        budget = pb.HistoryBudget(bytes=size, age_seconds=seconds)
+        if prefixes:
+            for prefix, prefix_age in prefixes.items():
+                budget.prefixes.add(prefix=to_bytes(prefix), age_seconds=round(prefix_age.total_seconds()))
+        return await self._retention(pb.HistoryBudgetRequest(budget=budget), timeout)
+
+    async def set_unread_retention(self, size: int, *, timeout: float | None = None) -> HistoryRetention:
+        """Set how much history is kept beyond the retention policy for messages that subscriptions have not read.
+
+        size: the limit in bytes. A subscription that is further behind gets a gap. With 0, pruning never waits.
+        """
+        retention = await self._retention(pb.HistoryBudgetRequest(unread_bytes=size), timeout)
+        if retention.unread_size is None:
+            raise Unimplemented("the member runs an earlier version that does not keep unread messages")
+        return retention
+
+    history_budget = history_retention  # the former name
+    set_history_budget = set_history_retention  # the former name
+
+    async def history_digest(
+        self, endpoint: str, from_revision: int, to_revision: int, *, timeout: float | None = None
+    ) -> bytes:
+        """Return a member's SHA-256 digest of the changes from `from_revision` to `to_revision`. Not in etcd.
+
+        endpoint: the address of the member. Different digests on two members indicate corruption.
+        """
+        request = pb.HistoryDigestRequest(from_revision=from_revision, to_revision=to_revision)
+        return (await self._calls.read(lambda e: e.history.Digest, request, timeout, endpoint)).sha256
+
+    async def _retention(self, request: pb.HistoryBudgetRequest, timeout: float | None) -> HistoryRetention:
+        return HistoryRetention.of(await self._calls.repeat(lambda e: e.history.Budget, request, timeout))
+
+    async def follow(
+        self,
+        key: Bytes = b"",
+        range_end: Bytes | None = None,
+        *,
+        prefix: bool = False,
+        from_key: bool = False,
+        from_revision: int = 0,
+        from_time: Time | None = None,
+        user: str = "",
+        only: ChangeKind | None = None,
+        timeout: float | None = None,
+        only_readable: bool = False,
+    ) -> AsyncGenerator[Change | CaughtUp, None]:
+        """Iterate over past changes, then `CaughtUp`, then new changes as they happen. Not in etcd.
+
+        key, range_end, prefix, from_key: the keys to read, as for `get`. An empty key selects all keys.
+        only_readable: omit the keys that the user may not read, instead of raising `PermissionDenied`.
+        from_revision, from_time: where to start. The default is the first change.
+        user: return only changes made by this user.
+        only: "PUT" or "DELETE" to return only changes of that type.
+        timeout: the seconds without a reachable member after which `Unavailable` is raised.
+
+        After a failover, the stream resumes without gaps or duplicates. If the user's quota has no room for the
+        stream, the start raises `QuotaExceeded`, whereas a stream that resumes waits for room. Raises `RevisionError`
+        if changes were pruned, or if the cluster's revision has gone back. It warns if only a topic's limit has pruned.
+        """
+        first, end = _selected_range(key, range_end, prefix, from_key)
+        request = pb.FollowRequest(
+            key=first,
+            range_end=end,
+            only_readable=only_readable,
+            from_revision=from_revision,
+            from_time=nanoseconds(from_time),
+            user=user,
+            kind=_wire_kind(only),
+        )
+        async with aclosing(follow_lists(self._calls, request, timeout or self._calls.timeout)) as lists:
+            async for items in lists:
+                for item in items:
+                    yield item
+
+
+def _selected_range(key: Bytes, range_end: Bytes | None, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
+    """Like `key_range`, but an empty key selects all keys."""
+    return key_range(key, range_end, prefix or not key, from_key)
+
+
+def _wire_kind(only: ChangeKind | None) -> "pb.Change.Kind.ValueType":
+    return pb.Change.Kind.Value(only or "ANY")
+
+
+def _wire_offset(after: Change | tuple[int, int] | None) -> pb.Place | None:
+    if after is None:
+        return None
+    if isinstance(after, Change):
+        return pb.Place(revision=after.revision, sub=after.sub)
+    revision, sub = after
+    return pb.Place(revision=revision, sub=sub)

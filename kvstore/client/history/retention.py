@@ -1,0 +1,47 @@
+"""The retention policy of the history."""
+
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TypeAlias, final
+
+from kvstore.pb import history_pb2 as pb
+
+Ages: TypeAlias = dict[bytes, timedelta]
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class HistoryRetention:
+    """The history's retention policy and current size."""
+
+    size: int | None  # the limit in bytes for compacted changes, or None for no limit
+    age: timedelta | None  # the maximum age, or None for no limit
+    is_default: bool  # True if no policy was set, so that `size` is derived from the quota
+    bytes: int  # the current size of the history
+    first_revision: int  # the oldest retained revision
+    first_time_ns: int  # Unix time of that revision, or 0 if it is unknown
+    disk_bytes: int  # the size of the whole store on the serving member
+    disk_full: timedelta | None  # the time until the disk is full at the current growth rate, or None for never
+    prefixes: Ages  # the maximum age by key prefix
+    whole_revision: int  # the oldest revision that is retained for all keys
+    unread_size: int | None = None  # extra bytes allowed for unread messages; None if the member is too old
+
+    @classmethod
+    def of(cls, message: pb.HistoryBudgetResponse) -> "HistoryRetention":
+        policy = message.budget
+        return cls(
+            size=policy.bytes if policy.HasField("bytes") else None,
+            age=timedelta(seconds=policy.age_seconds) if policy.HasField("age_seconds") else None,
+            is_default=message.is_default,
+            bytes=message.bytes,
+            first_revision=message.first_revision,
+            first_time_ns=message.first_time,
+            disk_bytes=message.disk_bytes,
+            disk_full=timedelta(seconds=message.full_seconds) if message.full_seconds else None,
+            prefixes={rule.prefix: timedelta(seconds=rule.age_seconds) for rule in policy.prefixes},
+            whole_revision=message.whole_revision or message.first_revision,
+            unread_size=message.unread_bytes if message.HasField("unread_bytes") else None,
+        )
+
+
+HistoryBudget = HistoryRetention  # the former name

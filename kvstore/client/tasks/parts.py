@@ -1,0 +1,126 @@
+"""Finds the parts of a task: the children of a workflow run, and the other tasks of a final task's group."""
+
+import asyncio
+from collections.abc import AsyncIterator, Container
+from dataclasses import dataclass
+from typing import final
+
+from kvstore.client.errors import NotFound, PermissionDenied
+from kvstore.client.tasks.finding import FindingCalls
+from kvstore.client.tasks.group_ids import chosen_ids, member_ids
+from kvstore.client.tasks.records import TaskInfo
+from kvstore.common.task_rules import qualified
+from kvstore.pb import tasks_pb2 as pb
+
+
+@dataclass(frozen=True, slots=True)
+class Unreadable:
+    """A part in a queue that the user may not read."""
+
+    id: str
+
+
+@final
+class PartFinder:
+    """Finds parts for one deletion. It does not look for those in `deleted`, which grows meanwhile."""
+
+    def __init__(self, calls: FindingCalls, deleted: Container[str], timeout: float | None) -> None:
+        self._calls = calls
+        self._deleted = deleted
+        self._timeout = timeout
+        self._groups = _GroupScan(calls, timeout)
+
+    async def parts(self, task: TaskInfo) -> AsyncIterator[TaskInfo | Unreadable]:
+        async for part in self._group_members(task):
+            yield part
+        if task.is_workflow:
+            async for part in self._children(task):
+                yield part
+
+    async def _group_members(self, task: TaskInfo) -> AsyncIterator[TaskInfo | Unreadable]:
+        final_task = pb.Task(id=task.id, payload=task.payload, waits_for=task.group_size)
+        known_ids: set[str] = set()
+        for id_ in member_ids(final_task, chosen_ids(final_task)):
+            if id_ in self._deleted:
+                known_ids.add(id_)
+            elif part := await self._read_part(task, id_):
+                known_ids.add(id_)
+                yield part
+        if len(known_ids) >= task.group_size:
+            return
+
+        # The other members have expired, or got their ids through the low-level API.
+        for id_ in await self._groups.members(task):
+            if id_ in known_ids:
+                continue
+            if part := await self._read_part(task, id_):
+                yield part
+
+    async def _children(self, run: TaskInfo) -> AsyncIterator[TaskInfo | Unreadable]:
+        """Yield a run's children. In place of a child that has expired, yield that child's children."""
+        journal = [] if run.is_pruned else await self._calls.journal(run.id, timeout=self._timeout)
+        starts = {}  # by the child's id
+        ends = {}  # by the key of its start
+        for entry in journal:
+            if entry.kind == "child" and not entry.error:
+                starts[entry.data.decode()] = entry
+            elif entry.kind == "child_end":
+                ends[entry.key] = entry
+
+        async for child in self._calls.find_all(parent=run.id, timeout=self._timeout):
+            starts.pop(child.id, None)
+            yield child
+
+        for id_, start in starts.items():
+            if id_ in self._deleted:
+                continue
+            if part := await self._read_part(run, id_):
+                yield part
+            elif start.key in ends:
+                # At other times, the id may have been another run's.
+                since = start.time_ms / 1000
+                until = (ends[start.key].time_ms + 1) / 1000
+                async for child in self._calls.find_all(parent=id_, since=since, until=until, timeout=self._timeout):
+                    yield child
+
+    async def _read_part(self, task: TaskInfo, id_: str) -> TaskInfo | Unreadable | None:
+        unreadable = None
+        for stored_id in (id_, qualified(task.queue, id_)):  # the plain id may belong to a task of another queue
+            try:
+                part = await self._calls.get(stored_id, timeout=self._timeout)
+            except NotFound:
+                break
+            except PermissionDenied:
+                unreadable = Unreadable(id_)
+            else:
+                if part.then == task.id:  # a child that can be read has been listed
+                    return part
+        return unreadable
+
+
+@final
+class _GroupScan:
+    """Finds the tasks of groups whose final tasks do not name them. No period is listed twice."""
+
+    def __init__(self, calls: FindingCalls, timeout: float | None) -> None:
+        self._calls = calls
+        self._timeout = timeout
+        self._listed: tuple[int, int] | None = None  # Unix times of submission, in milliseconds
+        self._members: dict[str, dict[str, int]] = {}  # by final task: the ids, with their times of submission
+        self._lock = asyncio.Lock()
+
+    async def members(self, final_task: TaskInfo) -> list[str]:
+        since = final_task.submitted_ms
+        until = final_task.time_ms + 1
+        async with self._lock:
+            low, high = self._listed or (since, since)
+            await self._list(since, low)
+            await self._list(high, until)
+            self._listed = min(since, low), max(high, until)
+        return [id_ for id_, submitted in self._members.get(final_task.id, {}).items() if submitted >= since]
+
+    async def _list(self, since_ms: int, until_ms: int) -> None:
+        if since_ms < until_ms:
+            async for task in self._calls.find_all(since=since_ms / 1000, until=until_ms / 1000, timeout=self._timeout):
+                if task.then:
+                    self._members.setdefault(task.then, {})[task.id] = task.submitted_ms

@@ -1,0 +1,202 @@
+"""The client's calls that publish to topics and append to event streams."""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, cast
+
+from kvstore.client import tracing, txn
+from kvstore.client.calls import Calls
+from kvstore.client.durations import InvalidOption
+from kvstore.client.errors import (
+    NotFound,
+    PermissionDenied,
+    QuotaExceeded,
+    Unimplemented,
+)
+from kvstore.client.kv import KeysAndLeases
+from kvstore.client.logs import warn
+from kvstore.client.topics.event_streams import EventStream, VersionConflict
+from kvstore.client.types import Bytes, GetResult, TxnResult
+from kvstore.common import topics
+from kvstore.common.reserved import STREAM_KEYS, TOPIC_KEYS
+from kvstore.pb.keys_pb2 import TopicsRequest
+from kvstore.pb.rpc_pb2 import Compare, PutRequest
+
+ID_SECONDS: Final = 600  # the minimum time for which a message id is deduplicated
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """The result of `Client.publish`."""
+
+    revision: int  # the revision of the message
+    repeated: bool  # the id was a duplicate, so nothing was published
+
+
+class TopicCalls:
+    """The part of `Client` that publishes to topics and event streams. It uses the client's keys and leases."""
+
+    _calls: Calls
+    _marker_lease = 0  # the lease for the markers of new message ids
+    _marker_lease_until = 0.0  # the loop's time at which that lease is replaced
+
+    @property
+    def _kv(self) -> KeysAndLeases:
+        return cast(KeysAndLeases, self)
+
+    async def publish(
+        self,
+        topic: str,
+        value: Bytes,
+        *,
+        key: Bytes = b"",
+        headers: Mapping[str, str] | None = None,
+        id: str = "",
+        expected: int | None = None,
+        timeout: float | None = None,
+    ) -> Published:
+        """Publish a message to a topic. To publish inside a transaction, use `txn.message`.
+
+        topic, value: the name of the topic and the body of the message.
+        key: the ordering key. Messages with the same key are delivered in the order in which they were published.
+        headers: string metadata that is delivered with the message.
+        id: an idempotency key. Further messages with this id are dropped for at least ten minutes.
+        expected: the number of messages that the key must already have. Raises `VersionConflict` otherwise.
+
+        After an error with `outcome_unknown`, the message may have been published. With an `id`, it is safe to retry.
+        """
+        if not isinstance(id, str) and id is not None:
+            raise InvalidOption(f"id must be a str, not {type(id).__name__}")
+        if not isinstance(topic, str):
+            raise InvalidOption(f"topic must be a str, not {type(topic).__name__}")
+        if expected is not None:
+            _check_expected(expected)
+        store_key, body = txn._encode_message(topic, value, key, headers)
+
+        is_conditional = id or expected is not None
+        may_batch = not (is_conditional or key)  # a batch could reorder concurrent messages with the same key
+        if may_batch and not tracing.is_in_trace():
+            revision = await self._calls.put_batched(store_key, body, timeout)
+            return Published(revision, repeated=False)
+
+        put = PutRequest(key=store_key, value=body)
+        with tracing.sending(put, self._calls):
+            if is_conditional:
+                return await self._publish_checked(topic, put, id, expected, timeout)
+            result = await self._calls.mutate(lambda e: e.kv.Put, put, timeout)
+            return Published(result.header.revision, repeated=False)
+
+    async def _publish_checked(
+        self, topic: str, put: PutRequest, id_: str, expected: int | None, timeout: float | None
+    ) -> Published:
+        when = [] if expected is None else [txn.version(put.key).equals(expected)]
+        if id_:
+            result = await self._publish_once(topics.id_key(topic, id_), when, put, timeout)
+        else:
+            result = await self._kv.txn(when, [put], [txn.get(put.key, keys_only=True)], timeout=timeout)
+        if result.succeeded:
+            return Published(result.header.revision, repeated=False)
+
+        # The transaction has read the id's marker first, and the message's key last.
+        reads = cast("Sequence[GetResult]", result.responses)
+        if id_ and reads[0].kvs:
+            marker = reads[0].kvs[0]
+            return Published(marker.create_revision, repeated=True)
+        newest = reads[-1].kvs
+        version = newest[0].version if newest else 0
+        raise VersionConflict("the message's key", expected or 0, version)
+
+    async def _publish_once(
+        self, marker: bytes, when: list[Compare], put: PutRequest, timeout: float | None
+    ) -> TxnResult:
+        """Publish the message unless its id is already recorded in the key `marker`, so that a retry is safe."""
+        while True:
+            lease = await self._id_lease()
+            reads = [txn.get(marker)]
+            if when:
+                reads.append(txn.get(put.key, keys_only=True))
+            is_new = txn.version(marker).equals(0)
+            request = txn.txn([is_new, *when], [put, txn.put(marker, lease=lease)], reads)
+            try:
+                return TxnResult.of(await self._calls.repeat(lambda e: e.kv.Txn, request, timeout))
+            except NotFound:  # the lease expired while this process was suspended
+                self._marker_lease_until = 0.0
+            except QuotaExceeded as error:
+                limit = error.message.partition(";")[0]
+                if not limit.endswith(" keys"):
+                    raise
+                raise QuotaExceeded(f"{error.message}; each message id counts as a key for 10 to 20 minutes") from None
+
+    async def _id_lease(self) -> int:
+        """Return the lease for message ID markers. A new lease with a 20-minute TTL is granted every 10 minutes."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._marker_lease_until:
+            grant = await self._kv.lease_grant(2 * ID_SECONDS)
+            self._marker_lease = grant.id
+            self._marker_lease_until = now + ID_SECONDS
+        return self._marker_lease
+
+    async def topics(self, *, timeout: float | None = None) -> list[str]:
+        """Return the names of all topics that have messages."""
+        names: list[bytes] = []
+        more = True
+        try:
+            while more:
+                request = TopicsRequest(after=names[-1] if names else b"")
+                response = await self._calls.read(lambda e: e.keys.Topics, request, timeout)
+                names += response.names
+                more = response.more
+        except Unimplemented:  # etcd, or an older member
+            return await self._topics_by_ranges(timeout)
+        return [name.decode(errors="replace") for name in names]
+
+    async def _topics_by_ranges(self, timeout: float | None) -> list[str]:
+        names: list[str] = []
+        first = TOPIC_KEYS
+        end = TOPIC_KEYS[:-1] + b"0"
+        while True:
+            result = await self._kv.get(first, end, limit=1, keys_only=True, timeout=timeout)
+            if not result.kvs:
+                return names
+
+            key = result.kvs[0].key
+            name, _, _ = key.removeprefix(TOPIC_KEYS).partition(b"/")
+            if topics.split_key(key) is not None:
+                names.append(name.decode(errors="replace"))
+            first = TOPIC_KEYS + name + b"0"  # skip the rest of this topic: "0" is the character after "/"
+
+    async def append(
+        self, stream: str, *events: Bytes, expected: int | None = None, timeout: float | None = None
+    ) -> int:
+        """Append events to a stream atomically, and return the number of the last event.
+
+        stream: the key prefix. Events are stored as "STREAM/0000000000000001" and so on, until they are deleted. Other
+            keys under the prefix are ignored.
+        events: the events, in order.
+        expected: the stream's version, which is the number of the last event that was appended, even if that event has
+            been deleted. Raises `VersionConflict` if the version differs.
+
+        After an error with `outcome_unknown`, the events may have been appended. With `expected`, a retry cannot append
+        them twice.
+        """
+        if not isinstance(stream, str | bytes):
+            raise InvalidOption(f"stream must be a str, not {type(stream).__name__}")
+        for event in events:
+            if not isinstance(event, str | bytes):
+                raise InvalidOption(f"each event must be an argument that is str or bytes, not {type(event).__name__}")
+        if expected is not None:
+            _check_expected(expected)
+
+        event_stream = EventStream(self._kv, stream, timeout)
+        try:
+            return await event_stream.append(events, expected, stores_version=True)
+        except PermissionDenied:
+            last = await event_stream.append(events, expected, stores_version=False)
+        warn(f"without readwrite on {STREAM_KEYS.decode()}STREAM, the numbers of a stream's deleted events are reused")
+        return last
+
+
+def _check_expected(expected: object) -> None:
+    if not hasattr(expected, "__index__"):
+        raise InvalidOption(f"expected must be a whole number, not {expected!r}")

@@ -1,0 +1,108 @@
+"""The OpenTelemetry spans of the messages that a consumer or an ordered subscriber handles."""
+
+from collections.abc import AsyncIterator, Iterator
+from typing import Any, Final, NamedTuple, TypeVar, final
+
+from kvstore.client.tracing import Span, set_error, start_processing, tracer
+from kvstore.client.types import Change, Message
+
+M = TypeVar("M", Message, Change)
+_DELIVERY: Final = "kvstore.delivery"  # the key, in an OpenTelemetry context, of the message that is being handled
+
+
+class _Delivery(NamedTuple):
+    """The message that is being handled."""
+
+    owner: "ConsumerSpans"
+    key: int  # the id() of the message
+    span: Span
+    outer_context: Any  # the context to restore afterwards
+
+
+@final
+class ConsumerSpans:
+    """Makes a `process` span current while the body of a consumer's loop handles a message that has a trace context.
+
+    A generator does not learn of an exception in the loop's body, and `break` does not resume it. The span of such a
+    message ends with the consumer's `with` block, or when its thread or task begins another loop.
+    """
+
+    def __init__(self, attribute: str, name: str) -> None:
+        self._attributes = {attribute: name}
+        self._open: dict[int, Span] = {}  # by the id() of the message
+
+    def around(self, items: Iterator[M]) -> Iterator[M]:
+        return items if tracer() is None else self._around(items)
+
+    def around_async(self, items: AsyncIterator[M]) -> AsyncIterator[M]:
+        return items if tracer() is None else self._around_async(items)
+
+    def _around(self, items: Iterator[M]) -> Iterator[M]:
+        self._end(self.leave())
+        for item in items:
+            self._begin(item)
+            yield item
+            self.leave()
+            self._end(id(item))
+
+    async def _around_async(self, items: AsyncIterator[M]) -> AsyncIterator[M]:
+        self._end(self.leave())
+        async for item in items:
+            self._begin(item)
+            yield item
+            self.leave()
+            self._end(id(item))
+
+    def _begin(self, item: Message | Change) -> None:
+        from opentelemetry import context, propagate
+
+        if isinstance(item, Message):
+            message = item
+        elif item.event.type == "DELETE":
+            return
+        else:
+            message = Message.of(item)
+        if message.headers.keys().isdisjoint(propagate.get_global_textmap().fields):
+            return  # the message has no trace context
+
+        outer_context = context.get_current()
+        change = message.change
+        attributes = {**self._attributes, "messaging.message.id": f"{change.revision}.{change.sub}"}
+        key = id(item)
+        self._end(key)
+        span = start_processing(message.topic, message.topic, message.headers, attributes)
+        self._open[key] = span
+        context.attach(context.set_value(_DELIVERY, _Delivery(self, key, span, outer_context)))
+
+    def _end(self, key: int) -> None:
+        if (span := self._open.pop(key, None)) is not None:
+            span.end()
+
+    def leave(self) -> int:
+        """If one of these spans is current, restore the context from before it, and return its key.
+
+        OpenTelemetry's `detach` would fail if the loop has moved to another thread or task since `attach`.
+        """
+        if tracer() is None:
+            return 0
+        from opentelemetry import context, trace
+
+        delivery = context.get_value(_DELIVERY)
+        if not isinstance(delivery, _Delivery):
+            return 0
+        if delivery.owner is not self or delivery.span is not trace.get_current_span():
+            return 0
+        context.attach(delivery.outer_context)
+        return delivery.key
+
+    def failed(self, item: Message | Change, error: BaseException | str) -> None:
+        if (span := self._open.get(id(item))) is not None:
+            set_error(span, error)
+
+    def close(self, error: BaseException | None) -> None:
+        """End all spans. `error` is what the loop's body has raised."""
+        span = self._open.get(self.leave())
+        if span is not None and isinstance(error, Exception):
+            set_error(span, error)
+        for key in list(self._open):
+            self._end(key)

@@ -1,0 +1,107 @@
+"""Inspects type annotations."""
+
+import dataclasses
+import sys
+from collections import abc
+from collections.abc import Mapping
+from functools import lru_cache
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Any, Final, NewType, TypeVar, Union, get_args, get_origin, get_type_hints
+
+from kvstore.common.codec.models import is_model
+
+_JSON: Final = (str, int, float, bool, NoneType, list, dict, object, Any)
+SEQUENCES: Final = (list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
+SETS: Final[dict[Any, type]] = {set: set, frozenset: frozenset, abc.Set: set, abc.MutableSet: set}
+MAPPINGS: Final = (dict, abc.Mapping, abc.MutableMapping)
+UNIONS: Final = (Union, UnionType)
+# A tagged value of a union has these two fields: its type's name and its data.
+TYPE_FIELD: Final = "$type"
+VALUE_FIELD: Final = "$value"
+
+
+def resolve(annotation: Any, namespace: dict[str, Any]) -> Any:
+    """Evaluate an annotation. If that fails, as for a name that is imported under TYPE_CHECKING, return `Any`."""
+    try:
+        return get_type_hints(SimpleNamespace(__annotations__={"value": annotation}), namespace)["value"]
+    except Exception:  # an annotation can be any expression
+        return Any
+
+
+def is_plain(hint: Any) -> bool:
+    """Whether values of this type certainly need no conversion."""
+    origin = get_origin(hint)
+    arguments = get_args(hint)
+    if origin in MAPPINGS:
+        if not arguments:
+            return True
+        has_text_keys = arguments[0] in (str, Any)
+        return has_text_keys and is_plain(arguments[1])
+    if origin in SEQUENCES or origin in UNIONS:
+        return all(map(is_plain, arguments))
+    return hint in _JSON
+
+
+def unwrap(hint: Any) -> tuple[Any, Any]:
+    """Return the type behind any aliases, and that type without its parameters."""
+    if isinstance(hint, NewType):
+        return unwrap(hint.__supertype__)
+    if type(hint).__name__ == "TypeAliasType":
+        return unwrap(resolve(hint.__value__, {}))
+    return hint, get_origin(hint) or hint
+
+
+def kind_of(hint: Any) -> Any:
+    """Return a type without its parameters."""
+    return get_origin(hint) or hint
+
+
+def is_record(kind: type) -> bool:
+    return dataclasses.is_dataclass(kind) or is_model(kind)
+
+
+@lru_cache(maxsize=1024)
+def field_hints(hint: Any) -> dict[str, Any]:
+    """Return the annotations of a class and its bases, with the parameters of a generic class filled in."""
+    kind = kind_of(hint)
+    type_arguments = dict(zip(getattr(kind, "__parameters__", ()), get_args(hint), strict=False))
+    fields = {}
+    for base in reversed(kind.__mro__):
+        module = sys.modules.get(base.__module__)
+        namespace = {**getattr(module, "__dict__", {}), base.__name__: base}
+        for name, annotation in getattr(base, "__annotations__", {}).items():
+            fields[name] = _substitute(resolve(annotation, namespace), type_arguments)
+    return fields
+
+
+def _substitute(hint: Any, type_arguments: Mapping[Any, Any]) -> Any:
+    if isinstance(hint, TypeVar):
+        return type_arguments.get(hint, Any)
+    if not get_origin(hint):
+        return hint
+
+    parameters = getattr(hint, "__parameters__", ())
+    if not parameters:
+        return hint
+    return hint[tuple(type_arguments.get(parameter, Any) for parameter in parameters)]
+
+
+def union_members(hint: Any) -> list[Any]:
+    """Return the types of a union, except for None."""
+    members = []
+    for argument in get_args(hint):
+        if argument is not NoneType:
+            member, _ = unwrap(argument)
+            members.append(member)
+    return members
+
+
+def tagged(data: Any, hint: Any) -> dict[str, Any]:
+    """Return the data together with the name of its type."""
+    return {TYPE_FIELD: type_name(hint), VALUE_FIELD: data}
+
+
+def type_name(hint: Any) -> str:
+    arguments = get_args(hint)
+    name = getattr(kind_of(hint), "__name__", str(hint))
+    return f"{name}[{','.join(map(type_name, arguments))}]" if arguments else name

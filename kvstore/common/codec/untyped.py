@@ -1,0 +1,78 @@
+"""Converts a value whose type only the receiver declares, such as that of a signal."""
+
+import json
+from contextlib import suppress
+from typing import Any
+
+from kvstore.common.codec.hints import UNIONS, is_plain, is_record, kind_of, tagged, union_members, unwrap
+from kvstore.common.codec.losses import check_keys, unique_dict
+from kvstore.common.codec.typed import decode, encode, encode_key
+
+
+def dump_untyped(value: Any, hint: Any = None) -> bytes:
+    """Return JSON for a receiver that chooses the type. A final space, which parsers skip, marks converted keys."""
+    data = encode_untyped(value) if hint is None else encode_tagged(value, hint)
+    text = json.dumps(data, separators=(",", ":"))
+    if check_keys(text, [data, value]):
+        text += " "
+    return text.encode()
+
+
+def key_warning(what: str, data: bytes, hint: Any) -> str:
+    """Return a warning if the keys that `dump_untyped` has converted stay text in the type `hint`, or ""."""
+    if data.endswith(b" ") and is_plain(hint):
+        return f"the keys of a dict in {what} arrive as text; ask for a type such as dict[int, str]"
+    return ""
+
+
+def encode_untyped(value: Any) -> Any:
+    """Like `encode`, for a value without an annotation: each part of it is converted as its own class says."""
+    data = value
+    if not isinstance(value, list | tuple | set | frozenset | dict):
+        data = encode(value, type(value))
+
+    if isinstance(data, dict):
+        pairs = []
+        for key, item in data.items():
+            encoded_key = encode_key(encode_untyped(key), Any)
+            pairs.append((encoded_key, encode_untyped(item)))
+        return unique_dict(pairs)
+    if isinstance(data, list | tuple | set | frozenset):
+        return [encode_untyped(item) for item in data]
+    return data
+
+
+def encode_tagged(value: Any, hint: Any) -> Any:
+    """Like `encode`, but a class in a union is always named, so that `decode_untagged` does not have to guess it."""
+    value_class = type(value)
+    if value_class in _records_in_union(hint):
+        return tagged(encode(value, value_class), value_class)
+    return encode(value, hint)
+
+
+def decode_untagged(data: Any, hint: Any) -> Any:
+    """Like `decode`, for data whose sender did not know `hint`. In a union of classes, the fields choose the class."""
+    records = _records_in_union(hint)
+    if len(records) < 2:
+        return decode(data, hint)
+
+    matches = []
+    for record in records:
+        with suppress(Exception):  # the data is not of this type
+            value = decode(data, record)
+            if encode_untyped(value) == data:
+                matches.append(value)
+
+    if not matches:
+        return decode(data, hint)
+    if len(matches) > 1:
+        names = " and ".join(type(match).__name__ for match in matches)
+        raise ValueError(f"it fits {names}; send it with the union as kind=")
+    return matches[0]
+
+
+def _records_in_union(hint: Any) -> list[Any]:
+    union, kind = unwrap(hint)
+    if kind not in UNIONS:
+        return []
+    return [member for member in union_members(union) if is_record(kind_of(member))]
