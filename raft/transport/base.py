@@ -95,7 +95,7 @@ class Pace:
         # Each piece has a fixed cost, so a raised limit is reached with larger pieces instead of more of them.
         scale = min(max(self._most // SPEED_MAX, 1), PIECE_BYTES_MAX // PIECE_BYTES)
         self.piece_bytes = scale * PIECE_BYTES
-        self._least = min(self._most, SPEED_MIN)
+        self._least = min(self._most, scale * SPEED_MIN)
         self._speed: float = self._least
         self._due = 0.0  # when the next piece may leave, on the loop's clock
         self._slowed = 0.0  # the time at which the loop was last late

@@ -289,12 +289,12 @@ async def test_pace_keeps_a_minimum_rate_even_if_every_sleep_overshoots(monkeypa
     assert await clock.speed(pace, 1000) == pytest.approx(SPEED_MIN, rel=0.05)
 
 
-async def test_busy_member_slows_down_to_the_same_rate_under_a_raised_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_raised_limit_raises_the_minimum_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
     clock.late = 0.05
     pace = Pace(100 * SPEED_MAX)
     await clock.speed(pace, 1000)
-    assert await clock.speed(pace, 1000) == pytest.approx(SPEED_MIN, rel=0.05)
+    assert await clock.speed(pace, 1000) == pytest.approx(4 * SPEED_MIN, rel=0.05)
 
 
 async def test_pace_slows_down_while_the_event_loop_lags(monkeypatch: pytest.MonkeyPatch) -> None:
