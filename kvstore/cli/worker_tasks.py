@@ -19,7 +19,8 @@ def isolate() -> None:
 
 
 def _all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> "set[asyncio.Task[Any]]":
-    tasks, attempt = asyncio.tasks.all_tasks(loop), running.get(None)
+    tasks = asyncio.tasks.all_tasks(loop)
+    attempt = running.get(None)
     if attempt is None:
         return tasks
     current = asyncio.current_task(loop)

@@ -74,9 +74,12 @@ def revision_text(revision: int, time_ns: int) -> str:
 async def print_changes(session: Session, changes: AsyncIterator[Change]) -> tuple[Change | None, int]:
     """Print the changes, and return the last change and the number printed."""
     rows: list[tuple[str, ...]] = []
-    last, count, has_erased = None, 0, False
+    last = None
+    count = 0
+    has_erased = False
     async for change in changes:
-        last, count = change, count + 1
+        last = change
+        count = count + 1
         has_erased = has_erased or change.event.kv.erased
         if session.write_out is WriteOut.TABLE:
             rows.append((*columns(change), ttl_text(change), text_of(change.user.encode())))

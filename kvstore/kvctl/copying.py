@@ -42,7 +42,9 @@ def is_protected(key: bytes, *prefixes: bytes) -> bool:
 
 async def pages(client: "Client", prefix: bytes, revision: int) -> AsyncIterator[Sequence[KeyValue]]:
     """Yield all keys under the prefix in order, in pages of limited size."""
-    key, end, limit = prefix or b"\0", prefix_end(prefix), PAGE_KEYS_FIRST
+    key = prefix or b"\0"
+    end = prefix_end(prefix)
+    limit = PAGE_KEYS_FIRST
     while True:
         page = await client.get(key, end, revision=revision, limit=limit)
         yield page.kvs
@@ -58,7 +60,8 @@ async def read_deadlines(client: "Client", keys: Sequence[bytes]) -> dict[bytes,
     from kvstore.client import txn
 
     deadlines: dict[bytes, float | None] = {}
-    start, step = 0, TXN_OPS
+    start = 0
+    step = TXN_OPS
     while batch := keys[start : start + step]:
         try:
             result = await client.txn(then=[txn.ttl(key) for key in batch])

@@ -92,7 +92,8 @@ class Mirror:
         batch: dict[bytes, bytes | None] = {}
         last = room = 0
         for revision, kv, is_put in changes:
-            key, value = kv.key, kv.value if is_put else None
+            key = kv.key
+            value = kv.value if is_put else None
             if is_protected(self._renamed(key), self._prefix, self._target_prefix):
                 self._warn(INTERNAL_SKIPPED, quote(key))
                 continue
@@ -102,7 +103,9 @@ class Mirror:
             if revision != last or key in batch or len(batch) >= self._ops_max or size > room:
                 if revision == last and not is_first_copy:
                     self._warn("a revision does not fit one transaction, so it is not copied atomically", quote(key))
-                batch, last, room = {}, revision, TXN_BYTES_MAX
+                batch = {}
+                last = revision
+                room = TXN_BYTES_MAX
                 batches.append((revision, batch))
             batch[key] = value
             room -= size

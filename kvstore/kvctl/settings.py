@@ -86,10 +86,12 @@ def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Setting
     endpoints = _discovered(values) if values.text("discovery-srv") else values.listed("endpoints")
     if not endpoints:
         raise values.error("endpoints", "the list is empty; use host:port,host:port,...")
-    cert, key = _file(values, "cert"), _file(values, "key")
+    cert = _file(values, "cert")
+    key = _file(values, "key")
     if (cert is None) != (key is None):
         raise SettingsError("--cert and --key must be given together")
-    user, password = values.text("user"), values.text("password")
+    user = values.text("user")
+    password = values.text("password")
     if password and not user:
         raise values.error("password", "also requires --user")
     if not password:  # as in etcdctl, --user may be NAME:PASSWORD unless --password is given
@@ -127,12 +129,14 @@ def _with_url(layers: list[Found]) -> Found:
     merged = _merged(layers)
     if "endpoints" not in merged or "discovery-srv" in merged:
         return merged
-    at, (text, origin) = max(at for at, layer in enumerate(layers) if "endpoints" in layer), merged["endpoints"]
+    at = max(at for at, layer in enumerate(layers) if "endpoints" in layer)
+    (text, origin) = merged["endpoints"]
     try:
         url = parse_endpoints(text, has_tls=bool(merged.keys() & {"cacert", "cert"}))
     except ValueError as error:
         raise SettingsError(f"{origin}: {error}") from None
-    below, above = _merged(layers[:at]), _merged(layers[at:])
+    below = _merged(layers[:at])
+    above = _merged(layers[at:])
     parts = {flag: str(path) for flag, path in url.files.items()}
     if (url.user or url.token_file) and not above.keys() & {"user", "token-file"}:
         below = {flag: found for flag, found in below.items() if flag not in ("user", "password", "token-file")}
@@ -178,7 +182,8 @@ def _config_file(values: Values, environment: Mapping[str, str]) -> Found:
 
     found = {}
     for key, value in read_lines(path, "--config").items():
-        flag, where = key.replace("_", "-"), f"{key} in {path}"
+        flag = key.replace("_", "-")
+        where = f"{key} in {path}"
         check_known(OPTIONS, flag, where)
         found[flag] = (as_text(value, where), where)
     return {flag: value for flag, value in found.items() if value[0]}

@@ -51,7 +51,8 @@ def parse(lines: Iterable[str]) -> tuple[list[rpc_pb2.Compare], list[txn.AnyRequ
     """Return the comparisons, success operations and failure operations for Client.txn."""
     source = iter(lines)
     compares = [compare(line) for line in part(source)]
-    then, otherwise = [operation(line) for line in part(source)], [operation(line) for line in part(source)]
+    then = [operation(line) for line in part(source)]
+    otherwise = [operation(line) for line in part(source)]
     if rest := next(filter(None, map(str.strip, source)), ""):
         raise Failure(f"the transaction ends at its third blank line, but more follows: {rest}; nothing was sent")
     return compares, then, otherwise
@@ -88,7 +89,9 @@ def compare(line: str) -> rpc_pb2.Compare:
     match = _COMPARE.fullmatch(line)
     if match is None:
         raise Failure(f'malformed comparison: {line}; write for example value("key") = "text" or mod("key") > "0"')
-    target, key, value = match[1], unquote(match["key"]), unquote(match["value"])
+    target = match[1]
+    key = unquote(match["key"])
+    value = unquote(match["value"])
     method = _OPERATORS[match["op"]]
     if target in ("val", "value"):
         return _call(txn.value(key), method, value)
@@ -199,7 +202,8 @@ def _parser(subcommand: str) -> _Parser:
 
 def words(line: str) -> list[str]:
     """Split the line at whitespace outside quotes."""
-    found, position = [], 0
+    found = []
+    position = 0
     while position < len(line):
         match = _WORD.match(line, position)
         if match is None:
@@ -214,7 +218,8 @@ def words(line: str) -> list[str]:
 
 def unquote(text: str) -> bytes:
     """Decode a double-quoted string with Go's escape sequences."""
-    result, position = b"", 1
+    result = b""
+    position = 1
     for match in _ESCAPE.finditer(text, 1, len(text) - 1):
         result += os.fsencode(text[position : match.start()])
         byte, short, long, octal, letter = match.groups()

@@ -216,7 +216,8 @@ def _store_options(config: ServerConfig, members: list[Member], die: Die) -> Sto
 
 async def _unless_stopped(opening: Coroutine[Any, Any, OpenMember], stopping: asyncio.Event) -> OpenMember | None:
     """Return the opened member, or None if `stopping` is set first. A new member may wait long for its peers."""
-    opened, stopped = asyncio.create_task(opening), asyncio.create_task(stopping.wait())
+    opened = asyncio.create_task(opening)
+    stopped = asyncio.create_task(stopping.wait())
     await asyncio.wait([opened, stopped], return_when=asyncio.FIRST_COMPLETED)
     stopped.cancel()
     if opened.done():

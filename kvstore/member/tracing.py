@@ -127,7 +127,8 @@ class Tracing:
         """
         apply_began = Histogram.now() - seconds
         index = self._applied_index()  # read here, because the index had not advanced yet when the responses were sent
-        answered, self._applied = self._applied, []
+        answered = self._applied
+        self._applied = []
         for span, began, ended in answered:
             span.set_attribute("raft.index", index)
             own = [fsync for fsync in self._fsyncs if fsync[1] > began and fsync[2] >= index]

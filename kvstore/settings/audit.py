@@ -44,7 +44,8 @@ class AuditSettings:
 
 def audit_settings(values: Values) -> AuditSettings | None:
     """Return None if the stream is off. Raises SettingsError."""
-    path, policy = values.path("audit-log"), values.path("audit-policy-file")
+    path = values.path("audit-log")
+    policy = values.path("audit-policy-file")
     refuses = values.text("audit-log-on-failure") == "refuse"
     if path is None:
         if policy is not None or refuses:

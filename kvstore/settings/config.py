@@ -386,7 +386,8 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
             "election-timeout", f"{election} ms must be at least 5 times --heartbeat-interval ({heartbeat} ms)"
         )
     _check_unix_peers(values)
-    joined, discovery = _joined(values), _discovery(values)
+    joined = _joined(values)
+    discovery = _discovery(values)
     joins = bool(joined or discovery.domain)
     listen_peer_urls = (
         (ANYWHERE,) if joins and not values.given("listen-peer-urls") else _listen_urls(values, "listen-peer-urls")

@@ -101,7 +101,8 @@ def tls_files(
 
 
 def _pair(values: Values, cert_flag: str, key_flag: str) -> tuple[Path | None, Path | None]:
-    cert, key = values.path(cert_flag), values.path(key_flag)
+    cert = values.path(cert_flag)
+    key = values.path(key_flag)
     if (cert is None) != (key is None):
         given, missing = (cert_flag, key_flag) if key is None else (key_flag, cert_flag)
         raise values.error(given, f"--{missing} is also required")
@@ -144,11 +145,13 @@ def _certificate_restrictions(
 
 def _versions(values: Values) -> tuple[ssl.TLSVersion, ssl.TLSVersion, tuple[str, ...]]:
     """Return the minimum and maximum TLS versions, and the TLS 1.2 cipher suites."""
-    oldest, newest = values.text("tls-min-version") or "TLS1.2", values.text("tls-max-version")
+    oldest = values.text("tls-min-version") or "TLS1.2"
+    newest = values.text("tls-max-version")
     for flag, version in (("tls-min-version", oldest), ("tls-max-version", newest)):
         if version and version not in VERSIONS:
             raise values.error(flag, f"{version!r} is not one of {', '.join(VERSIONS)}")
-    minimum, maximum = VERSIONS[oldest], VERSIONS.get(newest, ssl.TLSVersion.MAXIMUM_SUPPORTED)
+    minimum = VERSIONS[oldest]
+    maximum = VERSIONS.get(newest, ssl.TLSVersion.MAXIMUM_SUPPORTED)
     if newest and maximum < minimum:
         raise values.error("tls-max-version", f"{newest} is below --tls-min-version={oldest}")
     chosen = values.listed("cipher-suites")

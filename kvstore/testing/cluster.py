@@ -42,7 +42,8 @@ class Member:
         loop_thread().run(self._wait_until_ready())
 
     async def _wait_until_ready(self) -> None:
-        member, members = self._member, self._cluster.members
+        member = self._member
+        members = self._cluster.members
         has_majority = sum(one.exit_code is None for one in members) > len(members) // 2
         async with asyncio.timeout(START_SECONDS):
             while member.exit_code is None:

@@ -113,11 +113,13 @@ async def _compare(client: "Client") -> tuple[dict[int, dict[str, Any]], list[by
 
     rows: dict[int, dict[str, Any]] = {}
     disputed: list[bytes] = []
-    key, revision = b"", 0
+    key = b""
+    revision = 0
     while key or not rows:
         request = CheckRequest(key=key, revision=revision)
         part = await client._calls.read(lambda endpoint: PeersStub(endpoint.channel).Check, request, 60.0)
-        key, revision = part.next_key, part.revision
+        key = part.next_key
+        revision = part.revision
         disputed += part.disputed
         for one in part.members:
             row = rows.setdefault(one.member.ID, {"member": one.member.name or f"{one.member.ID:x}", "hash": 0})
@@ -268,7 +270,8 @@ def evaluate(outcome: Outcome, rate: int) -> tuple[list[str], bool]:
     speed = int(outcome.rate) + 1
     fast = outcome.rate / rate > SHARE_MIN
     lines.append(f"PASS: Throughput is {speed} writes/s" if fast else f"FAIL: Throughput too low: {speed} writes/s")
-    slowest, deviation = outcome.slowest, outcome.deviation
+    slowest = outcome.slowest
+    deviation = outcome.deviation
     quick = slowest <= SLOWEST_SECONDS
     lines.append(
         f"PASS: Slowest request took {slowest:f}s" if quick else f"Slowest request took too long: {slowest:f}s"

@@ -144,8 +144,10 @@ def verify_destination(
     from kvstore.backup.complete.verify import Verifier
     from kvstore.cli.progress import Progress
 
-    bucket, catalog = Bucket(destination), read_catalog(destination)
-    files, timelines = list_backups(bucket), [catalog.choose()] if catalog.named else catalog.timelines
+    bucket = Bucket(destination)
+    catalog = read_catalog(destination)
+    files = list_backups(bucket)
+    timelines = [catalog.choose()] if catalog.named else catalog.timelines
     if not files and not timelines:
         raise Failure(f"{escaped(bucket.location)} has no backups and no shipped log")
     with Progress("verify", sum([one.size for one in files] + [one.size for one in timelines]), in_bytes=True) as bar:

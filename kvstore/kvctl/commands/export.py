@@ -45,10 +45,12 @@ async def export(
     kvctl export --prefix '' backup.jsonl
     """
     raw_prefix = os.fsencode(prefix)
-    left_out, warn = LeftOut(), Warnings()
+    left_out = LeftOut()
+    warn = Warnings()
     found = await session.client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
     revision = rev or found.header.revision
-    expiring, is_lines = await session.client.find_ttl(raw_prefix), destination.suffix == ".jsonl"
+    expiring = await session.client.find_ttl(raw_prefix)
+    is_lines = destination.suffix == ".jsonl"
     if expiring and not is_lines:
         warn("TTLs are not exported to a directory; a .jsonl file can hold them", quote(expiring))
     elif rev:
@@ -96,7 +98,8 @@ async def to_lines(file: Path, kvs: Keys, cut: int, progress: Progress) -> int:
 
 async def to_folder(root: Path, kvs: Keys, prefix: bytes, left_out: LeftOut, progress: Progress) -> int:
     inside = _make_root(root)
-    count, warn = 0, Warnings()
+    count = 0
+    warn = Warnings()
     async for kv, _ in kvs:
         if kv.lease:
             warn("leases are not exported to a directory, so imported copies will not expire", quote(kv.key))

@@ -323,7 +323,8 @@ async def _report_other_ttls(client: "Client", prefix: bytes, past: dict[str, An
             say(f"Only the TTLs of the first {KEYS_MAX} keys of revision {found.to_revision} were compared")
         return {(kv.key, hash(kv.value)): ttl for kv, ttl in kvs if kv and ttl is not None}
 
-    then, now = await read_ttls(**past), await read_ttls(to_revision=revision)
+    then = await read_ttls(**past)
+    now = await read_ttls(to_revision=revision)
     if others := [(same[0], ttl, now[same]) for same, ttl in then.items() if now.get(same, ttl) != ttl]:
         say(f"Keys left alone because only their TTL differs: {len(others)}; set it with `kvctl expire`")
     for key, *ttls in others:

@@ -110,7 +110,8 @@ async def history_erasures(session: SimpleOrJson, wait: Wait = "0s") -> None:
 
 
 def _plan_lines(plan: "EraseResult") -> list[str]:
-    least, keys = "at least " * plan.more, _keys_text(plan.erasure)
+    least = "at least " * plan.more
+    keys = _keys_text(plan.erasure)
     if plan.values or plan.more:
         lines = [f"To erase: {least}{counted(plan.values, 'past value')} of {keys}"]
     else:
@@ -151,7 +152,8 @@ async def _wait(client: "Client", number: int, timeout: float, problem_seconds: 
     shown: set[str] = set()
     while True:
         found = await client.erasures()
-        now, pending = time.monotonic(), found.pending(number)
+        now = time.monotonic()
+        pending = found.pending(number)
         if any(not one.problem for one in pending):
             working_at = now
         if not pending or now - began >= timeout or now - working_at >= problem_seconds:

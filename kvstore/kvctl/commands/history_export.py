@@ -64,7 +64,8 @@ async def history_export(
     with replacing(str(file)) as out, make(out) as add:
         async for change in changes:
             add(change)
-            count, erased = count + 1, erased + change.event.kv.erased
+            count = count + 1
+            erased = erased + change.event.kv.erased
             timed += bool(change.event.ttl or change.event.expired or change.ttl_changes)
     if timed and make is not json_lines:
         say(f"Changes whose TTL or expiry only a .jsonl file would show: {timed}")

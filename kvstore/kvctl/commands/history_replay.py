@@ -254,7 +254,8 @@ async def _compare_members(session: Session, last: int) -> int:
     """Return the number of members. Raises Failure if a member does not respond or its changes differ."""
     urls = await targets(session, cluster=True)
     retention = await session.client.history_retention()
-    first, step = retention.first_revision, _REVISIONS
+    first = retention.first_revision
+    step = _REVISIONS
     while first <= last:
         end = min(first + step - 1, last)
         if step > _REVISIONS:  # a long step must not reach far into the changes that follow a gap
@@ -268,7 +269,8 @@ async def _compare_members(session: Session, last: int) -> int:
             middle = (first + end) // 2
             half = await _digests(session, urls, first, middle)
             if len(set(half)) > 1:
-                digests, end = half, middle
+                digests = half
+                end = middle
             else:
                 first = middle + 1
                 digests = await _digests(session, urls, first, end)

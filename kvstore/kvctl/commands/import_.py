@@ -89,13 +89,15 @@ async def import_(
     retry_seconds = seconds(retry_for, "--retry-for")
     if str(source) != "-" and not source.exists():
         raise Failure(f"{source}: no such file or directory; check the path")
-    raw_prefix, left_out = os.fsencode(prefix), LeftOut()
+    raw_prefix = os.fsencode(prefix)
+    left_out = LeftOut()
     reading = Reading(format_, encoding, separator, key_column, value_column, base64, leased, allow_empty, document)
     with Source(source, raw_prefix, reading, max_request_bytes, skip_invalid, left_out).checked() as (items, total):
         if dry_run:
             _preview(session, items, reading.format or "directory")
         else:
-            open_journal, finished = Journal(journal or default_path(source, raw_prefix)), False
+            open_journal = Journal(journal or default_path(source, raw_prefix))
+            finished = False
             try:
                 with (acked or Path(os.devnull)).open("wb") as acked_file:
                     run = Import(session.client, open_journal, acked_file, left_out, retry_seconds)
@@ -122,7 +124,9 @@ async def _put(run: Import, prefix: bytes, resume: bool, items: Iterator[Item], 
 def _preview(session: Session, items: Iterator[Item], kind: str) -> None:
     count = total_bytes = 0
     for item in items:
-        count, total_bytes, value = count + 1, total_bytes + item.size, item.load()
+        count = count + 1
+        total_bytes = total_bytes + item.size
+        value = item.load()
         if session.is_json:
             write_json({"name": item.name, "key": base64_text(item.key), "value": base64_text(value)})
         else:

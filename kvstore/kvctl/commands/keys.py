@@ -78,7 +78,8 @@ async def put(
         raise usage("put: give either a value or --ignore-value")
     if keep_ttl and ttl is not None:
         raise usage("put: give either --ttl or --keep-ttl")
-    bound_to, ttl_seconds = lease_id(lease), parse_ttl(ttl, "put: --ttl")
+    bound_to = lease_id(lease)
+    ttl_seconds = parse_ttl(ttl, "put: --ttl")
     data = b"" if ignore_value else value_bytes(value)
     result = await session.client.put(
         os.fsencode(key),

@@ -122,7 +122,8 @@ async def run_held(held: "Lock", command: list[str], stopped: Stopped) -> int:
         process = await asyncio.create_subprocess_exec(*command, env={**os.environ, **own})
     except OSError as error:
         raise Failure(f"{command[0]}: {error.strerror}") from None
-    running, lost = asyncio.create_task(process.wait()), asyncio.create_task(held.lost())
+    running = asyncio.create_task(process.wait())
+    lost = asyncio.create_task(held.lost())
     await first(running, lost, stopped)
     if stopped.done():
         # SIGINT is not forwarded, because the terminal sends it to the command too.

@@ -123,7 +123,8 @@ async def quota_remove(session: NoFields, prefix: Prefix = None, for_user: User 
             subject = f"prefix {quote(os.fsencode(prefix or ''))}"
             removed = await client.remove_prefix_quota(os.fsencode(prefix or ""))
         else:
-            subject, removed = f"user {quote(for_user.encode())}", await client.remove_user_quota(for_user)
+            subject = f"user {quote(for_user.encode())}"
+            removed = await client.remove_user_quota(for_user)
     if not removed:
         raise Failure(f"{subject} has no quota; `kvctl quota list` prints the quotas")
     session.show({"removed": True}, f"removed the quota of {subject}")

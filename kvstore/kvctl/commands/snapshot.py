@@ -72,7 +72,10 @@ async def snapshot_status(
         found = _backup_status(file) if is_complete else _snapshot_status(file)
     if is_complete:
         say(f"Note: {file} is a complete backup, whose keys are not counted. See `kvctl backup verify`.")
-    hash_, revision, keys, bytes_ = found.hash, found.revision, found.total_keys, found.total_size
+    hash_ = found.hash
+    revision = found.revision
+    keys = found.total_keys
+    bytes_ = found.total_size
     if session.write_out is WriteOut.FIELDS:
         write_fields(Hash=hash_, Revision=revision, Keys=keys, Size=bytes_)
     else:

@@ -68,7 +68,8 @@ def _row(one: "SubscriptionInfo") -> tuple[str, ...]:
     # The key range is unknown if only older clients have consumed the subscription, or if the user may not read those
     # keys.
     if one.is_ordered and not one.key:
-        reads, waiting = "unknown keys", "?"
+        reads = "unknown keys"
+        waiting = "?"
     return (
         escaped(one.name),
         reads,

@@ -70,10 +70,12 @@ async def team_set(
     """
     if not _NAME.fullmatch(name) or name in ("root", "kvstore"):
         raise usage(f"team set: a name has 1 to 64 letters, digits, - and _, and is not root or kvstore: {name!r}")
-    has_user_limits, users = max_rate is not None or max_watches is not None, list(dict.fromkeys(users or ()))
+    has_user_limits = max_rate is not None or max_watches is not None
+    users = list(dict.fromkeys(users or ()))
     if has_user_limits and not users:
         raise usage("team set: --max-rate and --max-watches apply to users; name them after the team")
-    limit, client = None if max_bytes is None else byte_limit("team set", max_bytes), session.client
+    limit = None if max_bytes is None else byte_limit("team set", max_bytes)
+    client = session.client
     finished = finished_limit("team set", max_finished_bytes)
     if missing := sorted(set(users) - set((await client.auth.user_list()).names)):
         raise Failure(f"there is no user {escaped(missing[0])}, so nothing was changed; see `kvctl user add`")

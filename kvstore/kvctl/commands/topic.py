@@ -52,7 +52,8 @@ async def topic_publish(
     headers = parse_headers("topic publish", header)
     name, _, key = topic.partition("/")
     with as_usage("topic publish: "):
-        client, data = session.client, value_bytes(value)
+        client = session.client
+        data = value_bytes(value)
         done = await client.publish(name, data, key=os.fsencode(key), headers=headers, id=id_, expected=expected)
     if done.repeated and not session.is_json:
         say(f"warning: nothing was published, because the message of revision {done.revision} has the same ID")

@@ -29,9 +29,11 @@ def _read_python(text: str) -> Records:
 
 def _read_node(text: str) -> Records:
     text += "\n"
-    start, line = 0, 1
+    start = 0
+    line = 1
     while start < len(text):
-        end, place = text.index("\n", start), f"line {line}"
+        end = text.index("\n", start)
+        place = f"line {line}"
         if name := _NODE_NAME.match(text, start):
             quoted = _NODE_QUOTED.match(text, name.end())
             end = text.index("\n", quoted.end()) if quoted else end

@@ -16,9 +16,11 @@ _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "
 
 def read_env(text: str, reading: Reading) -> Records:
     text += "\n"
-    start, line = 0, 1
+    start = 0
+    line = 1
     while start < len(text):
-        end, place = text.index("\n", start), f"line {line}"
+        end = text.index("\n", start)
+        place = f"line {line}"
         if assignment := ASSIGNMENT.match(text, start):
             quoted = _QUOTED.match(text, assignment.end())
             end = text.index("\n", quoted.end()) if quoted else end

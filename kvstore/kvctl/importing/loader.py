@@ -50,7 +50,8 @@ class Import:
         self.done = self.journal.load(first.header.cluster_id, resume)
         if not self.done:
             return
-        key, end = prefix or b"\0", prefix_end(prefix)
+        key = prefix or b"\0"
+        end = prefix_end(prefix)
         while True:
             page = await self._with_retries(partial(self.client.get, key, end, limit=PAGE_KEYS, keys_only=True))
             self.revisions |= {kv.key: kv.mod_revision for kv in page.kvs}

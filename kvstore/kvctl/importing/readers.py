@@ -42,7 +42,8 @@ def read(text: IO[str], source: Path, reading: Reading) -> Records:
             case Format.CSV:
                 yield from read_table(text, reading)
             case Format.ENV:
-                content, rivals = whole(text), [Format.ENV_PYTHON, Format.ENV_NODE, *rivals]
+                content = whole(text)
+                rivals = [Format.ENV_PYTHON, Format.ENV_NODE, *rivals]
                 yield from compared(read_env(content, reading), content, rivals, reading)
             case Format.ENV_PYTHON | Format.ENV_NODE | Format.PROPERTIES:
                 if "${" in (content := whole(text)):
@@ -91,7 +92,8 @@ def _json_documents(text: str) -> list[Node]:
 
 
 def _json_cause(error: json.JSONDecodeError) -> str:
-    before, rest = error.doc[: error.pos].rstrip(), error.doc[error.pos :].strip()
+    before = error.doc[: error.pos].rstrip()
+    rest = error.doc[error.pos :].strip()
     if not rest or error.msg.startswith("Unterminated"):
         return "the file ends in the middle of a value, so it may be truncated"
     if rest.startswith(("//", "/*", "#")):

@@ -81,7 +81,8 @@ class Source:
                     yield problem
 
     def _refuse_any(self, problems: Iterator[Problem]) -> None:
-        count, advice = 0, "--skip-invalid imports the others"
+        count = 0
+        advice = "--skip-invalid imports the others"
         for count, problem in enumerate(problems, 1):
             if count <= PROBLEMS_SHOWN:
                 print(f"invalid: {problem.place}: {problem.cause}", file=sys.stderr)

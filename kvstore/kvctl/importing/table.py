@@ -93,7 +93,8 @@ def read_table(text: IO[str], reading: Reading) -> Records:
 
 def _record(row: list[str], place: str, layout: Layout) -> Record | Problem | None:
     """Convert a row to a record or a problem. Return None for an empty row, a comment, or a repeated header."""
-    names, width = [cell.strip().casefold() for cell in row], len(layout.header)
+    names = [cell.strip().casefold() for cell in row]
+    width = len(layout.header)
     if not any(names) or names == layout.header or (len(row) == 1 and names[0].startswith("#")):
         return None
     named = max(n for n, name in enumerate(layout.header, 1) if name) if any(layout.header) else width

@@ -41,7 +41,8 @@ def opened(source: Path, reading: Reading) -> Iterator[IO[str]]:
     with ExitStack() as stack:
         file: IO[bytes] = sys.stdin.buffer if str(source) == "-" else stack.enter_context(source.open("rb"))
         if str(source) == "-" or not file.seekable():
-            pipe, file = file, stack.enter_context(tempfile.TemporaryFile())
+            pipe = file
+            file = stack.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(pipe, file)
         encoding = _encoding(file, reading)
         file.seek(0)
@@ -99,7 +100,8 @@ def _chunks(file: IO[bytes]) -> Iterator[bytes]:
 
 def _undecodable_line(file: IO[bytes], encoding: str) -> int:
     """Return the number of the first line that is not in this encoding, or 0."""
-    decoder, line = codecs.getincrementaldecoder(encoding)(), 1
+    decoder = codecs.getincrementaldecoder(encoding)()
+    line = 1
     try:
         for chunk in _chunks(file):
             line += decoder.decode(chunk).count("\n")

@@ -50,7 +50,8 @@ def parse_json(text: str, line: int = 1) -> list[Node]:
     position = 0
     for found in _JSON_TOKEN.finditer(text):
         line += text.count("\n", position, found.start())
-        token, position = found[0], found.end()
+        token = found[0]
+        position = found.end()
         if token in ("{", "["):
             stack.append((line, []))
         elif token in ("}", "]"):
@@ -144,7 +145,8 @@ class _Yaml:
     def node(self, source: "yaml.Node") -> Node:
         import yaml
 
-        line, kind = source.start_mark.line + 1, source.tag.removeprefix(_YAML_TAG)
+        line = source.start_mark.line + 1
+        kind = source.tag.removeprefix(_YAML_TAG)
         self._budget -= _NODE_BYTES + len(source.value)
         if self._budget < 0:
             raise Unreadable(f"line {line}: aliases expand the file by more than {EXPANSION_MAX >> 20} MiB")

@@ -53,7 +53,8 @@ def parse_filters(subcommand: str, workflows: bool, **options: list[str] | None)
     for name, texts in options.items():
         if not texts:
             continue
-        option, text = f"{subcommand}: --{name.replace('_', '-')}", texts[0]
+        option = f"{subcommand}: --{name.replace('_', '-')}"
+        text = texts[0]
         if len(texts) > 1:
             raise usage(f"{option} can be given only once")
         if name == "state" and api_state(text) is None:

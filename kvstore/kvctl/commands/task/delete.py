@@ -91,7 +91,8 @@ async def task_delete(
         finished_before=finished_before,
         text=text,
     )
-    wait_seconds, ids = seconds(wait, "--wait"), ids or []
+    wait_seconds = seconds(wait, "--wait")
+    ids = ids or []
     if bool(ids) == bool(filters or every):
         raise usage("task delete: give either IDs, or filters or --all")
     if "" in (*ids, *filters.values()):
@@ -125,7 +126,8 @@ async def _delete(
     if not ids:
         return await session.client.tasks.delete_all(everything=True, among=among, dry_run=dry_run, **filters)
     deleted: dict[str, None] = {}
-    reasons, parents = dict[str, str](), frozenset[str]()
+    reasons = dict[str, str]()
+    parents = frozenset[str]()
     for id_ in ids:
         if id_ not in deleted:  # it may be a descendant of an earlier one
             try:
@@ -182,7 +184,8 @@ async def _erase(client: "Client", ids: Collection[str]) -> int:
     # An erasure rewrites all files, whatever its keys. Only Django's tasks have past values in the history.
     with _advising(_ERASE_ALL):
         past = await client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)
-        number, has_django = 0, past.values or past.more
+        number = 0
+        has_django = past.values or past.more
         attempts = await _django_attempts(client, ids) if has_django else {}
     remaining = {prefix: f"kvctl history erase {prefix} --prefix --yes" for prefix in attempts}
     with _advising(remaining.values() or [_ERASE_TASKS]):
@@ -199,7 +202,8 @@ async def _django_attempts(client: "Client", ids: Collection[str]) -> dict[str, 
     """Return the keys in the history that have held the errors of these tasks, by each task's prefix."""
     from kvstore.client.tasks.deleting import django_prefix, is_django_attempt
 
-    prefixes, attempts = set(map(django_prefix, ids)), dict[str, set[bytes]]()
+    prefixes = set(map(django_prefix, ids))
+    attempts = dict[str, set[bytes]]()
     async for change in client.history(DJANGO_KEYS, prefix=True):
         key = change.event.kv.key
         prefix = key[: key.rfind(b"/") + 1].decode(errors="replace")

@@ -153,7 +153,8 @@ def _timeline(journal: Sequence["JournalEntry"], is_for_people: bool) -> Iterato
             entry.user and f"by {entry.user}",
         )
         took = f"{entry.took:.3f}s" if entry.kind in ("step", "retry") else ""
-        name, text = entry.name or names.get(entry.key, ""), " ".join(filter(None, details))
+        name = entry.name or names.get(entry.key, "")
+        text = " ".join(filter(None, details))
         yield str(entry.number), _time(entry.time_ms, is_for_people), entry.kind, escaped(name), took, escaped(text)
 
 

@@ -67,9 +67,11 @@ def call(task: "TaskInfo") -> str:
 
 def duration(task: "TaskInfo") -> str:
     """Return how long the task took, or how long it has been in progress."""
-    seconds, suffix = task.duration, ""
+    seconds = task.duration
+    suffix = ""
     if task.started_ms and (task.state == "running" or (task.is_workflow and task.state not in FINISHED)):
-        seconds, suffix = max(time.time() - task.started_ms / 1000, 0), " so far"
+        seconds = max(time.time() - task.started_ms / 1000, 0)
+        suffix = " so far"
     if seconds is None:
         return ""
     if seconds < 60:

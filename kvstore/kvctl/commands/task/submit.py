@@ -109,7 +109,8 @@ async def task_submit(
     if keep:
         options["keep"] = seconds(keep, "--keep")
     task = make_task(name, positional, named, options)
-    task.id, task.is_workflow = id_ or task.id, workflow
+    task.id = id_ or task.id
+    task.is_workflow = workflow
     for header_name, text in parse_headers("task submit", header).items():
         task.headers.add(name=header_name, value=text)
     submitted = await session.client.tasks.submit([task])
