@@ -132,7 +132,7 @@ BANS = [
         only=(
             "kvstore/rpc/",
             "kvstore/client/",  # uses the error and channel types of the generated stubs
-            "kvstore/cli/local.py",  # catches the errors of the stub that queries a member's status
+            "kvstore/cli/local_cluster.py",  # catches the errors of the stub that queries a member's status
         ),
     ),
     Ban(

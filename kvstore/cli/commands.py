@@ -46,8 +46,8 @@ def serve(**flags: str | None) -> None:
     """
     from kvstore.cli.serve import serve as run
 
-    given = {name.replace("_", "-"): text for name, text in flags.items() if text is not None}
-    raise typer.Exit(run(given))
+    settings = {name.replace("_", "-"): text for name, text in flags.items() if text is not None}
+    raise typer.Exit(run(settings))
 
 
 # The options of `serve` are the settings of a member.
@@ -89,7 +89,8 @@ def local(
 
     [bold]kvstore local --tour[/bold]                       watch the cluster survive a leader crash
     """
-    from kvstore.cli.local import LocalError, run_local
+    from kvstore.cli.local import run_local
+    from kvstore.cli.local_cluster import LocalError
     from kvstore.cli.tour import play
 
     try:

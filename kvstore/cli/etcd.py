@@ -20,7 +20,7 @@ from kvstore.settings.values import SettingsError
 from kvstore.version import ETCD_VERSION, VERSION
 
 DEFAULTS: Final = {"log-format": "json", "auto-compaction-at-quota": "false"}
-OS_NAMES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
+GO_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def main() -> None:
@@ -59,10 +59,10 @@ def go_flags(arguments: list[str]) -> dict[str, str]:
             raise SettingsError(f"{argument!r} is not a flag, and the server has no subcommands; use `kvctl` for those")
         flag, equals, text = as_ours(argument).lstrip("-").partition("=")
         if not equals and flag in SETTINGS:
-            found = next(rest, None)
-            if found is None:
+            value = next(rest, None)
+            if value is None:
                 raise SettingsError(f"{argument} needs a value")
-            text = found
+            text = value
         flags[flag] = text
     return flags
 
@@ -75,7 +75,7 @@ def version() -> str:
             f"etcd Version: {ETCD_VERSION}",
             f"Git SHA: kvstore-{VERSION}",
             f"Go Version: none (Python {platform.python_version()})",
-            f"Go OS/Arch: {sys.platform}/{OS_NAMES.get(machine, machine)}",
+            f"Go OS/Arch: {sys.platform}/{GO_ARCHITECTURES.get(machine, machine)}",
         )
     )
 

@@ -31,8 +31,12 @@ def member_config(words: list[str], environment: Mapping[str, str]) -> ServerCon
     names = [Path(word).name for word in words]
     if "kvstore-etcd" in names:
         return etcd.settings(words[names.index("kvstore-etcd") + 1 :], environment)
-    serves = [at for at in range(len(names)) if names[at : at + 2] == ["kvstore", "serve"]]
-    flags = etcd.go_flags(words[serves[0] + 2 :]) if serves else {}
+
+    flags = {}
+    for index in range(len(names)):
+        if names[index : index + 2] == ["kvstore", "serve"]:
+            flags = etcd.go_flags(words[index + 2 :])
+            break
     return resolve(flags, environment, {"advertise-client-urls": LOCAL_CLIENT})  # a required flag, unused here
 
 
@@ -41,8 +45,10 @@ def health_url(config: ServerConfig) -> str | None:
 
     A metrics port with TLS is the last resort, because such a port also verifies the client's IP address.
     """
-    clients = config.listen_client_http_urls or (() if config.rpc == "grpcio" else config.listen_client_urls)
-    return min((*clients, *config.listen_metrics_urls), key=is_secure, default=None)
+    client_urls = config.listen_client_http_urls
+    if not client_urls and config.rpc != "grpcio":
+        client_urls = config.listen_client_urls
+    return min((*client_urls, *config.listen_metrics_urls), key=is_secure, default=None)
 
 
 def _context(files: TlsFiles, environment: Mapping[str, str]) -> ssl.SSLContext:
@@ -52,11 +58,17 @@ def _context(files: TlsFiles, environment: Mapping[str, str]) -> ssl.SSLContext:
     secret.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     if files.client_auth:
-        cert, key = [environment.get(f"KVCTL_{one}") or environment.get(f"ETCDCTL_{one}") for one in ("CERT", "KEY")]
-        context.load_cert_chain(cert or files.cert_file, key or files.key_file)
+        cert = _kvctl_variable("CERT", environment) or files.cert_file
+        key = _kvctl_variable("KEY", environment) or files.key_file
+        context.load_cert_chain(cert, key)
     return context
+
+
+def _kvctl_variable(name: str, environment: Mapping[str, str]) -> str | None:
+    return environment.get(f"KVCTL_{name}") or environment.get(f"ETCDCTL_{name}")
 
 
 def request_health(url: str, config: ServerConfig, environment: Mapping[str, str]) -> tuple[int, str]:

@@ -26,7 +26,7 @@ class Group(TyperGroup):
 def _write(command: Any, ctx: Any, formatter: Any) -> None:
     command.format_usage(ctx, formatter)
     _write_text(formatter, command.help)
-    for title, rows in _lists(command, ctx).items():
+    for title, rows in _sections(command, ctx).items():
         with formatter.section(f"[bold]{title}[/bold]"):
             formatter.write_dl([(names, _unbreakable(text)) for names, text in rows], col_max=NAMES_WIDTH_MAX)
     _write_text(formatter, command.epilog)
@@ -34,18 +34,22 @@ def _write(command: Any, ctx: Any, formatter: Any) -> None:
     formatter.buffer[:] = [text.translate(SHOWN)]
 
 
-def _lists(command: Any, ctx: Any) -> dict[str, list[tuple[str, str]]]:
+def _sections(command: Any, ctx: Any) -> dict[str, list[tuple[str, str]]]:
     """Return the (name, help text) rows of each section, by section title."""
-    found: dict[str, list[tuple[str, str]]] = {}
+    sections: dict[str, list[tuple[str, str]]] = {}
     for parameter in command.get_params(ctx):
         record = parameter.get_help_record(ctx)  # None for a hidden parameter
         if record is not None:
             title = "Arguments" if parameter.param_type_name == "argument" else "Options"
-            found.setdefault(parameter.rich_help_panel or title, []).append(record)
+            sections.setdefault(parameter.rich_help_panel or title, []).append(record)
+
     if hasattr(command, "list_commands"):
-        commands = [(name, command.get_command(ctx, name)) for name in command.list_commands(ctx)]
-        found["Commands"] = [(name, one.get_short_help_str(1000)) for name, one in commands if one and not one.hidden]
-    return found
+        sections["Commands"] = []
+        for name in command.list_commands(ctx):
+            subcommand = command.get_command(ctx, name)
+            if subcommand and not subcommand.hidden:
+                sections["Commands"].append((name, subcommand.get_short_help_str(1000)))
+    return sections
 
 
 def _write_text(formatter: Any, text: str | None) -> None:

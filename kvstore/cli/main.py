@@ -42,7 +42,9 @@ def as_ours(argument: str) -> str:
     if flag not in SETTINGS:
         return argument
     argument = f"--{argument.lstrip('-')}"
-    return argument if equals or SETTINGS[flag].kind != "bool" else f"{argument}=true"
+    if SETTINGS[flag].kind == "bool" and not equals:
+        return f"{argument}=true"
+    return argument
 
 
 def known_flags(arguments: list[str]) -> dict[str, str] | None:

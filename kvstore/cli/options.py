@@ -21,10 +21,15 @@ def option(setting: Setting, *more_names: str, of: type = str) -> Parameter:
         help_text += f" One of {choices.replace('|', ', ')}."
     if setting.default and of is not bool:
         help_text += f" Default: {setting.default}"
+
+    if of is bool:
+        kind = "bool"
+    elif choices:
+        kind = "choice"
     info = typer.Option(
         f"--{setting.flag}",
         *more_names,
-        metavar=f"<{'bool' if of is bool else kind or 'choice'}>",
+        metavar=f"<{kind}>",
         help=help_text,
         hidden=setting.accepts is not None or setting.ignored,
         rich_help_panel=setting.panel,
@@ -46,8 +51,8 @@ def _seconds(text: str) -> float:
         raise typer.BadParameter(str(error)) from None
 
 
-def _print_version(ctx: typer.Context, wanted: bool) -> None:
-    if wanted:
+def _print_version(ctx: typer.Context, is_requested: bool) -> None:
+    if is_requested:
         build = " (compiled)" if is_compiled() else ""
         typer.echo(f"{ctx.info_name} {VERSION}{build}")
         raise typer.Exit

@@ -9,14 +9,14 @@ def load_structlog() -> None:
     """Import structlog without letting it import rich, which it would use only to colour tracebacks."""
     if "structlog" in sys.modules:
         return
-    before = sys.modules.get("rich")
+    rich = sys.modules.get("rich")
     sys.modules["rich"] = None  # type: ignore[assignment]  # makes its import fail
     try:
         import structlog  # noqa: F401
     finally:
         del sys.modules["rich"]
-        if before is not None:
-            sys.modules["rich"] = before
+        if rich is not None:
+            sys.modules["rich"] = rich
 
 
 def end(code: int) -> NoReturn:

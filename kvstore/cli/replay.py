@@ -30,11 +30,13 @@ def replay(
 
     from kvstore.client.errors import ClientError
 
-    found = find_app(app)
+    application = find_app(app)
     if endpoints:
-        found.endpoints = endpoints
+        application.endpoints = endpoints
+    queue_names = [name.strip() for name in queues.split(",") if name.strip()]
+
     try:
-        counts = asyncio.run(_check(found, [name.strip() for name in queues.split(",") if name.strip()]))
+        counts = asyncio.run(_check(application, queue_names))
     except ClientError as error:
         print(f"Error: {error.message}", file=sys.stderr)
         raise typer.Exit(2) from None
@@ -47,9 +49,9 @@ async def _check(app: "App", queues: list[str]) -> Counter[str]:
 
     counts: Counter[str] = Counter()
     async with app:
-        async for one in check_runs(app, queues):
-            counts[one.verdict] += 1
-            if one.verdict != "ok":
-                fields = (one.verdict, one.id, one.name, one.reason)
+        async for run in check_runs(app, queues):
+            counts[run.verdict] += 1
+            if run.verdict != "ok":
+                fields = (run.verdict, run.id, run.name, run.reason)
                 print("\t".join([text if text.isprintable() else ascii(text) for text in fields]), flush=True)
     return counts

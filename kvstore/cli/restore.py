@@ -4,16 +4,15 @@ import os
 import tempfile
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal, NoReturn
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from kvstore.backup.complete import archive, bucket
+from kvstore.backup.complete import bucket
 from kvstore.backup.complete.catalog import read_catalog
 from kvstore.backup.complete.codec import BackupError, read_keys
-from kvstore.backup.complete.drivers import Transient
-from kvstore.backup.complete.timeline import FOLDER, has_log
 from kvstore.cli.progress import Progress
+from kvstore.cli.restore_source import SourceKind, check_unpacked, source_kind
 from kvstore.common.redaction import redact_urls
 from kvstore.common.times import last_nanosecond, parse_point
 from kvstore.settings.config import ServerConfig, resolve
@@ -24,9 +23,6 @@ if TYPE_CHECKING:
     from kvstore.server.data.restore import Restored
     from kvstore.server.recovery.point_in_time import Target
 
-_Kind = Literal["snapshot", "backup", "data directory", "shipped log"]
-
-_PACKED = {b"\x1f\x8b": "gzip", b"PK\x03\x04": "zip", b"\x28\xb5\x2f\xfd": "zstd", b"\xfd7zXZ": "xz", b"BZh": "bzip2"}
 _FAILED = 1
 _USAGE_ERROR = 2
 
@@ -108,11 +104,11 @@ def restore(
     from kvstore.backup.complete.identity import note_source
     from kvstore.member import logs
     from kvstore.server.audit.record import record_offline
-    from kvstore.server.data.restore import REPEATS, TOKENS_REPEAT, RestoreError
+    from kvstore.server.data.restore import RestoreError
 
     if bool(bump_revision) != mark_compacted:
         _fail("--bump-revision and --mark-compacted must be given together", _USAGE_ERROR)
-    given = {
+    flags = {
         "name": name,
         "data-dir": str(data_dir or ""),
         "initial-cluster": initial_cluster or "",
@@ -120,104 +116,85 @@ def restore(
         "initial-advertise-peer-urls": initial_advertise_peer_urls,
     }
     try:
-        config = resolve({flag: text for flag, text in given.items() if text}, {})
+        config = resolve({flag: text for flag, text in flags.items() if text}, {})
     except SettingsError as error:
         _fail(str(error), _USAGE_ERROR)
     target = _target(at, before_index)
     os.umask(0o077)
     logs.leave_to_program()  # a replay may log, and by default structlog prints to stdout
     try:
-        kind = _kind_of(path)
+        kind = source_kind(path)
         _check_target(path, kind, target, timeline)
         if kind == "snapshot":
-            made, notes = _from_snapshot(config, path, skip_hash_check, bump_revision), list[str]()
+            restored = _from_snapshot(config, path, skip_hash_check, bump_revision)
+            notes: list[str] = []
         else:
-            made, notes = _from_store(config, path, kind, target, timeline, key_file, bump_revision)
+            restored, notes = _from_store(config, path, kind, target, timeline, key_file, bump_revision)
         if folder := bucket.Bucket(path).folder:
             note_source(folder.absolute(), config.data_dir)
-        record_offline(config.data_dir, "Restore", {"from": redact_urls(path), "revision": made.loaded.revision})
+        record_offline(config.data_dir, "Restore", {"from": redact_urls(path), "revision": restored.loaded.revision})
     except OSError as error:
         _fail(f"{path}: {error.strerror or error}", _FAILED)
     except (BackupError, RestoreError) as error:
         _fail(str(error), _FAILED)
-    _report(config, made, notes)
+
+    _report(config, restored, notes)
+    _report_limits(restored, kind, skip_hash_check, bump_revision)
+
+
+def _report_limits(restored: "Restored", kind: SourceKind, skip_hash_check: bool, bump_revision: int) -> None:
+    """Print what the source lacked, and what the operator must do before clients connect."""
+    from kvstore.server.data.restore import REPEATS, TOKENS_REPEAT
+
     if kind == "snapshot":
         typer.echo("kvstore: a snapshot's changes have no time, so their age counts from the next change", err=True)
-    if made.loaded.lacks_policy:
+    if restored.loaded.lacks_policy:
         effect = "so deleted and overwritten values outlast a compaction; set one with `kvctl history retention`"
         typer.echo(f"kvstore: the snapshot has no retention policy, {effect}", err=True)
     if kind == "snapshot" and skip_hash_check:
         typer.echo("kvstore: warning: a copy of member/snap/db lacks the writes that only etcd's log has", err=True)
-    if made.repeats_tokens:
+    if restored.repeats_tokens:
         typer.echo(f"kvstore: warning: {TOKENS_REPEAT}", err=True)
     if not bump_revision:
         advice = "restart all clients, or restore with --bump-revision 1000000000 --mark-compacted"
-        typer.echo(f"kvstore: warning: {REPEATS.format(revision=made.loaded.revision)}; {advice}", err=True)
+        typer.echo(f"kvstore: warning: {REPEATS.format(revision=restored.loaded.revision)}; {advice}", err=True)
 
 
 def _target(at: str | None, before_index: int | None) -> "Target":
     from kvstore.server.recovery.point_in_time import Target
 
-    if at is not None and before_index is not None:
-        _fail("give either --at or --before-index", _USAGE_ERROR)
+    if before_index is not None:
+        if at is not None:
+            _fail("give either --at or --before-index", _USAGE_ERROR)
+        return Target(before_index=before_index)
     if at is None or at.strip().lower() == "latest":
-        return Target() if before_index is None else Target(before_index=before_index)
+        return Target()
+
     try:
         point = parse_point(at, datetime.now().astimezone())
     except ValueError as error:
         _fail(f"--at: {error}", _USAGE_ERROR)
-    return Target(revision=point) if isinstance(point, int) else Target(time=last_nanosecond(point))
+    if isinstance(point, int):
+        return Target(revision=point)
+    return Target(time=last_nanosecond(point))
 
 
-def _check_target(path: str, kind: _Kind, target: "Target", timeline: str) -> None:
-    if kind != "shipped log" and timeline:
+def _check_target(path: str, kind: SourceKind, target: "Target", timeline: str) -> None:
+    if kind == "shipped log":
+        return
+    if timeline:
         _fail(f"--timeline needs a shipped log, but {path} is a {kind}", _USAGE_ERROR)
-    if kind != "shipped log" and (target.time is not None or target.revision is not None):
+    if target.time is not None or target.revision is not None:
         _fail(f"--at needs a shipped log, but {path} is a {kind}", _USAGE_ERROR)
     if kind in ("backup", "snapshot") and target.has_index:
         _fail(f"--before-index needs a shipped log or a data directory, but {path} is a {kind}", _USAGE_ERROR)
-
-
-def _kind_of(path: str) -> _Kind:
-    """Detect which kind of source is at `path`. Raises BackupError if it is not a usable source."""
-    from kvstore.server.recovery.rescue import is_data_directory
-
-    source = bucket.Bucket(path)
-    parent, _, last = source.location.rpartition("/")
-    if last == FOLDER and not parent.endswith(":/") and has_log(bucket.Bucket(parent or ".")):
-        raise BackupError(f"{path} holds the timelines of a shipped log; give --from {parent or '.'}")
-    folder = source.folder
-    if folder is not None and folder.is_dir():
-        if is_data_directory(folder):
-            return "data directory"
-        if has_log(source):
-            return "shipped log"
-        if (folder / "member/snap/db").exists():
-            raise BackupError(f"{path} belongs to etcd; give --from {folder}/member/snap/db --skip-hash-check")
-        newest = max(folder.glob(archive.FILE_NAME.format("*", "*")), default=None)
-        advice = f"; its newest backup is {newest}" if newest else ""
-        raise BackupError(f"{path} is not a data directory and has no shipped log{advice}")
-    listing_error = None
-    if folder is None and not path.endswith(".db"):
-        try:
-            if has_log(source):
-                return "shipped log"
-            listing_error = BackupError(f"{path} has no shipped log, and is not a file")
-        except Transient:
-            raise
-        except BackupError as error:  # the credentials may allow reading a file but not listing a folder
-            listing_error = error
-    try:
-        return "backup" if archive.is_backup(path) else "snapshot"
-    except BackupError as error:
-        raise listing_error or error from None
 
 
 def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump: int) -> "Restored":
     from kvstore.server.data import restore as work
 
     def run(file: Path) -> "Restored":
-        _check_unpacked(file, path)
+        check_unpacked(file, path)
         with Progress("restore", work.work_bytes(file, skip_hash_check=skip_hash_check), in_bytes=True) as progress:
             return work.restore(config, file, skip_hash_check=skip_hash_check, bump=bump, on_progress=progress.advance)
 
@@ -228,22 +205,8 @@ def _from_snapshot(config: ServerConfig, path: str, skip_hash_check: bool, bump:
         return run(Path(folder) / "snapshot.db")
 
 
-def _check_unpacked(file: Path, name: str) -> None:
-    """Raise BackupError for an empty or compressed file.
-
-    The later hash check would reject it too, but with the misleading advice to use --skip-hash-check.
-    """
-    with file.open("rb") as opened:
-        start = opened.read(8)
-    if not start:
-        raise BackupError(f"{name} is empty; copy it again, or use another file")
-    for magic, tool in _PACKED.items():
-        if start.startswith(magic):
-            raise BackupError(f"{name} was packed with {tool}; unpack it first")
-
-
 def _from_store(
-    config: ServerConfig, path: str, kind: _Kind, target: "Target", timeline: str, key_file: Path | None, bump: int
+    config: ServerConfig, path: str, kind: SourceKind, target: "Target", timeline: str, key_file: Path | None, bump: int
 ) -> "tuple[Restored, list[str]]":
     from kvstore.server.recovery.new_cluster import Meter, backup_source, restore_from
     from kvstore.server.recovery.point_in_time import WARNING, log_source
@@ -261,25 +224,28 @@ def _from_store(
             return restore_from(config, backup_source(path, keys, meter), bump)
         catalog = read_catalog(path)
         chosen = catalog.choose(timeline, target.time)
-        made, notes = restore_from(config, log_source(catalog, chosen, target, keys, meter), bump, catalog.ends())
+        restored, notes = restore_from(config, log_source(catalog, chosen, target, keys, meter), bump, catalog.ends())
+
+    other_timelines = [other for other in catalog.timelines if other is not chosen]
+    highest = max((base.revision for other in other_timelines for base in other.bases), default=0)
     # A cluster goes on beyond its last base backup, so half of the bump is kept as a margin.
-    seen = max([base.revision for one in catalog.timelines if one is not chosen for base in one.bases], default=0)
-    if bump and seen > made.loaded.revision - bump // 2:
-        notes.insert(0, f"{WARNING}another timeline has passed revision {seen}; give --bump-revision {seen + bump}")
-    return made, notes
+    if bump and highest > restored.loaded.revision - bump // 2:
+        advice = f"give --bump-revision {highest + bump}"
+        notes.insert(0, f"{WARNING}another timeline has passed revision {highest}; {advice}")
+    return restored, notes
 
 
-def _report(config: ServerConfig, made: "Restored", notes: list[str]) -> None:
+def _report(config: ServerConfig, restored: "Restored", notes: list[str]) -> None:
     from kvstore.server.recovery.point_in_time import WARNING
 
-    loaded = made.loaded
+    loaded = restored.loaded
     keys = f"more than {loaded.keys}" if loaded.has_more_keys else loaded.keys
     typer.echo(
         f"restored {keys} keys and {loaded.leases} leases at revision {loaded.revision} "
         f"(compacted: {loaded.compact_revision}) to {config.data_dir}"
     )
-    typer.echo(f"member {made.member_id:x} of cluster {made.cluster_id:x}: start it with the same options")
-    for note in (*notes, *made.notes):
+    typer.echo(f"member {restored.member_id:x} of cluster {restored.cluster_id:x}: start it with the same options")
+    for note in (*notes, *restored.notes):
         typer.echo(note, err=note.startswith(WARNING))
 
 

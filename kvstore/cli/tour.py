@@ -14,7 +14,8 @@ from typing import Final
 
 from rich.console import Console
 
-from kvstore.cli.local import LocalCluster, LocalError, LocalMember, kvctl_command
+from kvstore.cli.local import kvctl_command
+from kvstore.cli.local_cluster import LocalCluster, LocalError, LocalMember
 
 STEP_SECONDS: Final = 30.0
 
@@ -57,11 +58,11 @@ class Tour:
         watch = await self._start(f"watch greeting --rev {leader.status.header.revision + 1}")
         try:
             await self._run('put greeting "hello, watcher"')
-            seen = await self._read_until(watch, "hello, watcher")
+            output = await self._read_until(watch, "hello, watcher")
             self._console.print("the watch printed:", style="dim")
-            self._console.print(seen.rstrip(), markup=False)
+            self._console.print(output.rstrip(), markup=False)
         finally:
-            await _end(watch)
+            await _kill(watch)
 
     async def _kill_leader(self) -> LocalMember:
         leader = await self._cluster.wait_leader()
@@ -70,8 +71,8 @@ class Tour:
         self._console.print(f"$ kill -9 {leader.process.pid}", style="bold cyan", markup=False)
         os.kill(leader.process.pid, signal.SIGKILL)
         leader.process.wait()
-        new = await self._cluster.wait_leader(other_than=leader)
-        self._say(f"{new.name} is the new leader. No acknowledged write is lost, and writes continue.")
+        successor = await self._cluster.wait_leader(other_than=leader)
+        self._say(f"{successor.name} is the new leader. No acknowledged write is lost, and writes continue.")
         await self._run("get greeting", expect="hello, watcher")
         await self._run("put greeting survived")
         await self._run("get greeting", expect="survived")
@@ -105,7 +106,7 @@ class Tour:
         except TimeoutError:
             raise LocalError(f"`kvctl {subcommand}` did not finish within {STEP_SECONDS:.0f} s") from None
         finally:
-            await _end(process)
+            await _kill(process)
         text = output.decode(errors="replace")
         self._console.print(text.rstrip(), markup=False)
         if process.returncode != 0:
@@ -113,22 +114,22 @@ class Tour:
         if expect not in text:
             raise LocalError(f"`kvctl {subcommand}` did not print {expect!r}")
 
-    async def _read_until(self, process: asyncio.subprocess.Process, wanted: str) -> str:
+    async def _read_until(self, process: asyncio.subprocess.Process, expected: str) -> str:
         assert process.stdout is not None
-        seen = ""
+        output = ""
         try:
             async with asyncio.timeout(STEP_SECONDS):
-                while wanted not in seen:
+                while expected not in output:
                     line = await process.stdout.readline()
                     if not line:
-                        raise LocalError(f"the watch exited:\n{seen}")
-                    seen += line.decode(errors="replace")
+                        raise LocalError(f"the watch exited:\n{output}")
+                    output += line.decode(errors="replace")
         except TimeoutError:
-            raise LocalError(f"the watch did not see {wanted!r}; it printed:\n{seen}") from None
-        return seen
+            raise LocalError(f"the watch did not see {expected!r}; it printed:\n{output}") from None
+        return output
 
 
-async def _end(process: asyncio.subprocess.Process) -> None:
+async def _kill(process: asyncio.subprocess.Process) -> None:
     with suppress(ProcessLookupError):
         process.kill()
     await process.wait()

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from kvstore.cli.options import duration_option
-from kvstore.common.client_urls import URL_VARIABLE
 from kvstore.common.sizes import parse_bytes
 
 if TYPE_CHECKING:
@@ -103,16 +102,20 @@ def worker(
     standard_log = set_up_log()
     worker_tasks.isolate()
     gc.set_threshold(GC_THRESHOLD)  # before the app is imported, which may set its own
-    sources = Sources(["-P", "-m", "kvstore", *sys.argv[1:]]) if reload else None
-    found = find_app(app) if sources is None else sources.restart_on_error(partial(find_app, app))
+
+    if reload:
+        sources = Sources(["-P", "-m", "kvstore", *sys.argv[1:]])
+        application = sources.restart_on_error(partial(find_app, app))
+    else:
+        sources = None
+        application = find_app(app)
     worker_log.enable()
-    found.around_worker(worker_log.enable)  # runs after the app's hooks, which may disable kvstore's loggers
+    application.around_worker(worker_log.enable)  # runs after the app's hooks, which may disable kvstore's loggers
     if endpoints:
-        found.endpoints = endpoints
-    elif os.environ.get(URL_VARIABLE) not in (None, "", found.endpoints):
-        print(f"warning: {URL_VARIABLE} has no effect, because the app names its own endpoints", file=sys.stderr)
-    made = Worker(
-        found,
+        application.endpoints = endpoints
+
+    task_worker = Worker(
+        application,
         queues,
         concurrency=concurrency,
         grace=grace,
@@ -127,17 +130,18 @@ def worker(
         sync_schedules=sync_schedules,
         metrics_address=metrics_address,
     )
-    raise typer.Exit(worker_process.run(made, sources))
+    raise typer.Exit(worker_process.run(task_worker, sources))
 
 
-def find_app(where: str) -> "App":
+def find_app(location: str) -> "App":
     """Import and return the app named by MODULE:APP. Raises BadParameter if there is no such app."""
     from kvstore.tasks import App
 
-    module, _, name = where.partition(":")
+    module, _, name = location.partition(":")
+    name = name or "app"
     sys.path.insert(0, os.getcwd())
     try:
-        found: Any = getattr(importlib.import_module(module), name or "app", None)
+        app: Any = getattr(importlib.import_module(module), name, None)
     except SystemExit as error:  # if not caught, this would exit the worker silently, perhaps with code 0
         raise ImportError(f"sys.exit({error.code!r}) was called while {module} was being imported") from error
     except ModuleNotFoundError as error:
@@ -146,8 +150,8 @@ def find_app(where: str) -> "App":
         raise typer.BadParameter(
             f"there is no module {module} in {os.getcwd()} or among the installed packages"
         ) from None
-    if found is None:
-        raise typer.BadParameter(f"{module} has no {name or 'app'}")
-    if not isinstance(found, App):
-        raise typer.BadParameter(f"{where} is not a kvstore.tasks.App")
-    return found
+    if app is None:
+        raise typer.BadParameter(f"{module} has no {name}")
+    if not isinstance(app, App):
+        raise typer.BadParameter(f"{location} is not a kvstore.tasks.App")
+    return app

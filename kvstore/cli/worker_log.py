@@ -36,8 +36,10 @@ def set_up(level: str | None, package: str) -> object:
     (handler,) = logging.root.handlers
     assert isinstance(handler.formatter, structlog.stdlib.ProcessorFormatter)
     handler.formatter.processors = [_add_fields, *handler.formatter.processors]
-    structlog.get_config()["processors"].insert(1, structlog.contextvars.merge_contextvars)
-    structlog.get_config()["processors"].insert(-1, lambda _logger, _method, event: Event(event))
+    processors = structlog.get_config()["processors"]
+    processors.insert(1, structlog.contextvars.merge_contextvars)
+    processors.insert(-1, lambda _logger, _method, event: Event(event))
+
     handler.addFilter(lambda record: not _is_printed_by_app(record, handler))
     _yield_to_basic_config(handler)
     if level == "debug":  # the root logger stays at info, because libraries log secrets at debug level
@@ -60,24 +62,33 @@ def _add_fields(_: object, __: str, event: Any) -> Any:
 
 def _unpacked(event: dict[str, Any]) -> dict[str, Any]:
     """If the app's own structlog configuration has rendered the message as JSON, return its fields instead."""
-    with suppress(ValueError, RecursionError):
-        if isinstance(text := event["event"], str) and text.startswith("{"):
-            fields: dict[str, Any] = json.loads(text)
-            if message := next((name for name in ("event", "msg", "message") if name in fields), None):
-                event = event | {"event": fields.pop(message)}
-                fields.pop("exc_info", None)  # it would name the exception that is being handled now
-                if sys.stderr.isatty():  # the console's renderer takes these only as text
-                    fields |= {name: str(fields[name]) for name in ("exception", "stack") if name in fields}
-                return fields | event
-    return event
+    text = event["event"]
+    if not isinstance(text, str) or not text.startswith("{"):
+        return event
+    try:
+        fields: dict[str, Any] = json.loads(text)
+    except (ValueError, RecursionError):
+        return event
+
+    message_keys = [key for key in ("event", "msg", "message") if key in fields]
+    if not message_keys:
+        return event
+    message = fields.pop(message_keys[0])
+    fields.pop("exc_info", None)  # it would name the exception that is being handled now
+    with suppress(ValueError, RecursionError):  # stderr may be closed
+        if sys.stderr.isatty():  # the console's renderer takes these only as text
+            fields |= {name: str(fields[name]) for name in ("exception", "stack") if name in fields}
+    return fields | event | {"event": message}
 
 
 def _is_printed_by_app(record: logging.LogRecord, ours: logging.Handler) -> bool:
     logger: logging.Logger | None = logging.getLogger(record.name)
     while logger is not None:
         for handler in logger.handlers:
-            prints = handler is not ours and getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
-            if prints and record.levelno >= handler.level and handler.filter(record):
+            is_console = getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
+            if handler is ours or not is_console:
+                continue
+            if record.levelno >= handler.level and handler.filter(record):
                 return True
         logger = logger.parent
     return False

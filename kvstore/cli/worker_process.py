@@ -50,7 +50,8 @@ class Threads(ThreadPoolExecutor):
 
 def run(worker: Worker, sources: Sources | None) -> int:
     """Run the worker until a signal stops it, and return the exit code. Restart the process if `sources` change."""
-    loop = (loop_factory() or asyncio.new_event_loop)()
+    new_loop = loop_factory() or asyncio.new_event_loop
+    loop = new_loop()
     loop.set_default_executor(Threads(loop))
     code = 0
     try:
@@ -58,7 +59,9 @@ def run(worker: Worker, sources: Sources | None) -> int:
     except BaseException as error:
         _print_error(error)
         code = 1
-    if worker.has_running_threads or worker.abandoned or not run_until_done(loop, _clean_up()):
+
+    has_stuck_tasks = worker.has_running_threads or worker.abandoned
+    if has_stuck_tasks or not run_until_done(loop, _clean_up()):
         _end(code)  # a normal exit would wait forever for a task function that hangs
     loop.close()
     watchdog = threading.Timer(EXIT_SECONDS, _end_despite_threads, [code])
@@ -69,10 +72,11 @@ def run(worker: Worker, sources: Sources | None) -> int:
 
 def _end_despite_threads(code: int) -> None:
     """Exit if Python is still waiting for threads that the app has started."""
-    left = [one.name for one in threading.enumerate() if not one.daemon and one is not threading.main_thread()]
-    if left:
+    main_thread = threading.main_thread()
+    names = [thread.name for thread in threading.enumerate() if not thread.daemon and thread is not main_thread]
+    if names:
         with suppress(OSError, ValueError):
-            print(f"kvstore: exiting although these threads still run: {', '.join(left)}", file=sys.stderr)
+            print(f"kvstore: exiting although these threads still run: {', '.join(names)}", file=sys.stderr)
         _end(code)
 
 
@@ -97,12 +101,12 @@ def _print_error(error: BaseException) -> None:
 async def _clean_up() -> bool:
     """Clean up the loop as `asyncio.run` does, but with a time limit. Return whether the cleanup finished."""
     loop = asyncio.get_running_loop()
-    left = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in left:
+    other_tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in other_tasks:
         task.cancel()
 
     async def finish() -> None:
-        await asyncio.gather(*left, return_exceptions=True)
+        await asyncio.gather(*other_tasks, return_exceptions=True)
         await loop.shutdown_asyncgens()
         await loop.shutdown_default_executor()
 

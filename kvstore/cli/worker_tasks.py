@@ -24,16 +24,21 @@ def _all_tasks(loop: asyncio.AbstractEventLoop | None = None) -> "set[asyncio.Ta
     if attempt is None:
         return tasks
     current = asyncio.current_task(loop)
-    return {
-        task for task in tasks if task is current or (_context(task).get(running) is attempt and not _is_ours(task))
-    }
+    return {task for task in tasks if task is current or _was_started_by(attempt, task)}
+
+
+def _was_started_by(attempt: object, task: "asyncio.Task[Any]") -> bool:
+    return _context(task).get(running) is attempt and not _is_ours(task)
 
 
 def _context(task: "asyncio.Task[Any]") -> Context:
     if hasattr(task, "get_context"):  # from Python 3.12 on
         context: Context = task.get_context()
         return context
-    return next((one for one in gc.get_referents(task) if isinstance(one, Context)), Context())
+    for referent in gc.get_referents(task):
+        if isinstance(referent, Context):
+            return referent
+    return Context()
 
 
 def _is_ours(task: "asyncio.Task[Any]") -> bool:

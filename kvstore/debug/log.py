@@ -78,7 +78,7 @@ def contents(entry: Entry, show_values: bool) -> dict[str, Any]:
 def _change(context: bytes) -> dict[str, Any]:
     change = MemberChange.FromString(context)
     op = MemberChange.Op.Name(change.op) if change.op in MemberChange.Op.values() else change.op
-    return {"op": op, **plain(change, True)}
+    return {"op": op, **plain(change, show_values=True)}
 
 
 def _batch(data: bytes, show_values: bool) -> dict[str, Any]:
@@ -98,11 +98,11 @@ def _configuration(configuration: Configuration) -> dict[str, list[str]]:
         "learners": configuration.learners,
         "outgoing": configuration.voters_outgoing,
     }
-    return {name: [f"{one:x}" for one in group] for name, group in groups.items() if group}
+    return {name: [f"{member_id:x}" for member_id in group] for name, group in groups.items() if group}
 
 
 def _record(record: Record) -> dict[str, Any]:
-    shown: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "segment": record.path.name,
         "offset": record.offset,
         "type": record.type.name.lower(),
@@ -111,7 +111,7 @@ def _record(record: Record) -> dict[str, Any]:
         "bytes": len(record.body),
     }
     if record.type is RecordType.ENTRY:
-        shown["kind"] = record.kind.name.lower()
+        fields["kind"] = record.kind.name.lower()
     elif record.type is RecordType.STATE:
-        shown["vote"] = f"{VOTE.unpack(record.body)[0]:x}"
-    return shown
+        fields["vote"] = f"{VOTE.unpack(record.body)[0]:x}"
+    return fields

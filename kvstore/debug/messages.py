@@ -13,11 +13,13 @@ IDS: Final = frozenset({"ID", "member", "instance", "member_id", "cluster_id"}) 
 def text(data: bytes) -> str:
     """Decode bytes as printable text, with control characters escaped."""
     decoded = data.decode(errors="backslashreplace")
-    return (
-        decoded
-        if decoded.isprintable()
-        else "".join([one if one.isprintable() else ascii(one)[1:-1] for one in decoded])
-    )
+    if decoded.isprintable():
+        return decoded
+    return "".join(map(_printable, decoded))
+
+
+def _printable(char: str) -> str:
+    return char if char.isprintable() else ascii(char)[1:-1]
 
 
 def plain(message: Message, show_values: bool) -> dict[str, Any]:
@@ -27,20 +29,29 @@ def plain(message: Message, show_values: bool) -> dict[str, Any]:
 
 def _field(field: FieldDescriptor, value: Any, show_values: bool) -> Any:
     if field.is_repeated:
-        return [_one(field, one, show_values) for one in value]
-    return _one(field, value, show_values)
+        return [_item(field, item, show_values) for item in value]
+    return _item(field, value, show_values)
 
 
-def _one(field: FieldDescriptor, value: Any, show_values: bool) -> Any:
+def _item(field: FieldDescriptor, value: Any, show_values: bool) -> Any:
     if isinstance(value, Message):
         return plain(value, show_values)
     if field.name in SECRETS:
         return "<hidden>"
-    if field.name in VALUES and isinstance(value, bytes | str) and not show_values:
-        return f"<{len(value.encode() if isinstance(value, str) else value)}B>"
+
+    is_stored_value = field.name in VALUES and isinstance(value, bytes | str)
+    if is_stored_value and not show_values:
+        data = value.encode() if isinstance(value, str) else value
+        return f"<{len(data)}B>"
+    return _scalar(field, value)
+
+
+def _scalar(field: FieldDescriptor, value: Any) -> Any:
     if isinstance(value, bytes):
         return text(value)
     if field.enum_type is not None:
-        found = field.enum_type.values_by_number.get(value)
-        return found.name if found is not None else value
-    return f"{value:x}" if field.name in IDS and isinstance(value, int) else value
+        constant = field.enum_type.values_by_number.get(value)
+        return value if constant is None else constant.name
+    if field.name in IDS and isinstance(value, int):
+        return f"{value:x}"
+    return value

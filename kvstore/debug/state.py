@@ -54,8 +54,8 @@ def summary(store: MvccStore) -> dict[str, Any]:
         "revision": store.current_revision,
         "compact_revision": store.compact_revision,
         "cluster": f"{cluster.cluster_id:x}",
-        "members": [plain(member.message(), True) for member in cluster.members()],
-        "removed": [f"{one:x}" for one in cluster.removed()],
+        "members": [plain(member.message(), show_values=True) for member in cluster.members()],
+        "removed": [f"{member_id:x}" for member_id in cluster.removed()],
         "leases": [_lease(row, value) for row, value in rows(store, schema.LEASE)],
         "rows": {name: sum(1 for _ in rows(store, kind)) for kind, name in KINDS.items()},
     }
@@ -63,8 +63,8 @@ def summary(store: MvccStore) -> dict[str, Any]:
 
 def rows(store: MvccStore, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     scan = store.scan(prefix, schema.after(prefix))
-    while found := scan.rows(_CHUNK):
-        yield from found
+    while chunk := scan.rows(_CHUNK):
+        yield from chunk
 
 
 def keys(store: MvccStore, prefix: bytes, show_values: bool) -> Iterator[dict[str, Any]]:

@@ -32,11 +32,15 @@ def read_trace(paths: Iterable[Path]) -> tuple[list[Event], int]:
     for path in paths:
         with path.open(encoding="utf-8", errors="replace") as file:
             for line in file:
-                event = _fact(line) if line.startswith("{") else _line(line)
-                if event is not None:
-                    (members if line.startswith("{") else simulated).append(event)
-                elif line.strip():
+                if not line.strip():
+                    continue
+                if event := _member_event(line):
+                    members.append(event)
+                elif event := _simulator_event(line):
+                    simulated.append(event)
+                else:
                     unparsed += 1
+
     start = min([event.ms for event in members], default=0.0)
     events = simulated + [replace(event, ms=event.ms - start) for event in members]
     return sorted(events, key=lambda event: event.ms), unparsed
@@ -49,25 +53,30 @@ def chosen(
 
     nodes: the ids, or prefixes of ids, of the nodes to include. An empty list includes all nodes.
     """
-    known = {event.node for event in events}
-    wanted = {
-        one for node in nodes for one in known if _means(node if node.startswith("n") else f"n{node}", one, known)
-    }
-    return [
-        event
-        for event in events
-        if first_ms <= event.ms
-        and (last_ms is None or event.ms <= last_ms)
-        and (not nodes or event.node in wanted)
-        and all(word in event.text for word in words)
-    ]
+    if nodes:
+        known = {event.node for event in events}
+        selected: set[str] = set()
+        for name in nodes:
+            selected |= _nodes_named(name, known)
+        events = [event for event in events if event.node in selected]
+    if last_ms is not None:
+        events = [event for event in events if event.ms <= last_ms]
+    for word in words:
+        events = [event for event in events if word in event.text]
+    return [event for event in events if event.ms >= first_ms]
 
 
-def _means(name: str, node: str, known: set[str]) -> bool:
-    return node == name if name in known else node.startswith(name)
+def _nodes_named(name: str, known: set[str]) -> set[str]:
+    """Return the node with this id, or else all nodes whose ids begin with it."""
+    name = "n" + name.removeprefix("n")
+    if name in known:
+        return {name}
+    return {node for node in known if node.startswith(name)}
 
 
-def _fact(line: str) -> Event | None:
+def _member_event(line: str) -> Event | None:
+    if not line.startswith("{"):
+        return None
     try:
         fact = json.loads(line)
         return Event(fact["ns"] / 1e6, f"n{fact['node']}", f"t{fact['term']} {fact['fact']}")
@@ -75,6 +84,9 @@ def _fact(line: str) -> Event | None:
         return None  # the line was truncated when the member exited
 
 
-def _line(line: str) -> Event | None:
-    found = _SIMULATED.match(line)
-    return Event(float(found[1]), found[2], found[3].rstrip()) if found else None
+def _simulator_event(line: str) -> Event | None:
+    match = _SIMULATED.match(line)
+    if match is None:
+        return None
+    ms, node, text = match.groups()
+    return Event(float(ms), node, text.rstrip())

@@ -1,1 +1,1 @@
-"""The `kvctl` command. main.py lists the subcommands, commands/ implements them, and session.py has what they share."""
+"""The `kvctl` command. main.py lists the subcommands, invocation.py runs one, and commands/ implements them."""

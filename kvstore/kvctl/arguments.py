@@ -3,6 +3,7 @@
 import json
 import os
 import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
@@ -38,7 +39,7 @@ SORT_BY: "Final[dict[str, SortBy]]" = {
     "value": "value",
 }
 ORDERS: "Final[dict[str, Order]]" = {"": "none", "ascend": "ascend", "descend": "descend"}
-ID_BITS: Final = 63
+_LEASE_IDS: Final = range(-(2**63), 2**63)
 
 
 def key_and_range(
@@ -47,9 +48,12 @@ def key_and_range(
     """Return the (key, range_end) pair to pass to the client."""
     if range_end is not None and range_end_option is not None:
         raise usage(f"{subcommand}: give the end of the range either as an argument or with --range-end")
-    last = range_end if range_end is not None else range_end_option
+    if range_end is None:
+        range_end = range_end_option
+    raw_end = None if range_end is None else os.fsencode(range_end)
+
     try:
-        first, end = key_range(os.fsencode(key), None if last is None else os.fsencode(last), prefix, from_key)
+        first, end = key_range(os.fsencode(key), raw_end, prefix, from_key)
     except ValueError:
         raise usage(f"{subcommand}: choose only one of a range end, --prefix and --from-key") from None
     return first, end or None
@@ -65,16 +69,18 @@ def json_value(subcommand: str, text: str) -> object:
 
 
 def parse_headers(subcommand: str, headers: list[str] | None) -> dict[str, str]:
-    if any("=" not in one for one in headers or ()):
-        raise usage(f"{subcommand}: --header must be NAME=TEXT")
-    return dict(one.partition("=")[::2] for one in headers or ())
+    parsed = {}
+    for header in headers or ():
+        name, equals, text = header.partition("=")
+        if not equals:
+            raise usage(f"{subcommand}: --header must be NAME=TEXT")
+        parsed[name] = text
+    return parsed
 
 
 def lease_id(text: str) -> int:
-    try:
+    with suppress(ValueError):
         number = int(text, 16)
-    except ValueError:
-        number = 1 << ID_BITS
-    if not -(1 << ID_BITS) <= number < 1 << ID_BITS:
-        raise usage(f"{text!r} is not a hexadecimal lease ID; `kvctl lease list` prints the IDs")
-    return number
+        if number in _LEASE_IDS:
+            return number
+    raise usage(f"{text!r} is not a hexadecimal lease ID; `kvctl lease list` prints the IDs")

@@ -12,7 +12,7 @@ from kvstore.common import times
 from kvstore.common.times import EXAMPLES, last_nanosecond, shown_ns
 from kvstore.kvctl import printers
 from kvstore.kvctl.failures import as_usage, usage
-from kvstore.kvctl.formats import flush, say, text_of, write, write_fields, write_json, write_table
+from kvstore.kvctl.formats import flush, joined, say, text_of, write, write_fields, write_json, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -53,16 +53,24 @@ def point(name: str, text: str, *, is_state: bool = False) -> dict[str, Any]:
     """
     if not text:
         return {}
-    found = parse_point(text, datetime.now().astimezone())
-    if isinstance(found, int):
-        return {f"{name}revision": found}
-    return {f"{name}time": found if name == "from_" and not is_state else last_nanosecond(found)}
+    moment = parse_point(text, datetime.now().astimezone())
+    if isinstance(moment, int):
+        return {f"{name}revision": moment}
+    if name == "from_" and not is_state:
+        return {"from_time": moment}
+    return {f"{name}time": last_nanosecond(moment)}
 
 
 def kind(only: str) -> Literal["PUT", "DELETE"] | None:
-    if only.upper() not in ("", "PUT", "DELETE"):
-        raise usage(f"--only must be put or delete, not {only!r}")
-    return "PUT" if only.upper() == "PUT" else "DELETE" if only else None
+    """Return the type of change that --only selects, or None for both."""
+    match only.upper():
+        case "":
+            return None
+        case "PUT":
+            return "PUT"
+        case "DELETE":
+            return "DELETE"
+    raise usage(f"--only must be put or delete, not {only!r}")
 
 
 def revision_text(revision: int, time_ns: int) -> str:
@@ -79,19 +87,30 @@ async def print_changes(session: Session, changes: AsyncIterator[Change]) -> tup
     has_erased = False
     async for change in changes:
         last = change
-        count = count + 1
-        has_erased = has_erased or change.event.kv.erased
+        count += 1
+        has_erased |= change.event.kv.erased
         if session.write_out is WriteOut.TABLE:
             rows.append((*columns(change), ttl_text(change), text_of(change.user.encode())))
         else:
             print_change(session, change)
     if session.write_out is WriteOut.TABLE:
-        titles = (*TITLES, "TTL", "USER")
-        shown = [at for at in range(len(titles)) if at < len(TITLES) or any(row[at] for row in rows)]
-        write_table([titles[at] for at in shown], [[row[at] for at in shown] for row in rows])
+        _write_changes_table(rows)
     if has_erased:
         say("Some of these values were erased; `kvctl history erasures` shows by whom and when")
     return last, count
+
+
+def _write_changes_table(rows: list[tuple[str, ...]]) -> None:
+    """Print the table, without the columns TTL and USER if they are empty."""
+    titles = []
+    cells: list[list[str]] = [[] for _ in rows]
+    for index, title in enumerate((*TITLES, "TTL", "USER")):
+        column = [row[index] for row in rows]
+        if title in TITLES or any(column):
+            titles.append(title)
+            for row_cells, text in zip(cells, column, strict=True):
+                row_cells.append(text)
+    write_table(titles, cells)
 
 
 def print_change(session: Session, change: Change) -> None:
@@ -102,7 +121,7 @@ def print_change(session: Session, change: Change) -> None:
     else:
         write("\t".join(columns(change)))
         user = f"by {text_of(change.user.encode())}" if change.user else ""
-        if text := "; ".join(filter(None, (user, ttl_text(change)))):  # on stderr, because scripts rely on the columns
+        if text := joined("; ", user, ttl_text(change)):  # on stderr, because scripts rely on the columns
             say(f"\t{text}")
     flush()
 
@@ -125,20 +144,26 @@ def ttl_text(change: Change) -> str:
     parts = ["expired"] if event.expired else []
     if event.ttl:
         parts.append(_ttl_setting(event.ttl, event.ttl_user))
-    for one in change.ttl_changes:
-        parts.append(f"{'[...]; ' * one.follows_gap}{_ttl_setting(one.ttl, one.user)} at {iso_time(one.time_ns)}")
+    for update in change.ttl_changes:
+        if update.follows_gap:
+            parts.append("[...]")
+        parts.append(f"{_ttl_setting(update.ttl, update.user)} at {iso_time(update.time_ns)}")
     return "; ".join(parts)
 
 
 def _ttl_setting(ttl: float | None, user: str) -> str:
-    return (f"TTL {ttl:.13g}s" if ttl else "TTL removed") + (f" by {text_of(user.encode())}" if user else "")
+    text = f"TTL {ttl:.13g}s" if ttl else "TTL removed"
+    if user:
+        text += f" by {text_of(user.encode())}"
+    return text
 
 
 def iso_time(time_ns: int) -> str:
     """Format a timestamp in UTC, with microsecond precision. A timestamp of 0 is shown as "unknown"."""
     if not time_ns:
         return "unknown"
-    moment = datetime.fromtimestamp(time_ns // 10**9, UTC).replace(microsecond=time_ns // 1000 % 10**6)
+    seconds, nanoseconds = divmod(time_ns, 10**9)
+    moment = datetime.fromtimestamp(seconds, UTC).replace(microsecond=nanoseconds // 1000)
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 

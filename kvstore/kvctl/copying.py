@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 PAGE_BYTES: Final = 4 * 1024 * 1024  # target size of a page of keys; estimated from the previous page's key sizes
 PAGE_KEYS_MAX: Final = 1000
 PAGE_KEYS_FIRST: Final = 16
+KEY_OVERHEAD_BYTES: Final = 64  # a key's revisions and other metadata in a response
 TXN_OPS: Final = 128  # the server's default --max-txn-ops
 
 INTERNAL_SKIPPED: Final = (
@@ -30,9 +31,12 @@ class Warnings:
 
     def __call__(self, text: str, place: str = "") -> None:
         """Print a warning unless it was printed before. `place` names the key or line that caused it."""
-        if text not in self.printed:
-            self.printed.add(text)
-            print(f"warning: {text}" + (f" (first at {place})" if place else ""), file=sys.stderr)
+        if text in self.printed:
+            return
+        self.printed.add(text)
+        if place:
+            text += f" (first at {place})"
+        print(f"warning: {text}", file=sys.stderr)
 
 
 def is_protected(key: bytes, *prefixes: bytes) -> bool:
@@ -51,8 +55,9 @@ async def pages(client: "Client", prefix: bytes, revision: int) -> AsyncIterator
         if not page.more:
             return
         key = page.kvs[-1].key + b"\0"
-        mean = sum(len(kv.key) + len(kv.value) + 64 for kv in page.kvs) // len(page.kvs)
-        limit = max(1, min(PAGE_KEYS_MAX, PAGE_BYTES // mean))
+        page_bytes = sum(len(kv.key) + len(kv.value) + KEY_OVERHEAD_BYTES for kv in page.kvs)
+        mean_bytes = page_bytes // len(page.kvs)
+        limit = max(1, min(PAGE_KEYS_MAX, PAGE_BYTES // mean_bytes))
 
 
 async def read_deadlines(client: "Client", keys: Sequence[bytes]) -> dict[bytes, float | None]:
@@ -61,19 +66,19 @@ async def read_deadlines(client: "Client", keys: Sequence[bytes]) -> dict[bytes,
 
     deadlines: dict[bytes, float | None] = {}
     start = 0
-    step = TXN_OPS
-    while batch := keys[start : start + step]:
+    batch_size = TXN_OPS
+    while batch := keys[start : start + batch_size]:
         try:
             result = await client.txn(then=[txn.ttl(key) for key in batch])
         except errors.Unimplemented:  # etcd has no TTLs
             return dict.fromkeys(keys)
         except (errors.RequestTooLarge, errors.TooManyOperations):
-            if step == 1:
+            if batch_size == 1:
                 raise
-            step //= 2
+            batch_size //= 2
             continue
-        for key, found in zip(batch, result.responses, strict=True):
-            if isinstance(found, TtlResult) and found.exists:
-                deadlines[key] = found.ttl and time.time() + found.ttl
-        start += step
+        for key, response in zip(batch, result.responses, strict=True):
+            if isinstance(response, TtlResult) and response.exists:
+                deadlines[key] = time.time() + response.ttl if response.ttl else response.ttl
+        start += batch_size
     return deadlines

@@ -39,8 +39,13 @@ async def all_targets(session: Session, cluster: bool) -> tuple[tuple[str, ...],
         return session.settings.endpoints, []
     # Not linearizable, so that it works without a leader.
     members = (await session.client.member_list(linearizable=False)).members
-    unpublished = [f"member {one.id:x} ({' '.join(one.peer_urls)})" for one in members if not one.client_urls]
-    return tuple(url for member in members for url in member.client_urls), unpublished
+    urls: list[str] = []
+    unpublished = []
+    for member in members:
+        urls += member.client_urls
+        if not member.client_urls:
+            unpublished.append(f"member {member.id:x} ({' '.join(member.peer_urls)})")
+    return tuple(urls), unpublished
 
 
 async def query_each(
@@ -54,14 +59,16 @@ async def query_each(
             except ClientError as error:
                 return error
 
-        return list(zip(urls, await asyncio.gather(*map(call, urls)), strict=True))
+        responses = await asyncio.gather(*map(call, urls))
+    return list(zip(urls, responses, strict=True))
 
 
 async def raise_failures(session: Session, what: str, responses: list[tuple[str, R | ClientError]]) -> None:
     """If any endpoint failed, list the failures on stderr and raise Failure. `what` names the requested data."""
     failed = [(url, response) for url, response in responses if isinstance(response, ClientError)]
     for url, error in failed:
-        print(f"Failed to get the {what} of endpoint {url} ({await session.reason(error, url)})", file=sys.stderr)
+        reason = await session.reason(error, url)
+        print(f"Failed to get the {what} of endpoint {url} ({reason})", file=sys.stderr)
     for _, error in failed:
         if not isinstance(error, Unavailable):  # the member responded, but rejected the request
             raise explain(error)

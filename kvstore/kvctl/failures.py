@@ -10,7 +10,7 @@ from typing import Final
 from kvstore import errors as table
 from kvstore.client import errors
 from kvstore.errors import KvError
-from kvstore.kvctl.formats import escaped
+from kvstore.kvctl.formats import escaped, joined
 
 
 class ExitCode(IntEnum):
@@ -110,17 +110,26 @@ def explain(error: errors.ClientError, reason: str = "") -> Failure:
     if isinstance(error, errors.Compacted):
         since = f"revision {error.compact_revision} on" if error.compact_revision else "a newer revision"
         return Failure(f"{error.message}; read from {since}, or see `kvctl history state --at REVISION`")
-    known = KvError(error.code, error.message)
-    step = _NEXT_STEPS_BY_TEXT.get(known, "") or next(
-        (_NEXT_STEPS[cls] for cls in type(error).__mro__ if cls in _NEXT_STEPS), ""
-    )
+
+    message = reason or error.message or error.code.name
+    step = _next_step(error)
     code = ExitCode.ERROR
-    if known not in _REFUSALS:
+    if KvError(error.code, error.message) not in _REFUSALS:
         if error.outcome_unknown:
             step = "it is unknown whether the request was applied: check before you retry"
         if error.outcome_unknown or isinstance(error, errors.Unavailable):
             code = ExitCode.UNAVAILABLE
-    return Failure("; ".join(filter(None, (reason or error.message or error.code.name, step))), code)
+    return Failure(joined("; ", message, step), code)
+
+
+def _next_step(error: errors.ClientError) -> str:
+    """Return the advice for this exact error, or else for the nearest of its classes, or else ""."""
+    if step := _NEXT_STEPS_BY_TEXT.get(KvError(error.code, error.message)):
+        return step
+    for cls in type(error).__mro__:
+        if cls in _NEXT_STEPS:
+            return _NEXT_STEPS[cls]
+    return ""
 
 
 @dataclass(slots=True)

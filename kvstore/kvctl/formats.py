@@ -27,7 +27,8 @@ _BYTE_ESCAPED: Final = range(0xDC80, 0xDD00)  # the code points to which "surrog
 
 def write(*parts: bytes | str) -> None:
     """Write the parts and a newline."""
-    sys.stdout.buffer.write(b"".join(part.encode() if isinstance(part, str) else part for part in parts) + b"\n")
+    encoded = [part.encode() if isinstance(part, str) else part for part in parts]
+    sys.stdout.buffer.write(b"".join(encoded) + b"\n")
 
 
 def flush() -> None:
@@ -70,7 +71,12 @@ def text_of(data: bytes) -> str:
 
 
 def counted(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
+    return f"1 {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def joined(separator: str, *parts: str) -> str:
+    """Join the parts that are not empty."""
+    return separator.join(part for part in parts if part)
 
 
 def base64_text(data: bytes) -> str:
@@ -93,7 +99,8 @@ def write_json(value: Any) -> None:
 def write_fields(prefix: str = "", /, **fields: object) -> None:
     """Write one line for each field, in the format of `-w fields`. Only bytes are quoted."""
     for name, value in fields.items():
-        write(f'"{prefix}{name}" : {quote(value) if isinstance(value, bytes) else cell(value)}')
+        text = quote(value) if isinstance(value, bytes) else cell(value)
+        write(f'"{prefix}{name}" : {text}')
 
 
 def cell(value: object) -> str:
@@ -103,14 +110,20 @@ def cell(value: object) -> str:
 
 def write_table(titles: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     cells = [list(map(cell, row)) for row in rows]
-    widths = [max(len(row[i]) for row in [list(titles), *cells]) for i in range(len(titles))]
+    widths = [max(map(len, column)) for column in zip(titles, *cells, strict=True)]
     rule = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
+
     write(rule)
-    write("|" + "|".join(f" {title:^{width}} " for title, width in zip(titles, widths, strict=True)) + "|")
+    _write_row(titles, widths, align="^")
     write(rule)
     for row in cells:
-        write("|" + "|".join(f" {text:>{width}} " for text, width in zip(row, widths, strict=True)) + "|")
+        _write_row(row, widths, align=">")
     write(rule)
+
+
+def _write_row(cells: Sequence[str], widths: list[int], align: str) -> None:
+    padded = [f" {text:{align}{width}} " for text, width in zip(cells, widths, strict=True)]
+    write("|" + "|".join(padded) + "|")
 
 
 size: Final = shown_bytes

@@ -17,7 +17,7 @@ from kvstore.cli.help import Command
 from kvstore.cli.help import Group as HelpGroup
 from kvstore.cli.process import end
 from kvstore.kvctl.failures import EXIT_CODES_HELP, ExitCode, Failure, usage
-from kvstore.kvctl.session import report, root_options, subcommand
+from kvstore.kvctl.invocation import report, root_options, subcommand
 
 # The subcommands of each module in commands/, in the order of the help text.
 MODULES: Final = {
@@ -32,18 +32,12 @@ MODULES: Final = {
         "downgrade enable",
         "downgrade cancel",
     ),
-    "history": (
-        "history",
-        "history log",
-        "history state",
-        "history diff",
-        "history follow",
-        "history restore",
-        "history retention",
-    ),
-    "history_erase": ("history erase", "history erasures"),
-    "history_export": ("history export",),
-    "history_replay": ("history replay", "history verify"),
+    "history.query": ("history", "history log", "history state", "history diff", "history follow"),
+    "history.restore": ("history restore",),
+    "history.retention": ("history retention",),
+    "history.erase": ("history erase", "history erasures"),
+    "history.export": ("history export",),
+    "history.replay": ("history replay", "history verify"),
     "import_": ("import",),
     "export": ("export",),
     "mirror": ("make-mirror",),
@@ -52,11 +46,13 @@ MODULES: Final = {
     "topic": ("topic list", "topic publish", "topic follow", "topic limit"),
     "subscription": ("subscription list", "subscription set", "subscription dead-letters", "subscription delete"),
     "task.submit": ("task submit",),
-    "task.find": ("task list", "task show"),
+    "task.find": ("task list",),
+    "task.show": ("task show",),
     "task.watch": ("task watch",),
     "task.control": ("task signal", "task cancel", "task retry", "task dismiss"),
     "task.delete": ("task delete",),
-    "task.queue": ("task queue", "task schedule"),
+    "task.queue": ("task queue",),
+    "task.schedule": ("task schedule",),
     "job": ("job run",),
     "member": (
         "member list",
@@ -75,26 +71,11 @@ MODULES: Final = {
     "backup": ("backup create", "backup verify", "backup list"),
     "destination": ("backup status", "backup timelines", "backup init"),
     "snapshot": ("snapshot save", "snapshot status"),
-    "check": ("check", "check perf", "check datascale"),
-    "auth": (
-        "auth enable",
-        "auth disable",
-        "auth status",
-        "auth workers",
-        "user add",
-        "user get",
-        "user list",
-        "user delete",
-        "user passwd",
-        "user grant-role",
-        "user revoke-role",
-        "role add",
-        "role get",
-        "role list",
-        "role delete",
-        "role grant-permission",
-        "role revoke-permission",
-    ),
+    "check": ("check",),
+    "load": ("check perf", "check datascale"),
+    "auth": ("auth enable", "auth disable", "auth status", "auth workers"),
+    "user": ("user add", "user get", "user list", "user delete", "user passwd", "user grant-role", "user revoke-role"),
+    "role": ("role add", "role get", "role list", "role delete", "role grant-permission", "role revoke-permission"),
     "quota": ("quota set", "quota list", "quota remove"),
     "team": ("team set",),
     "debug": ("debug log", "debug state", "debug trace"),
@@ -133,7 +114,9 @@ _SETTINGS: Final = {"help_option_names": ["-h", "--help"]}
 
 def function_name(path: str) -> str:
     """Return the name of a subcommand's function: lease_keep_alive for `lease keep-alive`, del_ for `del`."""
-    return path.replace(" ", "_").replace("-", "_") + "_" * keyword.iskeyword(path)
+    if keyword.iskeyword(path):
+        return f"{path}_"
+    return path.replace(" ", "_").replace("-", "_")
 
 
 class Group(HelpGroup):
@@ -202,13 +185,18 @@ def _group(name: str, text: str) -> Group:
 
 def _subcommands(group: str) -> dict[str, Callable[[], Any]]:
     """Map each subcommand and alias of a group ("" is the top level) to a function that builds it."""
-    paths = [path for path in (*SUBCOMMANDS, *ALIASES) if path.rpartition(" ")[0] == group]
-    return {path.rpartition(" ")[2]: partial(_subcommand, path) for path in paths}
+    factories: dict[str, Callable[[], Any]] = {}
+    for path in (*SUBCOMMANDS, *ALIASES):
+        parent, _, name = path.rpartition(" ")
+        if parent == group:
+            factories[name] = partial(_subcommand, path)
+    return factories
 
 
 def _subcommand(path: str, cls: type[Command] = Command) -> Any:
     target = ALIASES.get(path, path)
-    function = getattr(importlib.import_module(f"kvstore.kvctl.commands.{SUBCOMMANDS[target]}"), function_name(target))
+    module = importlib.import_module(f"kvstore.kvctl.commands.{SUBCOMMANDS[target]}")
+    function = getattr(module, function_name(target))
     name = path.rpartition(" ")[2]
     return _command(name, subcommand(target, function), cls, epilog=EXIT_CODES_HELP, hidden=path in ALIASES)
 

@@ -9,10 +9,9 @@ import asyncio
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
-from functools import partial
+from dataclasses import dataclass, field
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from kvstore.client import Client, errors, txn
 from kvstore.client.types import ExpireResult, KeyValue, TxnResult
@@ -26,10 +25,28 @@ REFRESH_SECONDS: Final = 5.0
 REFRESH_KEYS: Final = 5000  # TTLs read per poll, round-robin, in addition to those that are about to expire
 TTL_SECONDS_MIN: Final = 30.0
 DRIFT_SECONDS: Final = 1.0  # a smaller change in the expiry time is treated as latency, not as a renewal
-LATER_TTLS: Final = "TTLs are copied, but not one that `expire` gives to a key that was copied without a TTL"
 
 R = TypeVar("R")
-Change = tuple[int, KeyValue, bool]  # the revision, the source's key-value, and True for a put or False for a delete
+
+
+class Change(NamedTuple):
+    revision: int
+    kv: KeyValue  # as the source has it
+    is_put: bool
+
+
+@dataclass(slots=True)
+class _Batch:
+    """Changes of one revision that are written in one transaction."""
+
+    revision: int
+    values: dict[bytes, bytes | None] = field(default_factory=dict)  # by source key; None deletes the key
+    size: int = 0
+
+    def has_room(self, key: bytes, size: int, ops_max: int) -> bool:
+        if key in self.values:  # a transaction can change a key only once
+            return False
+        return len(self.values) < ops_max and self.size + size <= TXN_BYTES_MAX
 
 
 class Mirror:
@@ -57,62 +74,63 @@ class Mirror:
         """Copy all current keys, and return the revision at which they were read."""
         revision = (await self._source.get(self._prefix, prefix=True, count_only=True)).header.revision
         async for page in pages(self._source, self._prefix, revision):
-            await self._replicate([(revision, kv, True) for kv in page], is_first_copy=True)
-        with suppress(errors.PermissionDenied):  # writing is all that a mirror needs
-            count = partial(self._target.get, self._target_prefix, prefix=True, count_only=True)
-            if (others := (await _retried("destination", count)).count - self.total) > 0:
-                self._warn(f"the destination keeps {others} other keys, which may have been deleted at the source")
+            await self._replicate([Change(revision, kv, is_put=True) for kv in page], is_first_copy=True)
         return revision
 
     async def resume(self) -> None:
         """Find the TTLs that an earlier run has copied, so that this run keeps renewing them."""
         if not self._ttls:
             return
-        if await self._source.find_ttl(self._prefix):
-            self._warn("--rev does not bring back copies that expired while no mirror ran, even if they were renewed")
         try:
             if await _retried("destination", lambda: self._target.find_ttl(self._target_prefix)):
-                async for page in pages(self._target, self._target_prefix, 0):
-                    for key, deadline in (await read_deadlines(self._target, [kv.key for kv in page])).items():
-                        if deadline:
-                            self._deadlines[self._prefix + key.removeprefix(self._target_prefix)] = deadline
+                await self._track_copies()
         except errors.PermissionDenied:
             self._warn("the user cannot read the destination, so TTLs that an earlier run copied are not renewed")
+
+    async def _track_copies(self) -> None:
+        async for page in pages(self._target, self._target_prefix, 0):
+            deadlines = await read_deadlines(self._target, [kv.key for kv in page])
+            for key, deadline in deadlines.items():
+                source_key = self._prefix + key.removeprefix(self._target_prefix)
+                if deadline:
+                    self._deadlines[source_key] = deadline
 
     async def follow(self, revision: int) -> None:
         """Copy every change, starting at `revision`."""
         self._revision = revision - 1
         async with self._source.watch(self._prefix, prefix=True, start_revision=revision) as watch:
             async for response in watch:
-                await self._replicate([(e.kv.mod_revision, e.kv, e.type != "DELETE") for e in response.events])
+                changes = [Change(event.kv.mod_revision, event.kv, event.type != "DELETE") for event in response.events]
+                await self._replicate(changes)
 
     async def _replicate(self, changes: list[Change], *, is_first_copy: bool = False) -> None:
-        deadlines = await self._source_deadlines([kv.key for _, kv, is_put in changes if is_put])
-        batches: list[tuple[int, dict[bytes, bytes | None]]] = []
-        batch: dict[bytes, bytes | None] = {}
-        last = room = 0
+        deadlines = await self._source_deadlines([change.kv.key for change in changes if change.is_put])
+        for batch in self._batches(changes, is_first_copy):
+            async with self._writing:
+                await self._write(batch.values, deadlines)
+                self._revision = batch.revision
+
+    def _batches(self, changes: list[Change], is_first_copy: bool) -> list[_Batch]:
+        batches: list[_Batch] = []
         for revision, kv, is_put in changes:
             key = kv.key
-            value = kv.value if is_put else None
             if is_protected(self._renamed(key), self._prefix, self._target_prefix):
                 self._warn(INTERNAL_SKIPPED, quote(key))
                 continue
             if kv.lease:
                 self._warn("keys are copied without their lease, and will not expire once the mirror stops", quote(key))
+
+            value = kv.value if is_put else None
             size = len(self._renamed(key)) + len(value or b"")
-            if revision != last or key in batch or len(batch) >= self._ops_max or size > room:
-                if revision == last and not is_first_copy:
+            if not batches or batches[-1].revision != revision:
+                batches.append(_Batch(revision))
+            elif not batches[-1].has_room(key, size, self._ops_max):
+                if not is_first_copy:
                     self._warn("a revision does not fit one transaction, so it is not copied atomically", quote(key))
-                batch = {}
-                last = revision
-                room = TXN_BYTES_MAX
-                batches.append((revision, batch))
-            batch[key] = value
-            room -= size
-        for revision, batch in batches:
-            async with self._writing:
-                await self._write(batch, deadlines)
-                self._revision = revision
+                batches.append(_Batch(revision))
+            batches[-1].values[key] = value
+            batches[-1].size += size
+        return batches
 
     async def _write(self, values: dict[bytes, bytes | None], deadlines: dict[bytes, float | None]) -> None:
         def operation(key: bytes, value: bytes | None) -> txn.AnyRequest:
@@ -140,10 +158,6 @@ class Mirror:
 
     async def refresh(self) -> None:
         """Poll the source's TTLs that are about to expire or were polled longest ago, and copy any renewals."""
-        if self._ttls and LATER_TTLS not in self._warn.printed:
-            with suppress(errors.Unavailable, errors.Overloaded):  # the next poll asks again
-                if await self._source.find_ttl(self._prefix):
-                    self._warn(LATER_TTLS)
         soon = time.time() + TTL_SECONDS_MIN
         keys = [key for key, deadline in self._deadlines.items() if deadline < soon]
         keys += islice((key for key, deadline in self._deadlines.items() if deadline >= soon), REFRESH_KEYS)
@@ -153,13 +167,12 @@ class Mirror:
 
     async def _renew(self, keys: list[bytes], soon: float) -> None:
         deadlines = await self._source_deadlines(keys)
-        stale = {
-            key: deadline
-            for key, deadline in deadlines.items()
-            if deadline is None or deadline < soon or abs(deadline - self._deadlines[key]) > DRIFT_SECONDS
-        }
+        stale = {key: deadline for key, deadline in deadlines.items() if self._is_stale(key, deadline, soon)}
         for key in keys:
-            self._track(key, stale.get(key, self._deadlines[key]) if key in deadlines else None)
+            if key in deadlines:
+                self._track(key, stale.get(key, self._deadlines[key]))
+            else:  # the source has deleted the key
+                self._track(key, None)
         if not stale:
             return
         result = await _written(
@@ -169,12 +182,19 @@ class Mirror:
             if isinstance(renewed, ExpireResult) and not renewed.exists:
                 await self._revive(key, deadlines)
 
+    def _is_stale(self, key: bytes, deadline: float | None, soon: float) -> bool:
+        """Return whether the copy needs a new TTL, because the source's was removed, runs out soon or has changed."""
+        if deadline is None or deadline < soon:
+            return True
+        return abs(deadline - self._deadlines[key]) > DRIFT_SECONDS
+
     async def _revive(self, key: bytes, deadlines: dict[bytes, float | None]) -> None:
         """Write a key to the target again, after its copy expired during an outage.
 
         If the source has a newer value, write nothing. The watch will copy that value, so changes stay in order.
         """
-        for kv in (await _retried("source", lambda: self._source.get(key))).kvs:
+        current = await _retried("source", lambda: self._source.get(key))
+        for kv in current.kvs:
             if kv.mod_revision <= self._revision:
                 self._warn("copies expired before their renewal arrived, and are written again", quote(key))
                 await self._write({key: kv.value}, deadlines)
@@ -183,17 +203,20 @@ class Mirror:
         self._deadlines.pop(key, None)
         if deadline and self._ttls:
             self._deadlines[key] = deadline
-            self._warn(LATER_TTLS)
 
     async def _source_deadlines(self, keys: Sequence[bytes]) -> dict[bytes, float | None]:
-        return await _retried("source", lambda: read_deadlines(self._source, keys)) if self._ttls else {}
+        if not self._ttls:
+            return {}
+        return await _retried("source", lambda: read_deadlines(self._source, keys))
 
     def _renamed(self, key: bytes) -> bytes:
         return self._target_prefix + key.removeprefix(self._prefix)
 
 
 def _ttl(deadline: float | None) -> float | None:
-    return deadline and max(deadline - time.time(), TTL_SECONDS_MIN)
+    if not deadline:
+        return deadline
+    return max(deadline - time.time(), TTL_SECONDS_MIN)
 
 
 async def _written(call: Callable[[], Awaitable[TxnResult]]) -> TxnResult:

@@ -93,6 +93,7 @@ _FIELDS: dict[type[OpResult], str] = {
     TtlResult: "response_time_to_live",
     SignalResult: "response_signal",
 }
+_EVENT_TYPES = {"PUT": 0, "DELETE": 1}  # the numbers of etcd's enum
 
 
 def _key_fields(result: OpResult) -> dict[str, Any]:
@@ -101,7 +102,9 @@ def _key_fields(result: OpResult) -> dict[str, Any]:
     assert isinstance(result, IncrementResult | ExpireResult | TtlResult), "kvctl's txns submit no tasks"
     if isinstance(result, IncrementResult):
         return {"value": result.value}
-    return {"exists": result.exists} | ({"ttl": result.ttl} if isinstance(result, TtlResult) else {})
+    if isinstance(result, TtlResult):
+        return {"exists": result.exists, "ttl": result.ttl}
+    return {"exists": result.exists}
 
 
 def header_fields(header: Header, **more: object) -> None:
@@ -129,7 +132,8 @@ def result_fields(result: OpResult) -> None:
             kv_fields(kv, "Prev")
     elif not isinstance(result, TxnResult):
         for name, value in _key_fields(result).items():
-            write(f'"{"TTL" if name == "ttl" else name.title()}" : {json.dumps(value)}')
+            title = "TTL" if name == "ttl" else name.title()
+            write(f'"{title}" : {json.dumps(value)}')
     else:
         write_fields(Succeeded=result.succeeded)
         for op in result.responses:
@@ -188,7 +192,7 @@ def kvs_table(kvs: Iterable[KeyValue], value: Callable[[KeyValue], str] = lambda
 
 def event_json(event: Event) -> dict[str, Any]:
     return present(
-        type=event.type == "DELETE" and 1,
+        type=_EVENT_TYPES[event.type],
         kv=kv_json(event.kv),
         prev_kv=kv_json(event.prev_kv),
         expired=event.expired,
@@ -242,5 +246,5 @@ def change_json(change: Change) -> dict[str, Any]:
         "term": change.term,
         "member_id": change.member_id,
         **present(user=change.user, request_id=change.request_id),
-        **present(ttl_changes=[present(**asdict(one)) for one in change.ttl_changes]),
+        **present(ttl_changes=[present(**asdict(update)) for update in change.ttl_changes]),
     }

@@ -1,67 +1,23 @@
-"""What all subcommands share: the global options, the client, output, and error reporting.
-
-`subcommand` turns `async def get(session, key, ...)` into a function for typer. It adds the global options, so that
-they are accepted both before and after the subcommand. grpc and protobuf are imported only when a client is needed.
-"""
+"""The `Session` that each subcommand receives. The client and protobuf are imported only when they are needed."""
 
 import asyncio
 import getpass
-import inspect
-import os
 import sys
-import warnings
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import aclosing, contextmanager
+from collections.abc import Iterable, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
-import typer
-
-from kvstore.cli.options import VERSION_OPTION, option
-from kvstore.cli.process import load_structlog
 from kvstore.client.errors import ClientError, NotConnected, Unavailable
-from kvstore.kvctl.failures import ExitCode, Failure, explain, usage
-from kvstore.kvctl.formats import cell, escaped, say, write, write_json, write_table
-from kvstore.kvctl.settings import OPTIONS, Settings, WriteOut, resolve
-from kvstore.settings.values import SettingsError
+from kvstore.kvctl.formats import cell, joined, write, write_json, write_table
+from kvstore.kvctl.settings import Settings, WriteOut
 
 if TYPE_CHECKING:
     from kvstore.client import Client
     from kvstore.rpc import ChannelTls
 
 
-GLOBAL_PARAMETERS: Final = {
-    # The trailing underscore avoids clashes with the subcommands' own parameters, such as `key`.
-    flag: option(setting, *(["-w"] if flag == "write-out" else []), of=bool if setting.kind == "bool" else str).replace(
-        name=f"{flag.replace('-', '_')}_"
-    )
-    for flag, setting in OPTIONS.items()
-}
-_CONTEXT: Final = inspect.Parameter("ctx", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context)
 # In gRPC's error details, this text precedes the reason why the last connection attempt failed.
 _REASON: Final = "last error: UNKNOWN: "
-
-
-def _set_parameters(function: Callable[..., None], parameters: list[inspect.Parameter]) -> None:
-    """Set the signature that typer reads, for a function that takes **arguments."""
-    # Keyword-only, so that a parameter without a default may follow one with a default.
-    keywords = [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in parameters]
-    function.__signature__ = inspect.Signature(keywords)  # type: ignore[attr-defined]
-    function.__annotations__ = {parameter.name: parameter.annotation for parameter in keywords}
-
-
-def _pop_global_options(arguments: dict[str, Any]) -> dict[str, str]:
-    """Remove the global options from `arguments`, and return those that were given, by flag."""
-    found = {flag: arguments.pop(parameter.name) for flag, parameter in GLOBAL_PARAMETERS.items()}
-    return {flag: str(value) for flag, value in found.items() if value is not None}
-
-
-def root_options(ctx: typer.Context, **given: Any) -> None:
-    """Store the global options that precede the subcommand."""
-    ctx.obj = _pop_global_options(given)
-
-
-_set_parameters(root_options, [_CONTEXT, VERSION_OPTION, *GLOBAL_PARAMETERS.values()])
 
 
 class Session:
@@ -82,7 +38,9 @@ class Session:
     @property
     def is_for_people(self) -> bool:
         """Whether the output is a table or goes to a terminal. Scripts parse any other output, so it never changes."""
-        return self.write_out is WriteOut.TABLE or (self.write_out is WriteOut.SIMPLE and sys.stdout.isatty())
+        if self.write_out is WriteOut.SIMPLE:
+            return sys.stdout.isatty()
+        return self.write_out is WriteOut.TABLE
 
     @property
     def tls(self) -> "ChannelTls | None":
@@ -108,7 +66,6 @@ class Session:
             await self.client.close()
 
     def new_client(self, endpoints: tuple[str, ...] | None = None) -> "Client":
-        load_structlog()
         from kvstore.client import Client
 
         settings = self.settings
@@ -124,16 +81,22 @@ class Session:
 
     @cached_property
     def password(self) -> str:
-        return self.settings.password or (getpass.getpass("Password: ") if self.settings.user else "")
+        if self.settings.user and not self.settings.password:
+            return getpass.getpass("Password: ")
+        return self.settings.password
 
     async def reason(self, error: ClientError, *urls: str) -> str:
         """Return the error's message, with a diagnosis if an endpoint was unavailable."""
         if not isinstance(error, Unavailable):
             return error.message
-        found = "; ".join(filter(None, await asyncio.gather(*map(self._diagnose, urls or self.settings.endpoints))))
-        if found and isinstance(error, NotConnected):
-            return found
-        return f"{error.message} ({found})" if found else error.message
+
+        problems = await asyncio.gather(*map(self._diagnose, urls or self.settings.endpoints))
+        diagnosis = joined("; ", *problems)
+        if not diagnosis:
+            return error.message
+        if isinstance(error, NotConnected):
+            return diagnosis
+        return f"{error.message} ({diagnosis})"
 
     async def _diagnose(self, url: str) -> str:
         """Return what is wrong with an endpoint, or "".
@@ -179,74 +142,3 @@ class Session:
 SimpleOrJson: TypeAlias = Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON]
 NoFields: TypeAlias = Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON, WriteOut.TABLE]
 NoTable: TypeAlias = Annotated[Session, WriteOut.SIMPLE, WriteOut.JSON, WriteOut.FIELDS]
-
-
-def subcommand(path: str, function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    first, *own = inspect.signature(function, eval_str=True).parameters.values()
-    formats = get_args(first.annotation)[1:] or tuple(WriteOut)
-
-    async def checked(session: Session, **arguments: Any) -> None:
-        if session.write_out not in formats:
-            choices = f"{', '.join(formats[:-1])} or {formats[-1]}"
-            raise usage(f"{path} does not support -w {session.write_out}; use -w {choices}")
-        await function(session, **arguments)
-
-    def run(ctx: typer.Context, **arguments: Any) -> None:
-        given = (ctx.find_root().obj or {}) | _pop_global_options(arguments)
-        raise typer.Exit(run_reporting(checked, ctx.info_name or "", given, arguments))
-
-    _set_parameters(run, [_CONTEXT, *own, *GLOBAL_PARAMETERS.values()])
-    run.__doc__ = function.__doc__
-    run.__name__ = function.__name__
-    return run
-
-
-@contextmanager
-def ungrouped() -> Iterator[None]:
-    """Raise the first error of an ExceptionGroup, so that a task group's failure is reported like any other."""
-    try:
-        yield
-    except BaseExceptionGroup as group:
-        with ungrouped():
-            raise group.exceptions[0] from None
-
-
-def run_reporting(
-    function: Callable[..., Awaitable[None]], name: str, given: dict[str, str], arguments: dict[str, Any]
-) -> ExitCode:
-    """Run a subcommand. A failure is reported as one line on stderr and by the exit code."""
-
-    async def main() -> None:
-        try:
-            session = Session(resolve(given, os.environ), name)
-            try:
-                with ungrouped():
-                    async with aclosing(session):
-                        await function(session, **arguments)
-            except ClientError as error:
-                raise explain(error, await session.reason(error)) from None
-        except SettingsError as error:
-            raise usage(str(error)) from None
-        sys.stdout.flush()
-
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("default", UserWarning)
-            warnings.showwarning = lambda message, *_, **__: say(f"warning: {escaped(str(message))}")
-            asyncio.run(main())
-    except Failure as failure:
-        return report(failure)
-    except (KeyboardInterrupt, asyncio.CancelledError):
-        return ExitCode.INTERRUPTED
-    except BrokenPipeError:
-        # The reading process, such as `head`, has exited. Prevent the flush at exit from failing too.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return ExitCode.ERROR
-    except (OSError, ValueError) as error:
-        return report(Failure(str(error)))
-    return ExitCode.OK
-
-
-def report(failure: Failure) -> ExitCode:
-    print("Error:", " ".join(str(failure).split()), file=sys.stderr)
-    return failure.code

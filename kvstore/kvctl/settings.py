@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.common.client_urls import TOKEN_FILE_VARIABLE, URL_VARIABLE, parse_endpoints
-from kvstore.settings.values import Found, Setting, SettingsError, Values, check_known, variables
+from kvstore.settings.values import RawValue, RawValues, Setting, SettingsError, Values, check_known, variables
 
 
 class WriteOut(StrEnum):
@@ -73,16 +73,11 @@ class Settings:
         return self.cacert is not None or self.cert is not None or self.insecure_skip_tls_verify
 
 
-def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Settings:
-    """Merge the command-line options (`given`), the environment and the config file. Raises SettingsError."""
-    layers = [variables(prefix, environment) for prefix in ENVIRONMENT_PREFIXES]
-    layers.append({flag: (text, f"--{flag}") for flag, text in given.items() if text})
-    layers.insert(0, _config_file(Values(OPTIONS, _merged(layers)), environment))
-    if environment.get(URL_VARIABLE) and not _merged(layers).keys() & {"endpoints", "discovery-srv"}:
-        layers.insert(1, {"endpoints": (environment[URL_VARIABLE], URL_VARIABLE)})
-    if environment.get(TOKEN_FILE_VARIABLE):
-        layers.insert(0, {"token-file": (environment[TOKEN_FILE_VARIABLE], TOKEN_FILE_VARIABLE)})
-    values = Values(OPTIONS, _with_url(_with_one_identity(layers)))
+def resolve(flags: Mapping[str, str], environment: Mapping[str, str]) -> Settings:
+    """Merge the command-line options (`flags`), the environment and the config file. Raises SettingsError."""
+    layers = _with_one_identity(_layers(flags, environment))
+    values = Values(OPTIONS, _with_url(layers))
+
     endpoints = _discovered(values) if values.text("discovery-srv") else values.listed("endpoints")
     if not endpoints:
         raise values.error("endpoints", "the list is empty; use host:port,host:port,...")
@@ -111,44 +106,79 @@ def resolve(given: Mapping[str, str], environment: Mapping[str, str]) -> Setting
     )
 
 
-def _merged(layers: list[Found]) -> Found:
-    return {flag: found for layer in layers for flag, found in layer.items()}
+def _layers(flags: Mapping[str, str], environment: Mapping[str, str]) -> list[RawValues]:
+    """Return the options of each source. A later layer overrides an earlier one."""
+    explicit = [variables(prefix, environment) for prefix in ENVIRONMENT_PREFIXES]
+    explicit.append({flag: RawValue(text, f"--{flag}") for flag, text in flags.items() if text})
+    file = _config_file(Values(OPTIONS, _merged(explicit)), environment)
+
+    layers = []
+    if token_file := environment.get(TOKEN_FILE_VARIABLE):
+        layers.append({"token-file": RawValue(token_file, TOKEN_FILE_VARIABLE)})
+    layers.append(file)
+    url = environment.get(URL_VARIABLE)
+    if url and not _has_any(file | _merged(explicit), "endpoints", "discovery-srv"):
+        layers.append({"endpoints": RawValue(url, URL_VARIABLE)})
+    return layers + explicit
 
 
-def _with_one_identity(layers: list[Found]) -> list[Found]:
+def _merged(layers: list[RawValues]) -> RawValues:
+    return {flag: value for layer in layers for flag, value in layer.items()}
+
+
+def _has_any(layer: RawValues, *flags: str) -> bool:
+    return any(flag in layer for flag in flags)
+
+
+def _without(layer: RawValues, *flags: str) -> RawValues:
+    return {flag: value for flag, value in layer.items() if flag not in flags}
+
+
+def _with_one_identity(layers: list[RawValues]) -> list[RawValues]:
     """Keep either the user or the token file: the one that the highest layer names."""
-    top = next((layer for layer in reversed(layers) if layer.keys() & {"user", "token-file"}), {})
-    if top.keys() >= {"user", "token-file"}:
-        raise SettingsError(f"{top['user'][1]} and {top['token-file'][1]} cannot be used together")
-    dropped = ("user", "password") if "token-file" in top else ("token-file",)
-    return [{flag: found for flag, found in layer.items() if flag not in dropped} for layer in layers]
+    identities = [layer for layer in layers if _has_any(layer, "user", "token-file")]
+    if not identities:
+        return layers
+
+    highest = identities[-1]
+    if "token-file" not in highest:
+        return [_without(layer, "token-file") for layer in layers]
+    if "user" in highest:
+        raise SettingsError(f"{highest['user'].origin} and {highest['token-file'].origin} cannot be used together")
+    return [_without(layer, "user", "password") for layer in layers]
 
 
-def _with_url(layers: list[Found]) -> Found:
+def _with_url(layers: list[RawValues]) -> RawValues:
     """Merge the layers. The credentials and files in the endpoints' URL rank just below the layer that has it."""
     merged = _merged(layers)
     if "endpoints" not in merged or "discovery-srv" in merged:
         return merged
-    at = max(at for at, layer in enumerate(layers) if "endpoints" in layer)
-    (text, origin) = merged["endpoints"]
+
+    text, origin = merged["endpoints"]
     try:
-        url = parse_endpoints(text, has_tls=bool(merged.keys() & {"cacert", "cert"}))
+        url = parse_endpoints(text, has_tls=_has_any(merged, "cacert", "cert"))
     except ValueError as error:
         raise SettingsError(f"{origin}: {error}") from None
-    below = _merged(layers[:at])
-    above = _merged(layers[at:])
+
+    rank = max(index for index, layer in enumerate(layers) if "endpoints" in layer)
+    below = _merged(layers[:rank])
+    above = _merged(layers[rank:])
     parts = {flag: str(path) for flag, path in url.files.items()}
-    if (url.user or url.token_file) and not above.keys() & {"user", "token-file"}:
-        below = {flag: found for flag, found in below.items() if flag not in ("user", "password", "token-file")}
+    url_has_identity = url.user or url.token_file
+    if url_has_identity and not _has_any(above, "user", "token-file"):
+        below = _without(below, "user", "password", "token-file")
         parts |= {"user": url.user, "password": url.password, "token-file": str(url.token_file or "")}
-    in_url = {flag: (part, origin) for flag, part in parts.items() if part}
-    return below | in_url | above | {"endpoints": (",".join(url.endpoints), origin)}
+
+    in_url = {flag: RawValue(part, origin) for flag, part in parts.items() if part}
+    return below | in_url | above | {"endpoints": RawValue(",".join(url.endpoints), origin)}
 
 
 def _discovered(values: Values) -> tuple[str, ...]:
     from kvstore.discovery import DiscoveryError, find_members
 
-    domain, name, dns = [values.text(flag) for flag in ("discovery-srv", "discovery-srv-name", "discovery-dns")]
+    domain = values.text("discovery-srv")
+    name = values.text("discovery-srv-name")
+    dns = values.text("discovery-dns")
     try:
         return tuple(find_members(domain, name=name, dns=dns, insecure=values.boolean("insecure-discovery")))
     except DiscoveryError as error:
@@ -172,7 +202,7 @@ def _file(values: Values, flag: str) -> Path | None:
     return path
 
 
-def _config_file(values: Values, environment: Mapping[str, str]) -> Found:
+def _config_file(values: Values, environment: Mapping[str, str]) -> RawValues:
     path = values.path("config")
     if path is None:
         path = Path(environment.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "kvctl.yaml")
@@ -180,10 +210,10 @@ def _config_file(values: Values, environment: Mapping[str, str]) -> Found:
             return {}
     from kvstore.settings.file import as_text, read_lines
 
-    found = {}
+    options = {}
     for key, value in read_lines(path, "--config").items():
         flag = key.replace("_", "-")
-        where = f"{key} in {path}"
-        check_known(OPTIONS, flag, where)
-        found[flag] = (as_text(value, where), where)
-    return {flag: value for flag, value in found.items() if value[0]}
+        origin = f"{key} in {path}"
+        check_known(OPTIONS, flag, origin)
+        options[flag] = RawValue(as_text(value, origin), origin)
+    return {flag: value for flag, value in options.items() if value.text}

@@ -53,8 +53,9 @@ def parse(lines: Iterable[str]) -> tuple[list[rpc_pb2.Compare], list[txn.AnyRequ
     compares = [compare(line) for line in part(source)]
     then = [operation(line) for line in part(source)]
     otherwise = [operation(line) for line in part(source)]
-    if rest := next(filter(None, map(str.strip, source)), ""):
-        raise Failure(f"the transaction ends at its third blank line, but more follows: {rest}; nothing was sent")
+    for line in source:
+        if rest := line.strip():
+            raise Failure(f"the transaction ends at its third blank line, but more follows: {rest}; nothing was sent")
     return compares, then, otherwise
 
 
@@ -70,14 +71,18 @@ def stdin_lines(*, prompt: bool) -> Iterator[str]:
                 break
         else:
             return
+    yield from _pending_lines()
+
+
+def _pending_lines() -> list[str]:
+    """Read stdin without waiting, since a program may keep the pipe open until it has the result."""
     rest: list[str] = []
-    # Take only what has arrived, since a program may keep the pipe open until it has the result.
     with suppress(OSError, AttributeError), ExitStack() as restore:
         if not sys.stdin.isatty():
             restore.callback(os.set_blocking, sys.stdin.fileno(), os.get_blocking(sys.stdin.fileno()))
             os.set_blocking(sys.stdin.fileno(), False)
             rest.extend(islice(sys.stdin, _REST_LINES_MAX))
-    yield from rest
+    return rest
 
 
 def part(lines: Iterator[str]) -> Iterator[str]:
@@ -119,7 +124,7 @@ def _call(target: object, method: str, operand: bytes | int) -> rpc_pb2.Compare:
     return result
 
 
-def operation(line: str) -> txn.AnyRequest:  # noqa: PLR0911
+def operation(line: str) -> txn.AnyRequest:
     subcommand, *arguments = words(line)
     if subcommand not in _SWITCHES:
         raise Failure(
@@ -149,6 +154,10 @@ def operation(line: str) -> txn.AnyRequest:  # noqa: PLR0911
     if subcommand == "increment":
         ttl = parse_ttl(options.ttl, "increment: --ttl")
         return txn.increment(key, options.by, minimum=options.minimum, maximum=options.maximum, ttl=ttl)
+    return _range_operation(subcommand, options, line)
+
+
+def _range_operation(subcommand: str, options: argparse.Namespace, line: str) -> txn.AnyRequest:
     first, end = key_and_range(subcommand, options.key, options.range_end, None, options.prefix, options.from_key)
     if subcommand == "del":
         return txn.delete(first, end, prev_kv=options.prev_kv)
@@ -173,11 +182,15 @@ class _Parser(argparse.ArgumentParser):
 
 
 def _parser(subcommand: str) -> _Parser:
-    parser = _Parser("task signal" if subcommand == "signal" else subcommand, add_help=False)
-    parser.add_argument("key", metavar="id" if subcommand == "signal" else None)
     if subcommand == "signal":
+        parser = _Parser("task signal", add_help=False)
+        parser.add_argument("key", metavar="id")
         parser.add_argument("name")
         parser.add_argument("value", nargs="?", default="null")
+        return parser
+
+    parser = _Parser(subcommand, add_help=False)
+    parser.add_argument("key")
     if subcommand == "put":
         parser.add_argument("value", nargs="?", default="")
         parser.add_argument("--lease", default="0")
@@ -188,8 +201,10 @@ def _parser(subcommand: str) -> _Parser:
     for flag in _SWITCHES[subcommand]:
         parser.add_argument(flag, action="store_true")
     if subcommand == "get":
-        for name, default in (("--rev", 0), ("--limit", 0), ("--sort-by", ""), ("--order", "")):
-            parser.add_argument(name, type=type(default), default=default)
+        parser.add_argument("--rev", type=int, default=0)
+        parser.add_argument("--limit", type=int, default=0)
+        parser.add_argument("--sort-by", default="")
+        parser.add_argument("--order", default="")
         parser.add_argument("--consistency", choices=("l", "s"), default="l")
     if subcommand == "increment":
         parser.add_argument("--by", type=int, default=1)
@@ -202,18 +217,20 @@ def _parser(subcommand: str) -> _Parser:
 
 def words(line: str) -> list[str]:
     """Split the line at whitespace outside quotes."""
-    found = []
+    tokens = []
     position = 0
     while position < len(line):
         match = _WORD.match(line, position)
         if match is None:
             raise Failure(f"invalid txn request: {line}; a quote is not closed, or a space is missing after one")
         if match["double"] is not None:
-            found.append(unquote(match["double"]).decode(errors="surrogateescape"))
+            tokens.append(unquote(match["double"]).decode(errors="surrogateescape"))
+        elif match["single"] is not None:
+            tokens.append(match["single"])
         else:
-            found.append(match["single"] if match["single"] is not None else match["plain"])
+            tokens.append(match["plain"])
         position = match.end()
-    return found
+    return tokens
 
 
 def unquote(text: str) -> bytes:
@@ -222,17 +239,23 @@ def unquote(text: str) -> bytes:
     position = 1
     for match in _ESCAPE.finditer(text, 1, len(text) - 1):
         result += os.fsencode(text[position : match.start()])
-        byte, short, long, octal, letter = match.groups()
-        if byte or octal:
-            result += bytes((int(byte, 16) if byte else int(octal, 8) & 0xFF,))
-        elif short or long:
-            try:
-                result += chr(int(short or long, 16)).encode()
-            except (ValueError, OverflowError):
-                raise Failure(f"{text}: {match[0]} is not a character") from None
-        elif letter in _LETTERS:
-            result += bytes((_LETTERS[letter],))
-        else:
-            raise Failure(f"{text}: \\{letter} is not an escape sequence; write \\\\ for a backslash")
+        result += _unescape(match)
         position = match.end()
     return result + os.fsencode(text[position:-1])
+
+
+def _unescape(escape: re.Match[str]) -> bytes:
+    hex_byte, short_code, long_code, octal_byte, letter = escape.groups()
+    if hex_byte:
+        return bytes.fromhex(hex_byte)
+    if octal_byte:
+        return bytes([int(octal_byte, 8) & 0xFF])
+    if letter in _LETTERS:
+        return bytes([_LETTERS[letter]])
+    if letter:
+        raise Failure(f"{escape.string}: \\{letter} is not an escape sequence; write \\\\ for a backslash")
+
+    try:
+        return chr(int(short_code or long_code, 16)).encode()
+    except (ValueError, OverflowError):
+        raise Failure(f"{escape.string}: {escape[0]} is not a character") from None

@@ -31,9 +31,9 @@ from kvstore.gateway.ports import HttpPorts
 from kvstore.member import logs, memory, mounts, umask
 from kvstore.member.exits import FAILED, NeedsRepair, die
 from kvstore.member.exits import explain as explain  # noqa: PLC0414 -- programs import it from here
+from kvstore.member.self_signed import make_certificates
 from kvstore.member.tls import (
     channel_tls,
-    make_certificates,
     peer_port_tls,
     reload_certificates,
     server_tls,
@@ -141,21 +141,22 @@ async def _run(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[]
 
     members: list[Member] = []  # the members from which a corrupt store can be repaired
     store_options = _store_options(config, members, die)
-    peers: dict[str, Any] = {
+    peer_factories: dict[str, Any] = {
         "channel_factory": partial(make_peer_channel, front=front, tls=channel_tls(config.peer_tls)),
         "server_factory": partial(make_peer_server, front=front, tls=peer_port_tls(config)),
     }
-    opening = open_member(config, store_options=store_options, before_bootstrap=check_backups, **peers)
+    opening = open_member(config, store_options=store_options, before_bootstrap=check_backups, **peer_factories)
     member = await _unless_stopped(opening, stopping)
     if member is None:
         return False
     report_gap(config.data_dir)
     members += member.cluster.members()
+
     identity = member.identity
     build = "compiled" if is_compiled() else "plain"
     log.info("starting", **_log_fields(identity), applied=member.store.applied_index, rpc=front, build=build)
-    own = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
-    transport = GrpcTransport(own, list(config.listen_peer_urls), **peers)
+    peer_identity = PeerIdentity(identity.cluster_id, identity.member_id, identity.instance)
+    transport = GrpcTransport(peer_identity, list(config.listen_peer_urls), **peer_factories)
     server = KvServer(config, member, transport, tracer=_raft_tracer(config))
     _track_members(server, members)
     rpc, http = _make_ports(config, server, front)
@@ -163,9 +164,11 @@ async def _run(config: ServerConfig, stopping: asyncio.Event, ready: Callable[[]
     services = register(rpc, server)
     services.start()
     admin = await _open_admin(config, server, lag)
+
     starting = asyncio.create_task(_start(config, server, rpc, http, ready))
     await _until_stopped(server, starting, stopping, die)
     starting.cancel()
+
     log.info("stopping")
     await server.hand_over()
     await asyncio.gather(rpc.stop(STOP_GRACE_SECONDS), http.stop(STOP_GRACE_SECONDS))
@@ -239,17 +242,20 @@ def _log_fields(identity: Identity) -> dict[str, Any]:
 async def _until_stopped(server: KvServer, starting: asyncio.Task[None], stopping: asyncio.Event, die: Die) -> None:
     """Wait until the member must stop or be repaired. Call `die` if it fails or cannot start."""
     failed = asyncio.create_task(server.wait_failed())
-    ends = [failed, *[asyncio.create_task(event.wait()) for event in (stopping, server.corruption.damaged)]]
-    await asyncio.wait([*ends, starting], return_when=asyncio.FIRST_COMPLETED)
-    if not any(end.done() for end in ends):
+    stopped = asyncio.create_task(stopping.wait())
+    corrupt = asyncio.create_task(server.corruption.damaged.wait())
+    reasons = [failed, stopped, corrupt]
+
+    await asyncio.wait([*reasons, starting], return_when=asyncio.FIRST_COMPLETED)
+    if not any(reason.done() for reason in reasons):
         error = starting.exception()
         if error is not None:
             die(error)
-        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(reasons, return_when=asyncio.FIRST_COMPLETED)
     if failed.done():
         die(failed.result())
-    for end in ends:
-        end.cancel()
+    for reason in reasons:
+        reason.cancel()
 
 
 def _make_ports(config: ServerConfig, server: KvServer, front: str) -> tuple[RpcServer, HttpPorts]:
@@ -284,12 +290,12 @@ async def _start(
     urls = await rpc.start(list(config.listen_client_urls))
     http_urls = await http.start_clients()
     umask.admit_clients([*urls, *http_urls, *metrics_urls])
-    others = {"http_urls": http_urls, "metrics_urls": metrics_urls}
+    optional_urls = {"http_urls": http_urls, "metrics_urls": metrics_urls}
     log.info(
         "listening",
         client_urls=urls,
         peer_urls=server.transport.listening,
-        **{name: found for name, found in others.items() if found},
+        **{name: addresses for name, addresses in optional_urls.items() if addresses},
     )
     await server.published.wait()
     ready()
@@ -329,9 +335,11 @@ async def _check_front(config: ServerConfig) -> str:
 def _auth_problem(config: ServerConfig) -> str:
     """Return the reason why the files of --auth-token or --oidc-* cannot be used, or "" if they can."""
     oidc = config.auth.oidc
-    for path in (oidc.ca_file, oidc.token_file) if oidc is not None else ():
-        if path is not None and not os.access(path, os.R_OK):
-            return f"--oidc-issuer-url: {path} cannot be read"
+    if oidc is not None:
+        for path in (oidc.ca_file, oidc.token_file):
+            if path is not None and not os.access(path, os.R_OK):
+                return f"--oidc-issuer-url: {path} cannot be read"
+
     try:
         jwt_tokens(config.auth.jwt)
     except OSError as error:

@@ -44,12 +44,16 @@ def explain(error: BaseException) -> str:
 
     Errors about corruption already contain their advice.
     """
-    text = "; ".join([" ".join(str(error).split()) or repr(error), *getattr(error, "__notes__", ())])
+    message = " ".join(str(error).split()) or repr(error)
+    notes = getattr(error, "__notes__", ())
+    text = "; ".join([message, *notes])
+
     if os.strerror(errno.EMFILE) in text:  # RocksDB and the log report the cause as text only
         return (
             f"out of file descriptors, but the disk and the data are intact: raise the limit of {descriptors.limit()} "
             f"open files (ulimit -n, LimitNOFILE), then start this member again. The error was: {text}"
         )
-    if is_log_failure(error) or (isinstance(error, OSError) and error.errno in DISK_ERRORS):
+    is_disk_error = isinstance(error, OSError) and error.errno in DISK_ERRORS
+    if is_log_failure(error) or is_disk_error:
         return f"the disk failed: {text}; free space or replace it, then start this member again"
     return text

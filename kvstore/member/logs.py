@@ -25,7 +25,7 @@ FIRST_KEYS: Final = ("level", "ts", "logger", "msg")
 
 def set_up(level: str, style: str, *, with_caller: bool = True) -> None:
     """Configure structlog and `logging`. `level` is a key of LEVELS, and `style` is "auto", "json" or "console"."""
-    console = style == "console" or (style == "auto" and sys.stderr.isatty())
+    console = sys.stderr.isatty() if style == "auto" else style == "console"
     shared: list[Any] = [
         structlog.stdlib.add_log_level,
         structlog.stdlib.add_logger_name,
@@ -42,30 +42,44 @@ def set_up(level: str, style: str, *, with_caller: bool = True) -> None:
         wrapper_class=structlog.stdlib.BoundLogger,
         cache_logger_on_first_use=True,
     )
-    render: list[Any] = [_add_caller] if with_caller and not console else []
-    render.append(structlog.stdlib.ProcessorFormatter.remove_processors_meta)
-    if console:
-        render.append(structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback))
-    else:
-        render += [
-            structlog.processors.format_exc_info,
-            structlog.processors.EventRenamer("msg"),
-            _first_keys_first,
-            structlog.processors.JSONRenderer(sort_keys=False),
-        ]
-    render.append(lambda _logger, _method, line: redact_urls(line))
+
+    renderers = _console_renderers() if console else _json_renderers(with_caller)
+    renderers.append(lambda _logger, _method, line: redact_urls(line))
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared, processors=render))
-    root = logging.getLogger()
-    root.handlers = [handler]
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(foreign_pre_chain=shared, processors=renderers))
+    logging.root.handlers = [handler]
+    _set_levels(LEVELS[level])
+
+
+def _console_renderers() -> list[Any]:
+    return [
+        structlog.stdlib.ProcessorFormatter.remove_processors_meta,
+        structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback),
+    ]
+
+
+def _json_renderers(with_caller: bool) -> list[Any]:
+    renderers: list[Any] = [
+        structlog.stdlib.ProcessorFormatter.remove_processors_meta,
+        structlog.processors.format_exc_info,
+        structlog.processors.EventRenamer("msg"),
+        _first_keys_first,
+        structlog.processors.JSONRenderer(sort_keys=False),
+    ]
+    if with_caller:
+        renderers.insert(0, _add_caller)
+    return renderers
+
+
+def _set_levels(level: int) -> None:
     # Never enable debug logging for libraries, because they would log the data that they handle. For example, hpack
     # logs every header, including tokens.
-    root.setLevel(max(LEVELS[level], logging.INFO))
+    logging.root.setLevel(max(level, logging.INFO))
     for ours in ("kvstore", "raft"):
-        logging.getLogger(ours).setLevel(LEVELS[level])
+        logging.getLogger(ours).setLevel(level)
     logging.getLogger("kvstore.audit").setLevel(logging.INFO)  # no level turns the audit log off
     for noisy in ("asyncio", "grpc", "grpc._cython.cygrpc", "raft.transport"):
-        logging.getLogger(noisy).setLevel(max(LEVELS[level], logging.WARNING))
+        logging.getLogger(noisy).setLevel(max(level, logging.WARNING))
 
 
 def leave_to_program() -> None:
@@ -86,7 +100,8 @@ def leave_to_program() -> None:
 def _add_caller(_: object, __: str, event: dict[str, Any]) -> dict[str, Any]:
     """Add the file and line that logged the event. For compiled code, that is the line of its Python caller."""
     record = event["_record"]
-    event["caller"] = f"{'/'.join(record.pathname.split('/')[-2:])}:{record.lineno}"
+    folder_and_file = "/".join(record.pathname.split("/")[-2:])
+    event["caller"] = f"{folder_and_file}:{record.lineno}"
     return event
 
 

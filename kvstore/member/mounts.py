@@ -11,12 +11,35 @@ from kvstore.settings.config import ServerConfig
 def temporary_folder_warnings(config: ServerConfig, table: Path = Path("/proc/self/mountinfo")) -> Iterator[str]:
     """Yield a warning if the data or the backups are in systemd's private /tmp, or in the image's bare mount point."""
     with suppress(OSError):  # only Linux has the table
-        mounts = {Path(line.split()[4]): line for line in table.read_text(errors="replace").split("\n") if line}
-        for place in (config.data_dir, parse_location(config.backup_url) if config.backup_url else config.backup_dir):
-            if isinstance(place, Path):
-                folder = place.absolute()  # resolving links would block on a share that hangs
-                mount = next((mounts[one] for one in (folder, *folder.parents) if one in mounts), "")
-                if "/systemd-private-" in mount:
-                    yield f"systemd deletes {folder} when the service stops (PrivateTmp); use another folder"
-                elif " - overlay " in mount and folder.is_relative_to("/mnt/backups"):
-                    yield f"{folder} is deleted with the container; mount a volume on /mnt/backups"
+        mounts = _read_mounts(table)
+        for folder in _folders(config):
+            mount = _mount_of(folder, mounts)
+            if "/systemd-private-" in mount:
+                yield f"systemd deletes {folder} when the service stops (PrivateTmp); use another folder"
+            elif " - overlay " in mount and folder.is_relative_to("/mnt/backups"):
+                yield f"{folder} is deleted with the container; mount a volume on /mnt/backups"
+
+
+def _read_mounts(table: Path) -> dict[Path, str]:
+    """Return the lines of the mount table by their mount points."""
+    mounts = {}
+    for line in table.read_text(errors="replace").split("\n"):
+        if line:
+            mount_point = line.split()[4]
+            mounts[Path(mount_point)] = line
+    return mounts
+
+
+def _folders(config: ServerConfig) -> Iterator[Path]:
+    """Yield the member's local folders. Links are not resolved, because that would block on a share that hangs."""
+    yield config.data_dir.absolute()
+    backups = parse_location(config.backup_url) if config.backup_url else config.backup_dir
+    if isinstance(backups, Path):
+        yield backups.absolute()
+
+
+def _mount_of(folder: Path, mounts: dict[Path, str]) -> str:
+    for path in (folder, *folder.parents):
+        if path in mounts:
+            return mounts[path]
+    return ""

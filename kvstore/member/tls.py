@@ -1,26 +1,14 @@
-"""Builds the TLS configuration of a member's ports and channels, checks its files, and generates certificates."""
+"""Builds the TLS configuration of a member's ports and channels, and checks and reloads its files."""
 
-import datetime
-import ipaddress
-import os
 import ssl
-from pathlib import Path
-from typing import TYPE_CHECKING, Final
 
 import structlog
 
 from kvstore.common.urls import unix_path
-from kvstore.rpc.address import host_of, host_port
 from kvstore.rpc.certificate_policy import Allowed
 from kvstore.rpc.tls import ChannelTls, ServerTls, TlsVersions, reload_all
 from kvstore.settings.config import ServerConfig
 from kvstore.settings.tls import TlsFiles
-
-if TYPE_CHECKING:
-    from cryptography.x509 import GeneralName  # the import takes 8 MB, so it is deferred until it is needed
-
-ORGANISATION: Final = "kvstore"
-DAYS_PER_YEAR: Final = 365
 
 
 def server_tls(files: TlsFiles | None) -> ServerTls | None:
@@ -43,7 +31,9 @@ def peer_port_tls(config: ServerConfig) -> ServerTls | None:
 
     With a certificate, a TCP port uses TLS even if its listen URL is http://, because peers may dial it with https://.
     """
-    return None if all(map(unix_path, config.listen_peer_urls)) else server_tls(config.peer_tls)
+    if all(map(unix_path, config.listen_peer_urls)):
+        return None
+    return server_tls(config.peer_tls)
 
 
 def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
@@ -63,17 +53,24 @@ def channel_tls(files: TlsFiles | None) -> ChannelTls | None:
 
 def tls_problem(config: ServerConfig, front: str) -> str:
     """Return the reason why the RPC implementation `front` cannot use the TLS settings, or "" if it can."""
-    for prefix, files in (("", config.client_tls), ("peer-", config.peer_tls)):
-        tls = server_tls(files)
-        if tls is None or files is None:
-            continue
-        beyond = tls.beyond_grpcio() or ("automatically generated certificates" if files.generated_years else "")
-        if front == "grpcio" and beyond:
-            return f"--rpc=grpcio does not support {beyond}; remove that TLS setting, or use --rpc=native"
-        problem = _file_problem(tls, prefix) if not files.generated_years else ""
-        if problem:
-            return problem
-    return ""
+    return _port_problem(config.client_tls, "", front) or _port_problem(config.peer_tls, "peer-", front)
+
+
+def _port_problem(files: TlsFiles | None, prefix: str, front: str) -> str:
+    tls = server_tls(files)
+    if tls is None or files is None:
+        return ""
+
+    if front == "grpcio":
+        unsupported = tls.beyond_grpcio()
+        if files.generated_years and not unsupported:
+            unsupported = "automatically generated certificates"
+        if unsupported:
+            return f"--rpc=grpcio does not support {unsupported}; remove that TLS setting, or use --rpc=native"
+
+    if files.generated_years:  # the files may not exist yet
+        return ""
+    return _file_problem(tls, prefix)
 
 
 def _file_problem(tls: ServerTls, prefix: str) -> str:
@@ -106,63 +103,8 @@ def reload_certificates(config: ServerConfig) -> None:
         log.info("there are no certificates to reload, and other settings need a restart", signal="SIGHUP")
         return
     error = reload_all()
-    if problem := tls_problem(config, config.rpc) or error:
+    problem = tls_problem(config, config.rpc) or error
+    if problem:
         log.warning("new certificates cannot be read; keeping the previous ones", reason=problem, signal="SIGHUP")
     else:
         log.info("reloaded certificates", signal="SIGHUP", note="other settings need a restart")
-
-
-def make_certificates(config: ServerConfig) -> None:
-    """Generate the certificates for --auto-tls and --peer-auto-tls, unless they exist already. Raises OSError."""
-    for files, urls in (
-        (config.client_tls, (*config.listen_client_urls, *config.advertise_client_urls)),
-        (config.peer_tls, (*config.listen_peer_urls, *config.initial_advertise_peer_urls)),
-    ):
-        if files is not None and files.generated_years and not (files.cert_file.exists() and files.key_file.exists()):
-            _make_certificate(files, sorted({host_of(host_port(url)) for url in urls}))
-
-
-def _make_certificate(files: TlsFiles, hosts: list[str]) -> None:
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, ORGANISATION)])
-    now = datetime.datetime.now(datetime.UTC)
-    usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-    certificate = (
-        x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(minutes=5))
-        .not_valid_after(now + datetime.timedelta(days=DAYS_PER_YEAR * files.generated_years))
-        .add_extension(x509.SubjectAlternativeName([_alternative(host) for host in hosts]), critical=False)
-        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        .sign(key, hashes.SHA256())
-    )
-    private = key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    files.cert_file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    _write(files.key_file, private)
-    _write(files.cert_file, certificate.public_bytes(serialization.Encoding.PEM))
-
-
-def _alternative(host: str) -> "GeneralName":
-    from cryptography import x509
-
-    try:
-        return x509.IPAddress(ipaddress.ip_address(host))
-    except ValueError:
-        return x509.DNSName(host)
-
-
-def _write(path: Path, content: bytes) -> None:
-    """Write a file that only this user can read."""
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(content)

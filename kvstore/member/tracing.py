@@ -16,7 +16,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Final, final
+from itertools import pairwise
+from typing import Final, NamedTuple, final
 
 from opentelemetry import trace
 from opentelemetry.sdk.resources import Resource
@@ -39,6 +40,18 @@ FSYNCS_KEPT: Final = 1_000
 CLOSE_SECONDS: Final = 2.0  # timeout for the final export, so that an unreachable collector cannot block the exit
 TXN: Final = "/etcdserverpb.KV/Txn"
 CHANGES: Final = frozenset(("/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange", TXN))
+
+
+class _Fsync(NamedTuple):
+    began: float
+    ended: float
+    last_index: int  # of the log when the fsync ended
+
+
+def _is_write(method: str, call: Call) -> bool:
+    if method == TXN:
+        return not is_read_only(TxnRequest.FromString(call.request))
+    return method in CHANGES
 
 
 @final
@@ -65,7 +78,7 @@ class Tracing:
         self._tracer = self._provider.get_tracer("kvstore")
         self._propagator = TraceContextTextMapPropagator()
         self._epoch = time.time() - Histogram.now()  # the Unix time at which the histograms' clock was zero
-        self._fsyncs: deque[tuple[float, float, int]] = deque(maxlen=FSYNCS_KEPT)  # start, end, last log index
+        self._fsyncs: deque[_Fsync] = deque(maxlen=FSYNCS_KEPT)
         # (span, start, response time) of the writes in the entries that are being applied
         self._applied: list[tuple[Span, float, float]] = []
         FSYNCS.on_observed = self._fsync_ended
@@ -97,19 +110,18 @@ class Tracing:
         )
         if not span.is_recording():
             return call
-        is_change = method in CHANGES
 
-        def answered(error: KvError | None) -> None:
+        def on_response(error: KvError | None) -> None:
             span.set_attribute("rpc.grpc.status_code", int(Code.OK if error is None else error.code))
             now = Histogram.now()
             if error is not None:
                 span.set_status(Status(StatusCode.ERROR, error.message))
-            elif is_change and not (method == TXN and is_read_only(TxnRequest.FromString(call.request))):
+            elif _is_write(method, call):
                 self._applied.append((span, began, now))
                 return
             span.end(self._nanoseconds(now))
 
-        return WatchedCall(call, answered)
+        return WatchedCall(call, on_response)
 
     def _nanoseconds(self, moment: float) -> int:
         return int((self._epoch + moment) * 1e9)
@@ -118,7 +130,7 @@ class Tracing:
 
     def _fsync_ended(self, seconds: float) -> None:
         now = Histogram.now()
-        self._fsyncs.append((now - seconds, now, self._last_index()))
+        self._fsyncs.append(_Fsync(now - seconds, now, self._last_index()))
 
     def _apply_ended(self, seconds: float) -> None:
         """End the spans of the writes in the batch of entries that has just been applied.
@@ -127,16 +139,29 @@ class Tracing:
         """
         apply_began = Histogram.now() - seconds
         index = self._applied_index()  # read here, because the index had not advanced yet when the responses were sent
-        answered = self._applied
+        writes = self._applied
         self._applied = []
-        for span, began, ended in answered:
+        for span, began, ended in writes:
             span.set_attribute("raft.index", index)
-            own = [fsync for fsync in self._fsyncs if fsync[1] > began and fsync[2] >= index]
-            # The histogram may be updated late, which can put `apply_began` after the response. Cap it at `ended`.
-            moments = [began, *(own[0][:2] if own else ()), min(apply_began, ended), ended]
-            names = ["propose", "fsync", "commit", "apply"] if own else ["propose", "apply"]
-            context = trace.set_span_in_context(span)
-            for name, since, until in zip(names, moments, moments[1:], strict=False):
-                part = self._tracer.start_span(name, context, start_time=self._nanoseconds(since))
-                part.end(self._nanoseconds(max(since, until)))
+            starts = {"propose": began}
+            if fsync := self._fsync_of(index, began):
+                starts["fsync"] = fsync.began
+                starts["commit"] = fsync.ended
+            # The histogram may be updated late, which can put `apply_began` after the response.
+            starts["apply"] = min(apply_began, ended)
+            self._add_parts(span, starts, ended)
             span.end(self._nanoseconds(ended))
+
+    def _fsync_of(self, index: int, request_began: float) -> _Fsync | None:
+        for fsync in self._fsyncs:
+            if fsync.ended > request_began and fsync.last_index >= index:
+                return fsync
+        return None
+
+    def _add_parts(self, span: Span, starts: dict[str, float], ended: float) -> None:
+        """Add a child span for each part, which lasts until the next part starts."""
+        context = trace.set_span_in_context(span)
+        intervals = pairwise([*starts.values(), ended])
+        for name, (since, until) in zip(starts, intervals, strict=True):
+            part = self._tracer.start_span(name, context, start_time=self._nanoseconds(since))
+            part.end(self._nanoseconds(max(since, until)))

@@ -1,1 +1,1 @@
-"""The settings of a member: flags.py lists them, config.py reads them."""
+"""The settings of a member: flags.py lists them, sources.py reads them, and config.py validates them."""

@@ -18,18 +18,30 @@ class AuditRule:
 
     def matches(self, kind: str, user: str, low: bytes, high: bytes | None) -> bool:
         """Whether the rule applies to the keys [low, high). A request without keys has the empty range at b""."""
-        if kind not in self.kinds or (self.users and user not in self.users):
+        if kind not in self.kinds:
+            return False
+        if self.users and user not in self.users:
             return False
         if not self.prefixes:
             return True
+
         # A wide range must not escape the log. So an overlap is enough to log it, but not to leave it out.
         if self.log:
-            return any(low.startswith(one) or (low < one and (high is None or one < high)) for one in self.prefixes)
-        return high is not None and any(low.startswith(one) and high <= _end_of(one) for one in self.prefixes)
+            return any(_overlaps(prefix, low, high) for prefix in self.prefixes)
+        return any(_covers(prefix, low, high) for prefix in self.prefixes)
 
 
-def _end_of(prefix: bytes) -> bytes:
-    return prefix[:-1] + bytes([prefix[-1] + 1])  # a prefix is UTF-8, which has no byte 0xff
+def _overlaps(prefix: bytes, low: bytes, high: bytes | None) -> bool:
+    if low >= prefix:
+        return low.startswith(prefix)
+    return high is None or prefix < high
+
+
+def _covers(prefix: bytes, low: bytes, high: bytes | None) -> bool:
+    if high is None or not low.startswith(prefix):
+        return False
+    prefix_end = prefix[:-1] + bytes([prefix[-1] + 1])  # a prefix is UTF-8, which has no byte 0xff
+    return high <= prefix_end
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +51,10 @@ class AuditSettings:
     refuses: bool = False  # whether requests are refused while the stream cannot be written
 
     def wants(self, kind: str, user: str = "", low: bytes = b"", high: bytes | None = b"") -> bool:
-        return next((rule.log for rule in self.rules if rule.matches(kind, user, low, high)), False)
+        for rule in self.rules:
+            if rule.matches(kind, user, low, high):
+                return rule.log
+        return False
 
 
 def audit_settings(values: Values) -> AuditSettings | None:
@@ -48,11 +63,17 @@ def audit_settings(values: Values) -> AuditSettings | None:
     policy = values.path("audit-policy-file")
     refuses = values.text("audit-log-on-failure") == "refuse"
     if path is None:
-        if policy is not None or refuses:
-            raise values.error("audit-log-on-failure" if refuses else "audit-policy-file", "requires --audit-log")
+        if refuses:
+            raise values.error("audit-log-on-failure", "requires --audit-log")
+        if policy is not None:
+            raise values.error("audit-policy-file", "requires --audit-log")
         return None
     if policy is None:
         return AuditSettings(path, refuses=refuses)
+    return AuditSettings(path, _read_rules(policy), refuses)
+
+
+def _read_rules(policy: Path) -> tuple[AuditRule, ...]:
     from kvstore.settings.file import read_lines  # imported lazily, because YAML is slow to load
 
     document = read_lines(policy, "--audit-policy-file")
@@ -60,7 +81,7 @@ def audit_settings(values: Values) -> AuditSettings | None:
     if set(document) != {"rules"} or not isinstance(rules, list):
         raise SettingsError(f"--audit-policy-file: {policy} must contain a list named `rules`, and nothing else")
     where = f"--audit-policy-file: {policy}: rule"
-    return AuditSettings(path, tuple(_rule(one, f"{where} {at}") for at, one in enumerate(rules, 1)), refuses)
+    return tuple(_rule(rule, f"{where} {number}") for number, rule in enumerate(rules, 1))
 
 
 def _rule(rule: object, where: str) -> AuditRule:
@@ -70,9 +91,20 @@ def _rule(rule: object, where: str) -> AuditRule:
         if name == "log":
             if not isinstance(value, bool):
                 raise SettingsError(f"{where}: log must be true or false")
-        elif not (isinstance(value, list) and value and all(isinstance(one, str) and one for one in value)):
+        elif not _is_list_of_names(value):
             raise SettingsError(f"{where}: {name} must be a list of one or more strings that are not empty")
     if unknown := set(rule.get("kinds", ())) - set(KINDS):
         raise SettingsError(f"{where}: {min(unknown)!r} is not a kind; the kinds are {', '.join(KINDS)}")
-    prefixes = tuple(one.encode(errors="replace") for one in rule.get("prefixes", ()))
-    return AuditRule(tuple(rule.get("kinds", KINDS)), tuple(rule.get("users", ())), prefixes, rule.get("log", True))
+
+    return AuditRule(
+        kinds=tuple(rule.get("kinds", KINDS)),
+        users=tuple(rule.get("users", ())),
+        prefixes=tuple(prefix.encode(errors="replace") for prefix in rule.get("prefixes", ())),
+        log=rule.get("log", True),
+    )
+
+
+def _is_list_of_names(value: object) -> bool:
+    if not isinstance(value, list) or not value:
+        return False
+    return all(isinstance(item, str) and item for item in value)

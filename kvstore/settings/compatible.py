@@ -26,8 +26,9 @@ def _ignored(flag: str, kind: str = "text", *accepts: str) -> Setting:
 
     `accepts` lists the values that need no note in the log. For a boolean flag, `accepts` defaults to "false".
     """
-    anyway = accepts or (("false",) if kind == "bool" else ())
-    return Setting(flag, kind, "", "Accepted, but ignored.", OTHER, accepts=anyway, ignored=True)
+    if kind == "bool" and not accepts:
+        accepts = ("false",)
+    return Setting(flag, kind, "", "Accepted, but ignored.", OTHER, accepts=accepts, ignored=True)
 
 
 def _alias(flag: str, kind: str, alias: str) -> Setting:

@@ -1,40 +1,34 @@
-"""Reads and validates a member's settings.
+"""Builds a member's configuration, and rejects settings that conflict or that lack another setting."""
 
-The order of precedence is:
-
-    --flag  >  KVSTORE_<FLAG>  >  ETCD_<FLAG>  >  the YAML file of --config-file (file.py)  >  the default
-
-Settings that conflict, or that require another setting that is missing, are rejected.
-"""
-
-import json
 import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
-from urllib.parse import urlsplit
 
 from kvstore.auth.settings import AuthSettings, parse_auth_token
 from kvstore.common.durations import UNIT_SECONDS
 from kvstore.common.locations import parse_location
 from kvstore.common.memory_budget import LIMIT_MIN
 from kvstore.common.redaction import redact_urls
-from kvstore.common.urls import ANY_HOSTS, is_secure, peer_url_problem, unix_path, url_problem
 from kvstore.settings.audit import AuditSettings, audit_settings
-from kvstore.settings.compatible import GATES
-from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX, SETTINGS
+from kvstore.settings.clustering import (
+    Discovery,
+    bootstrap_expect,
+    check_unix_peers,
+    initial_cluster,
+    join_urls,
+    srv_discovery,
+)
+from kvstore.settings.flags import LOCAL_CLIENT, LOCAL_PEER, REQUEST_BYTES_MAX
+from kvstore.settings.listeners import CLIENT_LISTENERS, PEER_LISTENERS, check_listeners, listen_urls
 from kvstore.settings.oidc import oidc_options
+from kvstore.settings.sources import merge_sources
 from kvstore.settings.tls import TlsFiles, tls_files
 from kvstore.settings.values import (
-    Found,
-    Setting,
     SettingsError,
     Values,
-    check_known,
-    lower_bool,
-    variables,
 )
 
 MEMBER_NAME_MAX: Final = 256
@@ -46,16 +40,6 @@ ELECTION_TIMEOUT_MS_MAX: Final = 50_000
 ANYWHERE: Final = "http://0.0.0.0:2380"  # the default peer listener of a member with --join
 # The default interval of watch progress notifications; as in etcd, 0 means this default.
 PROGRESS_SECONDS: Final = 600.0
-_NO_UNIX_PEERS: Final = "does not work with unix:// peer URLs; use --initial-cluster"
-
-
-@dataclass(frozen=True, slots=True)
-class Discovery:
-    """Settings for discovering members through DNS SRV records."""
-
-    domain: str = ""  # "" turns SRV discovery off
-    name: str = ""  # the cluster's name, if the domain has several clusters
-    dns: str = ""  # the DNS server; "" uses the system's resolvers
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +79,7 @@ class ServerConfig:
     join: tuple[str, ...] = ()  # peer URLs of the cluster to join; if set, initial_advertise_peer_urls may be empty
     join_token: str = field(default="", repr=False)  # from `kvctl member invite`
     zone: str = ""  # members in the same zone tend to fail together
-    discovery: Discovery = Discovery()
+    discovery: Discovery = field(default_factory=Discovery)
     bootstrap_expect: int = 0  # how many members bootstrap the cluster together; `join` lists their URLs
     strict_reconfig_check: bool = True
     max_learners: int = 1
@@ -172,98 +156,13 @@ def resolve(
     etcd.
     """
     environment = os.environ if environment is None else environment
-    for flag in flags:
-        check_known(SETTINGS, flag, f"--{flag}")
-    notes: list[str] = []
-    found = _without_aliases({flag: (text, f"--{flag}") for flag, text in flags.items()})
-    for prefix in ("KVSTORE_", "ETCD_"):
-        _add(found, _without_aliases(_variables(prefix, environment, notes)))
-    empty = _take_file(found, environment, notes, alone=file_alone) if "config-file" in found else set()
-    _add(found, {flag: (text, f"--{flag}") for flag, text in (defaults or {}).items()})
-    _apply_feature_gates(found)
-    for flag, (text, origin) in found.items():
-        note = _check_supported(SETTINGS[flag], text, origin)
-        if note:
-            notes.append(note)
-    config = _build(Values(SETTINGS, found), notes)
-    if "initial-cluster-token" in empty - found.keys():
+    sources = merge_sources(flags, environment, defaults or {}, file_alone=file_alone)
+    config = _build(sources.values, sources.notes)
+    if "initial-cluster-token" in sources.empty_keys:
         # An empty token in the file means the default token. But an old data directory may have been created with a
         # literally empty token, so skip the check that the directory matches.
         return replace(config, initial_cluster_given=False)
     return config
-
-
-def _variables(prefix: str, environment: Mapping[str, str], notes: list[str]) -> Found:
-    found = variables(prefix, environment)
-    notes += [f"{name} is not a setting and has no effect" for flag, (_, name) in found.items() if flag not in SETTINGS]
-    return {flag: value for flag, value in found.items() if flag in SETTINGS}
-
-
-def _add(found: Found, more: Found) -> None:
-    """Add the settings from `more` that are not already in `found`."""
-    for flag, value in more.items():
-        found.setdefault(flag, value)
-
-
-def _take_file(found: Found, environment: Mapping[str, str], notes: list[str], *, alone: bool) -> set[str]:
-    """Add the settings from --config-file to `found`. With `alone`, drop the settings from all other sources.
-
-    Returns the keys that have no value in the file. Such a key leaves its setting at the default.
-    """
-    from kvstore.settings.file import read_file
-
-    name, by = found["config-file"]
-    keys = read_file(Path(name), notes)
-    file = _without_aliases({flag: value for flag, value in keys.items() if value[0]})
-    if alone:
-        others = [origin for _, origin in found.values() if origin != by]
-        if others:
-            notes.append(f"{', '.join(others)}: no effect, because {by} overrides all other settings")
-        found.clear()
-    for flag, (text, where) in file.items():
-        counts, origin = found.get(flag, (text, where))
-        # Log a note if an environment variable overrides the file, since that is easy to overlook.
-        if counts != text and origin in environment:
-            notes.append(f"{where} has no effect, because {origin} is set")
-    _add(found, file)
-    if "listen-client-urls" in file and "advertise-client-urls" not in found:
-        where = f"advertise-client-urls, which is not in {name}"
-        found["advertise-client-urls"] = (LOCAL_CLIENT, where)
-        notes.append(f"{where}, is {LOCAL_CLIENT}, as in etcd; clients on other machines cannot use it")
-    return {flag for flag, value in keys.items() if not value[0]}
-
-
-def _without_aliases(found: Found) -> Found:
-    """Replace aliases with their flags. If both are given, the flag takes precedence."""
-    aliases = {SETTINGS[flag].alias: value for flag, value in found.items() if SETTINGS[flag].alias}
-    return aliases | {flag: value for flag, value in found.items() if not SETTINGS[flag].alias}
-
-
-def _apply_feature_gates(found: Found) -> None:
-    """Set the flags that correspond to the enabled or disabled feature gates."""
-    text, origin = found.get("feature-gates", ("", ""))
-    for part in filter(None, (part.strip() for part in text.split(","))):
-        gate, _, value = part.partition("=")
-        if gate not in GATES or lower_bool(value) not in ("true", "false"):
-            raise SettingsError(f"{origin}: {part!r} is not Gate=true or Gate=false; the gates are {', '.join(GATES)}")
-        if GATES[gate]:
-            found.setdefault(GATES[gate], (value, f"{gate} in {origin}"))
-
-
-def _check_supported(setting: Setting, text: str, origin: str) -> str:
-    """Return a log note if the setting is ignored, else "". Raises SettingsError for an unsupported value."""
-    if setting.accepts is None:
-        return ""
-    value = lower_bool(text) if setting.kind == "bool" else text
-    if setting.ignored:
-        return "" if value in setting.accepts else f"{origin} has no effect in this version"
-    if value not in setting.accepts:
-        allowed = " or ".join(repr(value) for value in setting.accepts if value)
-        hint = f"; omit it or set it to {allowed}" if allowed else "; omit it"
-        if setting.instead:
-            hint += f". {setting.instead}"
-        raise SettingsError(f"{origin}={text}: not supported by this version{hint}")
-    return ""
 
 
 def _backup_url(values: Values) -> str:
@@ -279,7 +178,8 @@ def _backup_url(values: Values) -> str:
 
 def _on_bootstrap(values: Values) -> str:
     flag = "backup-on-bootstrap"
-    if values.text(flag) != "warn" and not (values.text("backup-url") or values.text("backup-dir")):
+    has_destination = values.text("backup-url") or values.text("backup-dir")
+    if values.text(flag) != "warn" and not has_destination:
         raise values.error(flag, "needs --backup-url or --backup-dir")
     return values.text(flag)
 
@@ -332,36 +232,10 @@ def _auth(values: Values) -> AuthSettings:
     )
 
 
-CLIENT_LISTENERS: Final = ("listen-client-urls", "listen-client-http-urls", "listen-metrics-urls")
-PEER_LISTENERS: Final = ("listen-peer-urls",)
-
-
-def _listen_urls(values: Values, flag: str) -> tuple[str, ...]:
-    """Return the flag's URLs, without those that a wildcard URL with the same port already covers."""
-    urls = values.urls(flag)
-    ports = {url: (parts.scheme, parts.port) for url in urls if not unix_path(url) and (parts := urlsplit(url)).port}
-    wildcards = {ports[url]: url for url in reversed(ports) if urlsplit(url).hostname in ANY_HOSTS}
-    return tuple(url for url in urls if url not in ports or wildcards.get(ports[url], url) == url)
-
-
-def _check_listeners(values: Values) -> None:
-    seen: dict[str, str] = {}
-    for flag in (*CLIENT_LISTENERS, *PEER_LISTENERS):
-        for url in values.urls(flag):
-            address = url.partition("://")[2].rstrip("/")
-            if address in seen and not address.endswith(":0"):
-                raise values.error(flag, f"{url} is already used by --{seen[address]}")
-            seen[address] = flag
-    if len({is_secure(url) for url in values.urls("listen-peer-urls")}) > 1:
-        raise values.error("listen-peer-urls", "give either http:// or https:// URLs, not both")
-    for url in values.urls("listen-metrics-urls"):
-        if url.startswith("unixs://"):  # TLS on this port checks the client's IP address, which a Unix socket lacks
-            raise values.error("listen-metrics-urls", f"{url}: TLS is not possible there; use unix://")
-
-
 def _name(values: Values) -> str:
     name = values.text("name")
-    if not name or len(name) > MEMBER_NAME_MAX or "=" in name or "," in name:
+    has_separator = "=" in name or "," in name
+    if has_separator or not 1 <= len(name) <= MEMBER_NAME_MAX:
         raise values.error(
             "name",
             f"{name!r} is not a valid member name: it must have 1 to {MEMBER_NAME_MAX} characters and no '=' or ','",
@@ -370,7 +244,9 @@ def _name(values: Values) -> str:
 
 
 def _zero_or_at_least(values: Values, flag: str, minimum: int) -> int:
-    return values.integer(flag, 0) and values.integer(flag, minimum)
+    if values.integer(flag, 0) == 0:
+        return 0
+    return values.integer(flag, minimum)
 
 
 def _build(values: Values, notes: list[str]) -> ServerConfig:
@@ -385,27 +261,32 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         raise values.error(
             "election-timeout", f"{election} ms must be at least 5 times --heartbeat-interval ({heartbeat} ms)"
         )
-    _check_unix_peers(values)
-    joined = _joined(values)
-    discovery = _discovery(values)
-    joins = bool(joined or discovery.domain)
-    listen_peer_urls = (
-        (ANYWHERE,) if joins and not values.given("listen-peer-urls") else _listen_urls(values, "listen-peer-urls")
-    )
+
+    check_unix_peers(values)
+    peers_to_join = join_urls(values)
+    discovery = srv_discovery(values)
+    joins = bool(peers_to_join or discovery.domain)
+    listen_peer_urls = listen_urls(values, "listen-peer-urls")
+    if joins and not values.given("listen-peer-urls"):
+        listen_peer_urls = (ANYWHERE,)
     # A joining member can discover the address at which its peers reach it.
     finds_itself = joins and not values.given("initial-advertise-peer-urls")
     peer_urls = () if finds_itself else values.urls("initial-advertise-peer-urls")
-    _check_listeners(values)
+    check_listeners(values)
+    # By default, a learner that was added by hand behaves as in etcd: it stays a learner and forwards nothing.
+    requests_promotion = joins or values.given("vote-after")
+    may_forward = joins or values.given("learner-forwards")
+
     data_dir = Path(values.text("data-dir") or f"{name}.kvstore")
     client_tls = tls_files(values, "", CLIENT_LISTENERS, data_dir, notes)
     peer_tls = tls_files(values, "peer-", PEER_LISTENERS, data_dir, notes)
     return ServerConfig(
         name=name,
         data_dir=data_dir,
-        listen_client_urls=_listen_urls(values, "listen-client-urls"),
+        listen_client_urls=listen_urls(values, "listen-client-urls"),
         listen_peer_urls=listen_peer_urls,
-        listen_client_http_urls=_listen_urls(values, "listen-client-http-urls"),
-        listen_metrics_urls=_listen_urls(values, "listen-metrics-urls"),
+        listen_client_http_urls=listen_urls(values, "listen-client-http-urls"),
+        listen_metrics_urls=listen_urls(values, "listen-metrics-urls"),
         enable_grpc_gateway=values.boolean("enable-grpc-gateway"),
         enable_ui=values.boolean("enable-ui"),
         enable_grpc_reflection=values.boolean("enable-grpc-reflection"),
@@ -417,19 +298,19 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         peer_tls=peer_tls,
         advertise_client_urls=values.urls("advertise-client-urls"),
         initial_advertise_peer_urls=peer_urls,
-        initial_cluster=_initial_cluster(values, name, peer_urls, data_dir),
+        initial_cluster=initial_cluster(values, name, peer_urls, data_dir),
         initial_cluster_given=values.given("initial-cluster") or values.given("initial-cluster-token"),
         initial_cluster_state=values.text("initial-cluster-state"),
         force_new_cluster=values.boolean("force-new-cluster"),
-        join=joined,
+        join=peers_to_join,
         join_token=values.text("join-token"),
         zone=values.text("zone"),
         discovery=discovery,
-        bootstrap_expect=_bootstrap_expect(values, joined, discovery),
+        bootstrap_expect=bootstrap_expect(values, peers_to_join, discovery),
         strict_reconfig_check=values.boolean("strict-reconfig-check"),
         max_learners=values.integer("experimental-max-learners", 1, 100),
-        vote_after=values.seconds("vote-after") if joins or values.given("vote-after") else 0.0,
-        learner_forwards=values.boolean("learner-forwards") if joins or values.given("learner-forwards") else False,
+        vote_after=values.seconds("vote-after") if requests_promotion else 0.0,
+        learner_forwards=may_forward and values.boolean("learner-forwards"),
         demoted_forwards=values.boolean("learner-forwards"),
         autopilot=values.boolean("autopilot"),
         voters_max=values.integer("voters-max", 1, 100),
@@ -481,87 +362,6 @@ def _build(values: Values, notes: list[str]) -> ServerConfig:
         raft_trace=values.path("raft-trace"),
         notes=tuple(notes),
     )
-
-
-def _check_unix_peers(values: Values) -> None:
-    urls = (*values.urls("listen-peer-urls"), *values.urls("initial-advertise-peer-urls"))
-    for flag in ("join", "discovery-srv"):
-        if values.text(flag) and any(map(unix_path, urls)):
-            raise values.error(flag, _NO_UNIX_PEERS)
-
-
-def _joined(values: Values) -> tuple[str, ...]:
-    """Return the peer URLs of --join. An address without a scheme gets the scheme of this member's peer port."""
-    scheme = values.urls("listen-peer-urls")[0].partition("://")[0]
-    urls = tuple(part if "://" in part else f"{scheme}://{part}" for part in values.listed("join"))
-    for url in urls:
-        if unix_path(url):
-            raise values.error("join", _NO_UNIX_PEERS)
-        if url_problem(url):
-            raise values.error("join", f"{url.partition('://')[2]!r} is not HOST:PORT, such as 10.0.0.1:2380")
-    if urls and (values.given("initial-cluster") or values.text("initial-cluster-state") == "existing"):
-        raise values.error("join", "replaces --initial-cluster and --initial-cluster-state; omit them")
-    return urls
-
-
-def _discovery(values: Values) -> Discovery:
-    found = Discovery(*[values.text(flag) for flag in ("discovery-srv", "discovery-srv-name", "discovery-dns")])
-    if found.domain and (values.given("initial-cluster") or values.given("join")):
-        raise values.error("discovery-srv", "replaces --initial-cluster and --join; omit them")
-    return found
-
-
-def _bootstrap_expect(values: Values, joined: tuple[str, ...], discovery: Discovery) -> int:
-    count = values.integer("bootstrap-expect", 0, 100)
-    if count not in (0, len(set(joined))) and not discovery.domain:
-        raise values.error(
-            "bootstrap-expect",
-            f"--join must list the peer addresses of all {count} members that bootstrap the cluster, including this "
-            f"one; it has {len(set(joined))}",
-        )
-    return count
-
-
-def _has_data(data_dir: Path) -> bool:
-    """Whether a member has been bootstrapped in this directory (server/data/directory.py)."""
-    try:
-        return json.loads((data_dir / "member.json").read_bytes())["bootstrapped"] is True
-    except (OSError, ValueError, KeyError, TypeError):
-        return False
-
-
-def _initial_cluster(
-    values: Values, name: str, peer_urls: tuple[str, ...], data_dir: Path
-) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """Return the members of a new cluster, sorted by name. This member's own entry is validated as in etcd."""
-    text = values.text("initial-cluster")
-    if not text:
-        return ((name, peer_urls),)
-    members: dict[str, list[str]] = {}
-    for part in text.split(","):
-        member, separator, url = part.strip().partition("=")
-        problem = peer_url_problem(url) if separator else "expected name=url"
-        if problem:
-            raise values.error("initial-cluster", f"{part.strip()!r}: {problem}")
-        members.setdefault(member, []).append(url)
-    every_url = [url for urls in members.values() for url in urls]
-    if len(set(every_url)) != len(every_url):
-        raise values.error("initial-cluster", "the list contains the same URL twice")
-    if _has_data(data_dir):
-        members[name] = list(peer_urls)  # as in etcd, a member with data may have an outdated --initial-cluster
-    if name not in members:
-        raise values.error(
-            "initial-cluster",
-            f"this member, --name={name}, is not in it; it has {', '.join(sorted(members))}",
-        )
-    own = tuple(sorted(members[name]))
-    if own != peer_urls:
-        raise values.error(
-            "initial-cluster",
-            f"it has {name}={','.join(own)}, but --initial-advertise-peer-urls is {','.join(peer_urls)}; "
-            "both must be the same",
-        )
-    return tuple((member, tuple(sorted(urls))) for member, urls in sorted(members.items()))
 
 
 def _tracing(values: Values, name: str) -> TracingSettings | None:

@@ -13,23 +13,23 @@ import yaml
 
 from kvstore.settings.compatible import FILE_KEYS, FILE_SECTIONS
 from kvstore.settings.flags import SETTINGS
-from kvstore.settings.values import SECONDS_MAX, SettingsError, check_known
+from kvstore.settings.values import SECONDS_MAX, RawValue, RawValues, SettingsError, check_known
 
 NANOSECONDS_MIN: Final = SECONDS_MAX  # unitless numbers this large are nanoseconds; no setting is below 0.1 s
 UNCLEAR_MIN: Final = 10**6  # unitless numbers this large are ambiguous: 10**6 could mean 1 ms or twelve days
 
 
-def read_file(path: Path, notes: list[str]) -> dict[str, tuple[str, str]]:
-    """Return (raw value, origin) by flag. A key without a value yields "". Raises SettingsError."""
+def read_file(path: Path, notes: list[str]) -> RawValues:
+    """Return the settings in the file. A key without a value yields "". Raises SettingsError."""
     values = {}
-    for flag, value, where in _keys(read_lines(path, "--config-file"), path):
-        check_known(SETTINGS, flag, where)
-        text = as_text(value, where)
+    for flag, value, origin in _keys(read_lines(path, "--config-file"), path):
+        check_known(SETTINGS, flag, origin)
+        text = as_text(value, origin)
         if SETTINGS[flag].kind in ("int", "duration"):
-            text = _plain(text)
+            text = _without_exponent(text)
         if SETTINGS[flag].kind == "duration":
-            text = _with_unit(text, where, notes)
-        values[flag] = (text, where)
+            text = _with_unit(text, origin, notes)
+        values[flag] = RawValue(text, origin)
     return values
 
 
@@ -56,16 +56,16 @@ def _keys(content: object, path: Path, prefix: str = "", section: str = "") -> I
     if not isinstance(content, dict | None):
         raise SettingsError(f"{section.removesuffix(': ')} in {path} must contain `name: value` lines")
     for key, value in (content or {}).items():
-        where = f"{section}{key}"
+        name = f"{section}{key}"
         if not section and key in FILE_SECTIONS:
-            yield from _keys(value, path, FILE_SECTIONS[key], f"{where}: ")
+            yield from _keys(value, path, FILE_SECTIONS[key], f"{name}: ")
         elif section and isinstance(value, dict):
-            yield from _keys(value, path, prefix, f"{where}: ")
+            yield from _keys(value, path, prefix, f"{name}: ")
         else:
-            yield FILE_KEYS.get(where, f"{prefix}{key}"), value, f"{where} in {path}"
+            yield FILE_KEYS.get(name, f"{prefix}{key}"), value, f"{name} in {path}"
 
 
-def as_text(value: object, where: str) -> str:
+def as_text(value: object, origin: str) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, list) and all(isinstance(item, (str, int)) for item in value):
@@ -74,19 +74,21 @@ def as_text(value: object, where: str) -> str:
         return ""
     if isinstance(value, (str, int, float)):
         return str(value)
-    raise SettingsError(f"{where}: the value must be a string, a number, a list, true or false")
+    raise SettingsError(f"{origin}: the value must be a string, a number, a list, true or false")
 
 
-def _plain(text: str) -> str:
+def _without_exponent(text: str) -> str:
     """Convert scientific notation to an integer, because some templates write 5000000000 as 5e+09."""
     try:
         number = float(text)
     except ValueError:
         return text
-    return f"{number:.0f}" if number.is_integer() and not text.isdecimal() else text
+    if text.isdecimal() or not number.is_integer():
+        return text
+    return f"{number:.0f}"
 
 
-def _with_unit(text: str, where: str, notes: list[str]) -> str:
+def _with_unit(text: str, origin: str, notes: list[str]) -> str:
     """Add the unit to a duration that is only a number."""
     try:
         number = float(text)
@@ -95,7 +97,7 @@ def _with_unit(text: str, where: str, notes: list[str]) -> str:
     if number >= NANOSECONDS_MIN:
         return f"{text}ns"
     if number >= UNCLEAR_MIN:
-        raise SettingsError(f"{where}: {text} has no clear unit: write it as for example 500ms, 10m or 1h30m")
+        raise SettingsError(f"{origin}: {text} has no clear unit: write it as for example 500ms, 10m or 1h30m")
     if number > 0:
-        notes.append(f"{where}: {text} is read as seconds; write {text}s, since etcd reads nanoseconds there")
+        notes.append(f"{origin}: {text} is read as seconds; write {text}s, since etcd reads nanoseconds there")
     return text

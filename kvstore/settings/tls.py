@@ -7,7 +7,7 @@ message names the missing flag.
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.common.urls import is_secure
 from kvstore.settings.ciphers import openssl_names
@@ -43,6 +43,11 @@ class TlsFiles:
     ciphers: tuple[str, ...] = ()  # OpenSSL's names of the TLS 1.2 cipher suites
 
 
+class _Listener(NamedTuple):
+    flag: str
+    url: str
+
+
 def tls_files(
     values: Values, prefix: str, listeners: tuple[str, ...], data_dir: Path, notes: list[str]
 ) -> TlsFiles | None:
@@ -50,38 +55,30 @@ def tls_files(
 
     `prefix` is "" or "peer-", and `listeners` are the flags that hold the corresponding URLs.
     """
-    cert_flag, key_flag, ca_flag, auth_flag = (
-        prefix + name for name in ("cert-file", "key-file", "trusted-ca-file", "client-cert-auth")
-    )
+    is_peer = prefix == "peer-"
+    ports = [_Listener(flag, url) for flag in listeners for url in values.urls(flag)]
+    has_secure = any(is_secure(port.url) for port in ports)
+
+    years = _generated_years(values, prefix, has_secure=has_secure, notes=notes)
+    if not years:
+        cert, key = _pair(values, f"{prefix}cert-file", f"{prefix}key-file")
+    else:
+        cert = data_dir / GENERATED[prefix] / "cert.pem"
+        key = data_dir / GENERATED[prefix] / "key.pem"
+    _check_effective(values, prefix, ports, has_cert=cert is not None)
+
+    ca_flag = f"{prefix}trusted-ca-file"
     ca = values.path(ca_flag)
-    urls = [(flag, url) for flag in listeners for url in values.urls(flag)]
-    secure = [(flag, url) for flag, url in urls if is_secure(url)]
-    years = _generated_years(values, prefix, has_secure=bool(secure), notes=notes)
-    folder = data_dir / GENERATED[prefix]
-    cert, key = (folder / "cert.pem", folder / "key.pem") if years else _pair(values, cert_flag, key_flag)
-    if values.boolean(auth_flag) and ca is None:
-        raise values.error(auth_flag, f"--{ca_flag} is also required, to name the CA that signs accepted certificates")
-    if secure and cert is None:
-        flag, url = secure[0]
-        raise values.error(flag, f"{url}: https:// needs --{cert_flag} and --{key_flag}")
-    if ca is not None and not secure:
-        raise values.error(
-            auth_flag if values.boolean(auth_flag) else ca_flag,
-            f"certificates are not checked at {urls[0][1]}: give --{urls[0][0]} an https:// URL, or omit this flag",
-        )
     names, hosts, crl = _certificate_restrictions(values, prefix, ca_flag, has_ca=ca is not None)
     minimum, maximum, ciphers = _versions(values)
-    dialing = _pair(values, "peer-client-cert-file", "peer-client-key-file") if prefix else (None, None)
+    dialing_cert = dialing_key = None
+    if is_peer:
+        dialing_cert, dialing_key = _pair(values, "peer-client-cert-file", "peer-client-key-file")
     if cert is None or key is None:
         return None
-    # As in etcd, a URL without TLS is allowed although a certificate is set. It only causes a note in the log.
-    notes += [
-        f"--{flag}: {url} uses TLS because of --{cert_flag}, so its peers need an https:// URL for it"
-        if prefix and url.startswith("http://")
-        else f"--{flag}: {url} does not use TLS, so --{cert_flag} has no effect there"
-        for flag, url in urls
-        if (flag, url) not in secure
-    ]
+
+    notes += [_plain_url_note(port, prefix) for port in ports if not is_secure(port.url)]
+    verifies_peers = is_peer and ca is not None
     return TlsFiles(
         cert_file=cert,
         key_file=key,
@@ -90,9 +87,9 @@ def tls_files(
         crl_file=crl,
         allowed_names=names,
         allowed_hosts=hosts,
-        of_its_address=prefix != "" and ca is not None and not values.boolean("peer-skip-client-san-verification"),
-        dialing_cert_file=dialing[0],
-        dialing_key_file=dialing[1],
+        of_its_address=verifies_peers and not values.boolean("peer-skip-client-san-verification"),
+        dialing_cert_file=dialing_cert,
+        dialing_key_file=dialing_key,
         generated_years=years,
         minimum=minimum,
         maximum=maximum,
@@ -100,12 +97,41 @@ def tls_files(
     )
 
 
+def _check_effective(values: Values, prefix: str, ports: list[_Listener], *, has_cert: bool) -> None:
+    """Raise SettingsError if a flag or an https:// URL would have no effect without another flag."""
+    ca_flag = f"{prefix}trusted-ca-file"
+    auth_flag = f"{prefix}client-cert-auth"
+    has_ca = values.path(ca_flag) is not None
+    secure_ports = [port for port in ports if is_secure(port.url)]
+
+    if values.boolean(auth_flag) and not has_ca:
+        raise values.error(auth_flag, f"--{ca_flag} is also required, to name the CA that signs accepted certificates")
+    if secure_ports and not has_cert:
+        flag, url = secure_ports[0]
+        raise values.error(flag, f"{url}: https:// needs --{prefix}cert-file and --{prefix}key-file")
+    if has_ca and not secure_ports:
+        flag, url = ports[0]
+        raise values.error(
+            auth_flag if values.boolean(auth_flag) else ca_flag,
+            f"certificates are not checked at {url}: give --{flag} an https:// URL, or omit this flag",
+        )
+
+
+def _plain_url_note(port: _Listener, prefix: str) -> str:
+    """Return the log message for a URL without TLS beside a certificate. As in etcd, that is not an error."""
+    flag, url = port
+    if prefix == "peer-" and url.startswith("http://"):
+        return f"--{flag}: {url} uses TLS because of --peer-cert-file, so its peers need an https:// URL for it"
+    return f"--{flag}: {url} does not use TLS, so --{prefix}cert-file has no effect there"
+
+
 def _pair(values: Values, cert_flag: str, key_flag: str) -> tuple[Path | None, Path | None]:
     cert = values.path(cert_flag)
     key = values.path(key_flag)
-    if (cert is None) != (key is None):
-        given, missing = (cert_flag, key_flag) if key is None else (key_flag, cert_flag)
-        raise values.error(given, f"--{missing} is also required")
+    if cert and not key:
+        raise values.error(cert_flag, f"--{key_flag} is also required")
+    if key and not cert:
+        raise values.error(key_flag, f"--{cert_flag} is also required")
     return cert, key
 
 
@@ -118,10 +144,11 @@ def _generated_years(values: Values, prefix: str, *, has_secure: bool, notes: li
         notes.append(f"--{flag} has no effect: --{prefix}cert-file is given")
         return 0
     for other in ("trusted-ca-file", "client-cert-auth"):
-        if values.given(prefix + other) and values.text(prefix + other) not in ("", "false"):
+        if values.text(prefix + other) not in ("", "false"):
             raise values.error(flag, f"conflicts with --{prefix}{other}: a self-signed certificate has no CA")
     if not has_secure:
-        raise values.error(flag, f"no URL of {'--listen-peer-urls' if prefix else '--listen-client-urls'} is https://")
+        side = prefix or "client-"
+        raise values.error(flag, f"no URL of --listen-{side}urls is https://")
     return years
 
 
@@ -129,14 +156,16 @@ def _certificate_restrictions(
     values: Values, prefix: str, ca_flag: str, *, has_ca: bool
 ) -> tuple[tuple[str, ...], tuple[str, ...], Path | None]:
     """Return the extra checks on a signed certificate: allowed common names, allowed host names, and the CRL."""
-    names_flag, hosts_flag, crl_flag = (
-        f"{prefix or 'client-'}{name}" for name in ("cert-allowed-cn", "cert-allowed-hostname", "crl-file")
-    )
+    side = prefix or "client-"
+    names_flag = f"{side}cert-allowed-cn"
+    hosts_flag = f"{side}cert-allowed-hostname"
+    crl_flag = f"{side}crl-file"
+
     names = values.listed(names_flag)
     hosts = values.listed(hosts_flag)
     crl = values.path(crl_flag)
-    for flag, given in ((names_flag, names), (hosts_flag, hosts), (crl_flag, crl)):
-        if given and not has_ca:
+    for flag, value in ((names_flag, names), (hosts_flag, hosts), (crl_flag, crl)):
+        if value and not has_ca:
             raise values.error(flag, f"--{ca_flag} is also required: without it, certificates are not checked")
     if names and hosts:
         raise values.error(names_flag, f"conflicts with --{hosts_flag}: set only one of them")
@@ -154,15 +183,22 @@ def _versions(values: Values) -> tuple[ssl.TLSVersion, ssl.TLSVersion, tuple[str
     maximum = VERSIONS.get(newest, ssl.TLSVersion.MAXIMUM_SUPPORTED)
     if newest and maximum < minimum:
         raise values.error("tls-max-version", f"{newest} is below --tls-min-version={oldest}")
-    chosen = values.listed("cipher-suites")
+    return minimum, maximum, _ciphers(values, oldest)
+
+
+def _ciphers(values: Values, oldest: str) -> tuple[str, ...]:
+    suites = values.listed("cipher-suites")
+    if not suites:
+        return ()
+
     try:
-        ciphers = openssl_names(chosen)
+        ciphers = openssl_names(suites)
     except ValueError as error:
         raise values.error("cipher-suites", f"{str(error)!r} is not a supported cipher suite") from None
-    if chosen and oldest == "TLS1.3":
+    if oldest == "TLS1.3":
         raise values.error("cipher-suites", "TLS1.3 cipher suites are not configurable; omit this flag")
-    if chosen and not ciphers:
+    if not ciphers:
         raise values.error(
             "cipher-suites", "the list has no TLS1.2 suite; to allow only TLS1.3, set --tls-min-version=TLS1.3"
         )
-    return minimum, maximum, ciphers
+    return ciphers

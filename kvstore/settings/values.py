@@ -3,12 +3,11 @@
 Each raw value is stored with its origin (flag, variable or file), so that an error can name it.
 """
 
-import difflib
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.common.durations import parse_duration
 from kvstore.common.urls import peer_url_problem, unix_path, url_problem
@@ -16,7 +15,13 @@ from kvstore.common.urls import peer_url_problem, unix_path, url_problem
 SECONDS_MAX: Final = 10**8  # three years: a larger number without a unit cannot mean seconds
 _INT_MAX: Final = 2**62  # the default upper bound of an integer; errors mention it only if it is exceeded
 
-Found: TypeAlias = dict[str, tuple[str, str]]  # maps a flag to its raw value and that value's origin
+
+class RawValue(NamedTuple):
+    text: str
+    origin: str  # the flag, variable or key of a file that has set the value
+
+
+RawValues: TypeAlias = dict[str, RawValue]  # by flag
 
 
 class SettingsError(Exception):
@@ -38,13 +43,13 @@ class Setting:
     former_choices: tuple[str, ...] = ()  # still accepted, but not shown in help texts and errors
 
 
-def variables(prefix: str, environment: Mapping[str, str]) -> Found:
+def variables(prefix: str, environment: Mapping[str, str]) -> RawValues:
     """Map environment variables to flags, such as KVSTORE_DATA_DIR to data-dir.
 
     As in etcd, an empty variable counts as unset.
     """
     return {
-        name.removeprefix(prefix).lower().replace("_", "-"): (text, name)
+        name.removeprefix(prefix).lower().replace("_", "-"): RawValue(text, name)
         for name, text in sorted(environment.items())
         if name.startswith(prefix) and text
     }
@@ -53,8 +58,10 @@ def variables(prefix: str, environment: Mapping[str, str]) -> Found:
 def check_known(settings: Mapping[str, Setting], flag: str, origin: str) -> None:
     """Raise SettingsError, with a suggestion, if `flag` is not a known setting."""
     if flag not in settings:
-        near = difflib.get_close_matches(flag, settings, n=1)
-        hint = f"did you mean {near[0]}?" if near else "--help lists all settings"
+        import difflib
+
+        similar = difflib.get_close_matches(flag, settings, n=1)
+        hint = f"did you mean {similar[0]}?" if similar else "--help lists all settings"
         raise SettingsError(f"{origin}: there is no such setting; {hint}")
 
 
@@ -63,7 +70,9 @@ def lower_bool(text: str) -> str:
     lowered = text.lower()
     if lowered in ("true", "1", "t"):
         return "true"
-    return "false" if lowered in ("false", "0", "f") else lowered
+    if lowered in ("false", "0", "f"):
+        return "false"
+    return lowered
 
 
 def truth(text: str, origin: str) -> bool:
@@ -89,16 +98,16 @@ def seconds(text: str, origin: str) -> float:
 class Values:
     """Parses raw values, or their defaults, as numbers, paths and other types."""
 
-    def __init__(self, settings: Mapping[str, Setting], found: Found) -> None:
+    def __init__(self, settings: Mapping[str, Setting], raw_values: RawValues) -> None:
         self._settings = settings
-        self._found = found
+        self._raw_values = raw_values
 
     def given(self, flag: str) -> bool:
-        return flag in self._found
+        return flag in self._raw_values
 
     def text(self, flag: str) -> str:
         setting = self._settings[flag]
-        text = self._found[flag][0] if flag in self._found else setting.default
+        text = self._raw_values[flag].text if flag in self._raw_values else setting.default
         if setting.kind.startswith("choice:"):
             choices = setting.kind.removeprefix("choice:").split("|")
             if text not in (*choices, *setting.former_choices, setting.default):
@@ -109,7 +118,7 @@ class Values:
         return SettingsError(f"{self._origin(flag)}: {text}")
 
     def _origin(self, flag: str) -> str:
-        return self._found[flag][1] if flag in self._found else f"--{flag}"
+        return self._raw_values[flag].origin if flag in self._raw_values else f"--{flag}"
 
     def integer(self, flag: str, low: int, high: int = _INT_MAX) -> int:
         text = self.text(flag)
@@ -117,9 +126,10 @@ class Values:
             value = int(text)
         except ValueError:
             raise self.error(flag, f"{text!r} is not a whole number") from None
+        if value < low and high >= _INT_MAX:
+            raise self.error(flag, f"must be at least {low}, not {value}")
         if not low <= value <= high:
-            limits = f"between {low} and {high}" if high < _INT_MAX or value > high else f"at least {low}"
-            raise self.error(flag, f"must be {limits}, not {value}")
+            raise self.error(flag, f"must be between {low} and {high}, not {value}")
         return value
 
     def path(self, flag: str) -> Path | None:

@@ -10,7 +10,15 @@ import tempfile
 from pathlib import Path
 from typing import Final, Self, final
 
-from kvstore.cli.local import HOST, START_SECONDS, LocalCluster, LocalError, LocalMember, check_ports, gone
+from kvstore.cli.local_cluster import (
+    HOST,
+    START_SECONDS,
+    LocalCluster,
+    LocalError,
+    LocalMember,
+    check_ports,
+    exit_message,
+)
 from kvstore.client.blocking import loop_thread
 from kvstore.testing.network import Network
 from kvstore.testing.stores import Address
@@ -44,14 +52,15 @@ class Member:
     async def _wait_until_ready(self) -> None:
         member = self._member
         members = self._cluster.members
-        has_majority = sum(one.exit_code is None for one in members) > len(members) // 2
+        running = [peer for peer in members if peer.exit_code is None]
+        has_majority = len(running) > len(members) // 2
         async with asyncio.timeout(START_SECONDS):
             while member.exit_code is None:
                 await member.poll()
                 if member.status is not None and (member.status.leader or not has_majority):
                     return
                 await asyncio.sleep(POLL_SECONDS)
-        raise LocalError(gone(member))
+        raise LocalError(exit_message(member))
 
     def pause(self) -> None:
         """Suspend the process with SIGSTOP. Its connections stay open, but it does not respond."""
@@ -80,7 +89,7 @@ class Cluster:
         self._path = Path(tempfile.mkdtemp(prefix="kvstore-cluster-"))
         self._cluster = LocalCluster(size, self._path, _free_ports(size))
         self.members = [Member(member, self._cluster) for member in self._cluster.members]
-        self._network = Network({member.name: _port(member) for member in self._cluster.members})
+        self._network = Network({member.name: _peer_port(member) for member in self._cluster.members})
         for member in self._cluster.members:
             ports = self._network.ports_for(member.name)
             routes = {
@@ -101,8 +110,8 @@ class Cluster:
 
     def leader(self) -> Member:
         """Wait for a reachable leader and return it."""
-        found = loop_thread().run(self._leader())
-        return next(member for member in self.members if member.name == found.name)
+        leader = loop_thread().run(self._leader())
+        return next(member for member in self.members if member.name == leader.name)
 
     def partition(self, *members: Member) -> None:
         """Partition these members from the others, and wait until the majority side has a leader.
@@ -110,8 +119,9 @@ class Cluster:
         Clients can still reach every member. A new partition replaces the previous one.
         """
         self._network.split([member.name for member in members])
-        sides = [members, [member for member in self.members if member not in members]]
-        loop_thread().run(self._agree({member.name for member in max(sides, key=len)}))
+        others = [member for member in self.members if member not in members]
+        majority = others if len(others) > len(members) else members
+        loop_thread().run(self._agree({member.name for member in majority}))
 
     def heal(self) -> None:
         """Remove the partition, and wait until the running members agree on a leader."""
@@ -123,10 +133,7 @@ class Cluster:
         async with asyncio.timeout(START_SECONDS):
             while True:
                 await self._cluster.poll()
-                states = [member.status for member in self._cluster.members if member.name in names]
-                leaders = {None if status is None else status.leader for status in states}
-                ids = [status.header.member_id for status in states if status is not None]
-                if len(leaders) == 1 and leaders <= set(ids):
+                if _have_own_leader([member for member in self._cluster.members if member.name in names]):
                     return
                 await asyncio.sleep(POLL_SECONDS)
 
@@ -134,8 +141,8 @@ class Cluster:
         async with asyncio.timeout(START_SECONDS):
             while True:
                 await self._cluster.poll()
-                if found := self._cluster.leader():
-                    return found
+                if leader := self._cluster.leader():
+                    return leader
                 await asyncio.sleep(POLL_SECONDS)
 
     def __enter__(self) -> Self:
@@ -156,7 +163,16 @@ class Cluster:
         shutil.rmtree(self._path, ignore_errors=True)
 
 
-def _port(member: LocalMember) -> int:
+def _have_own_leader(members: list[LocalMember]) -> bool:
+    leader_ids = set()
+    for member in members:
+        if member.status is None:
+            return False
+        leader_ids.add(member.status.leader)
+    return len(leader_ids) == 1 and any(member.leads for member in members)
+
+
+def _peer_port(member: LocalMember) -> int:
     return int(member.peer_url.rpartition(":")[2])
 
 

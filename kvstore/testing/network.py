@@ -78,11 +78,11 @@ class Relay:
     async def _connect(self, reader: StreamReader, writer: StreamWriter) -> None:
         await self._open.wait()
         try:
-            there, back = await asyncio.open_connection(HOST, self._port)
+            target_reader, target_writer = await asyncio.open_connection(HOST, self._port)
         except OSError:  # the member has been killed
             writer.close()
             return
-        await asyncio.gather(self._pass_on(reader, back), self._pass_on(there, writer))
+        await asyncio.gather(self._pass_on(reader, target_writer), self._pass_on(target_reader, writer))
 
     async def _pass_on(self, reader: StreamReader, writer: StreamWriter) -> None:
         with suppress(OSError):
@@ -97,16 +97,16 @@ class Relay:
 async def run(ports: dict[str, int]) -> None:
     """Print the relay ports, then apply one partition per line of stdin until it is closed."""
     relays: dict[Pair, Relay] = {}
-    found: dict[str, dict[str, int]] = {name: {} for name in ports}
+    relay_ports: dict[str, dict[str, int]] = {name: {} for name in ports}
     for source, target in permutations(ports, 2):
         relay = relays[source, target] = Relay(ports[target])
         server = await asyncio.start_server(relay.serve, HOST, 0)
-        found[source][target] = server.sockets[0].getsockname()[1]
-    print(json.dumps(found), flush=True)
+        relay_ports[source][target] = server.sockets[0].getsockname()[1]
+    print(json.dumps(relay_ports), flush=True)
     while line := await asyncio.to_thread(sys.stdin.readline):
-        apart = set(json.loads(line))
+        partitioned = set(json.loads(line))
         for (source, target), relay in relays.items():
-            relay.set_open((source in apart) == (target in apart))
+            relay.set_open((source in partitioned) == (target in partitioned))
         print("done", flush=True)
 
 

@@ -12,7 +12,8 @@ from rich.console import Console
 
 from kvstore import __version__
 from kvstore.cli.commands import app
-from kvstore.cli.local import LocalCluster, _print_next
+from kvstore.cli.local import _print_next
+from kvstore.cli.local_cluster import LocalCluster
 from kvstore.cli.main import as_ours, known_flags
 from kvstore.kvctl.main import build
 from kvstore.version import VERSION, is_compiled

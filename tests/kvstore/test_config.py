@@ -174,6 +174,11 @@ def test_unknown_variable_gets_a_note_and_an_empty_variable_is_ignored() -> None
     assert config.notes == ("KVSTORE_PORT is not a setting and has no effect",)
 
 
+@pytest.mark.parametrize("name", ["KVSTORE_URL", "KVSTORE_ENDPOINTS", "KVSTORE_TOKEN_FILE"])
+def test_variable_of_the_clients_gets_no_note(name: str) -> None:
+    assert resolve({}, {name: "anything"}).notes == ()
+
+
 @pytest.mark.parametrize(
     ("text", "seconds"), [("10m", 600.0), ("1h30m", 5400.0), ("500ms", 0.5), ("5", 5.0), ("1ms", 0.1), ("0", 600.0)]
 )

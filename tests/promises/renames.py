@@ -2,6 +2,18 @@
 
 # The replacements under a path apply if the package under test has that file and the release does not.
 RENAMES = {
+    "kvstore/kvctl/invocation.py": {
+        "commands import history_replay": "commands.history import replay as history_replay",
+        "commands import history, job": "commands import job\nimport kvstore.kvctl.commands.history.restore as history",
+        "commands.history.print_change": "commands.history.query.print_change",
+        "commands.history.write_json": "commands.history.query.write_json",
+        "commands.history_export": "commands.history.export",
+        "commands.history_replay import": "commands.history.replica import",
+        "kvctl.commands import check": "kvctl.commands import load as check",
+        "commands.check import Outcome": "commands.load import Outcome",
+        "importing.dumps import decode_entry": "importing.entries import decode_entry",
+        "kvctl.session import run_reporting": "kvctl.invocation import run_reporting",
+    },
     "kvstore/mvcc/reads/search.py": {'setattr(log, "_CHUNK",': 'setattr("kvstore.mvcc.reads.search.ROWS_MAX",'},
     "kvstore/rpc/client/grpc_types.py": {"rpc.client.status import STATUS": "rpc.client.grpc_types import STATUS"},
     "kvstore/rpc/server/http1/slots.py": {"handover._open": "handover.slots.open"},

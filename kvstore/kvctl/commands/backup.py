@@ -18,7 +18,7 @@ from kvstore.client.errors import Unimplemented
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.commands.destination import verify_destination
 from kvstore.kvctl.failures import Failure, reported, usage
-from kvstore.kvctl.formats import escaped, say, size, write_table
+from kvstore.kvctl.formats import escaped, joined, say, size, write_table
 from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
@@ -61,10 +61,10 @@ async def backup_create(
         with disk.replacing(path) as out:
             async with aclosing(session.client.backup()) as parts:
                 header = await _download(parts, out, path.parent, key)
-            made = Listed(file, out.tell(), header, key is not None)
+            backup = Listed(file, out.tell(), header, key is not None)
     if not header.is_current:
         say(f"Warning: member {escaped(header.member)} could not reach a majority, so it may lack the newest writes.")
-    _print_result(session, "Backup saved at", made)
+    _print_result(session, "Backup saved at", backup)
 
 
 def check_output(path: Path, key_file: Path | None = None) -> None:
@@ -148,7 +148,10 @@ async def backup_verify(
         with open_file(file) as source:
             archive = Archive(source, file, keys)
             with Progress("verify", archive.header.store_bytes, in_bytes=True) as progress:
-                (archive.verify_rows if deep else archive.verify)(progress.advance)
+                if deep:
+                    archive.verify_rows(progress.advance)
+                else:
+                    archive.verify(progress.advance)
     if keys and not archive.is_encrypted:
         say(f"Warning: {file} is not encrypted, so the key does not prove who wrote it.")
     _print_result(session, "Verified", Listed(file, archive.decoder.offset, archive.header, archive.is_encrypted))
@@ -183,37 +186,54 @@ async def backup_list(
         bucket = Bucket(folder)
         if bucket.folder is not None and not bucket.folder.is_dir():
             raise Failure(f"{folder} is not a directory")
-        found = [one._replace(name=bucket.url(one.name)) for one in list_backups(bucket)]
-        if not found:
-            has_log = "log" in bucket.subfolders("")
-            say(f"{folder} has no backup files" + ("; `kvstore restore --from` reads its shipped log" * has_log))
+        backups = [backup._replace(name=bucket.url(backup.name)) for backup in list_backups(bucket)]
+        if not backups:
+            notice = f"{folder} has no backup files"
+            if "log" in bucket.subfolders(""):
+                notice += "; `kvstore restore --from` reads its shipped log"
+            say(notice)
+
     if session.write_out is WriteOut.TABLE:
-        write_table(TITLES, map(_columns, found))
+        write_table(TITLES, map(_columns, backups))
     else:
-        session.show([_json(one) for one in found], *("\t".join(_columns(one)).rstrip() for one in found))
+        lines = ["\t".join(_columns(backup)).rstrip() for backup in backups]
+        session.show([_json(backup) for backup in backups], *lines)
 
 
-def _print_result(session: Session, what: str, one: Listed) -> None:
-    name, time, revision, bytes_, _, _, note = _columns(one)
-    parts = (f"{what} {name}: revision {revision}", f"taken {time}", bytes_, note)
-    session.show(_json(one), ", ".join(filter(None, parts)))
+def _print_result(session: Session, what: str, backup: Listed) -> None:
+    name, time, revision, bytes_, _, _, note = _columns(backup)
+    session.show(_json(backup), joined(", ", f"{what} {name}: revision {revision}", f"taken {time}", bytes_, note))
 
 
-def _columns(one: Listed) -> list[str]:
-    header = one.header
+def _columns(backup: Listed) -> list[str]:
+    header = backup.header
     if header is None:
-        row = [one.name, "unknown", "unknown", size(one.size), "", "", one.problem or "snapshot in etcd's format"]
+        row = [
+            backup.name,
+            "unknown",
+            "unknown",
+            size(backup.size),
+            "",
+            "",
+            backup.problem or "snapshot in etcd's format",
+        ]
     else:
-        notes = ["encrypted"] * one.is_encrypted + ["taken without a majority"] * (not header.is_current)
-        time = iso_time(header.time_ns)[:19] + "Z"
-        row = [one.name, time, str(header.revision), size(one.size), f"{header.cluster_id:x}", header.member]
+        notes = []
+        if backup.is_encrypted:
+            notes.append("encrypted")
+        if not header.is_current:
+            notes.append("taken without a majority")
+        time = iso_time(header.time_ns).partition(".")[0] + "Z"
+        row = [backup.name, time, str(header.revision), size(backup.size), f"{header.cluster_id:x}", header.member]
         row.append(", ".join(notes))
     return [escaped(cell) for cell in row]
 
 
-def _json(one: Listed) -> dict[str, Any]:
-    found: dict[str, Any] = {"file": one.name, "size": one.size}
-    if one.header is None:
-        return found | ({"error": one.problem} if one.problem else {"format": "etcd"})
-    found |= {"format": "kvstore", "encrypted": one.is_encrypted, "store_size": one.header.store_bytes}
-    return found | {name: value for name, value in one.header.to_json().items() if name not in _INTERNAL_FIELDS}
+def _json(backup: Listed) -> dict[str, Any]:
+    fields: dict[str, Any] = {"file": backup.name, "size": backup.size}
+    if backup.header is None:
+        if backup.problem:
+            return fields | {"error": backup.problem}
+        return fields | {"format": "etcd"}
+    fields |= {"format": "kvstore", "encrypted": backup.is_encrypted, "store_size": backup.header.store_bytes}
+    return fields | {name: value for name, value in backup.header.to_json().items() if name not in _INTERNAL_FIELDS}

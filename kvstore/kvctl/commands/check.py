@@ -1,53 +1,25 @@
-"""`kvctl check`: the consistency check, and the load tests `perf` and `datascale`, which match etcdctl's."""
+"""`kvctl check`: compare the keys of all members, and repair those that differ."""
 
-import asyncio
-import os
-import random
-import ssl
 import sys
-import urllib.request
-from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, field
-from statistics import pstdev
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated, Any, Final
 from zlib import crc32
 
 import typer
 
-from kvstore.cli.progress import Progress
-from kvstore.client.errors import ClientError
-from kvstore.kvctl.failures import ExitCode, Failure, usage
-from kvstore.kvctl.formats import base64_text, escaped, quote, say, write, write_table
-from kvstore.kvctl.session import NoFields, Session, SimpleOrJson
-from kvstore.kvctl.settings import Settings, WriteOut
+from kvstore.kvctl.failures import Failure
+from kvstore.kvctl.formats import base64_text, escaped, quote, say, write_table
+from kvstore.kvctl.session import NoFields, Session
+from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
     from kvstore.client import Client
 
 
 REPAIR_SECONDS: Final = 600.0  # long, because the healthy members are compared before the repair starts
+PART_SECONDS: Final = 60.0  # the timeout for comparing one part of the keys
+WRONG_KEYS_SHOWN: Final = 10
 TITLES: Final = ("member", "hash", "revision", "compact_revision", "wrong", "alarm", "error")
-
-KEY_BYTES: Final = 256
-VALUE_BYTES: Final = 1024
-LOADS: Final = {"s": "s", "small": "s", "m": "m", "medium": "m", "l": "l", "large": "l", "xl": "xl", "xlarge": "xl"}
-
-RATES: Final = {"s": (150, 50), "m": (1000, 200), "l": (8000, 500), "xl": (15000, 1000)}  # puts per second, clients
-SHARE_MIN: Final = 0.9  # `check perf` fails unless it exceeds this fraction of the target rate
-SLOWEST_SECONDS: Final = 0.5
-DEVIATION_SECONDS: Final = 0.1
-
-SCALES: Final = {"s": (10_000, 50), "m": (100_000, 200), "l": (1_000_000, 500), "xl": (3_000_000, 1000)}
-METRIC: Final = b"process_resident_memory_bytes"
-
-TestPrefix = Annotated[
-    str, typer.Option(help="Write the keys under this prefix. It must be empty, and is cleared afterwards.")
-]
-AutoCompact = Annotated[bool, typer.Option("--auto-compact", help="Compact at the end.")]
-AutoDefrag = Annotated[
-    bool, typer.Option("--auto-defrag", help="Accepted for compatibility with etcdctl; has no effect.")
-]
 
 
 async def check(
@@ -73,14 +45,11 @@ async def check(
     for alarm in (await session.client.alarms()).alarms:
         if alarm.type == "CORRUPT" and alarm.member_id in rows:
             rows[alarm.member_id]["alarm"] = alarm.type
-    # Ignore the alarm of a member that did not respond. It may be down for a repair, which must not be started twice.
-    corrupt = [member for member, row in rows.items() if "wrong" in row or ("alarm" in row and "error" not in row)]
+    corrupt = [member for member, row in rows.items() if _is_corrupt(row)]
     if repair:
         await _repair(session.client, corrupt)
-    document = [row | {"wrong": [*map(base64_text, row.get("wrong", []))]} for row in rows.values()]
-    write_labelled(
-        session, document, [{title: _text(value) for title, value in row.items()} for row in rows.values()], TITLES
-    )
+    _print_members(session, rows.values())
+
     if disputed:
         raise Failure(
             f"the members' data differs, and no majority agrees on {_text(disputed)}: "
@@ -97,13 +66,34 @@ async def check(
         say("the keys agree; only the periodic check (--corrupt-check-time) also compares tasks, TTLs and quotas")
 
 
+def _is_corrupt(row: dict[str, Any]) -> bool:
+    if "wrong" in row:
+        return True
+    # Ignore the alarm of a member that did not respond. It may be down for a repair, which must not be started twice.
+    return "alarm" in row and "error" not in row
+
+
+def _print_members(session: Session, rows: Iterable[dict[str, Any]]) -> None:
+    document = []
+    texts = []
+    for row in rows:
+        wrong_keys = [base64_text(key) for key in row.get("wrong", [])]
+        document.append(row | {"wrong": wrong_keys})
+        texts.append({title: _text(value) for title, value in row.items()})
+    write_labelled(session, document, texts, TITLES)
+
+
 def write_labelled(session: Session, document: Any, rows: list[dict[str, str]], titles: Iterable[str]) -> None:
     """Print rows, each a dict from column title to text. A table omits the columns that no row has."""
     if session.write_out is WriteOut.TABLE:
         used = [title for title in titles if any(title in row for row in rows)]
         write_table([title.upper() for title in used], [[row.get(title, "") for title in used] for row in rows])
     else:
-        session.show(document, *(", ".join(f"{title}: {text}" for title, text in row.items()) for row in rows))
+        session.show(document, *map(_labelled_line, rows))
+
+
+def _labelled_line(row: dict[str, str]) -> str:
+    return ", ".join(f"{title}: {text}" for title, text in row.items())
 
 
 async def _compare(client: "Client") -> tuple[dict[int, dict[str, Any]], list[bytes]]:
@@ -117,27 +107,35 @@ async def _compare(client: "Client") -> tuple[dict[int, dict[str, Any]], list[by
     revision = 0
     while key or not rows:
         request = CheckRequest(key=key, revision=revision)
-        part = await client._calls.read(lambda endpoint: PeersStub(endpoint.channel).Check, request, 60.0)
+        part = await client._calls.read(lambda endpoint: PeersStub(endpoint.channel).Check, request, PART_SECONDS)
         key = part.next_key
         revision = part.revision
         disputed += part.disputed
-        for one in part.members:
-            row = rows.setdefault(one.member.ID, {"member": one.member.name or f"{one.member.ID:x}", "hash": 0})
-            row |= {"hash": crc32(one.hash.to_bytes(4, "big"), row["hash"]), "revision": revision}
+        for result in part.members:
+            name = result.member.name or f"{result.member.ID:x}"
+            row = rows.setdefault(result.member.ID, {"member": name, "hash": 0})
+            row["hash"] = crc32(result.hash.to_bytes(4, "big"), row["hash"])
+            row["revision"] = revision
             row["compact_revision"] = part.compact_revision
-            if one.wrong:
-                row["wrong"] = [*row.get("wrong", []), *one.wrong][:10]
-            if one.error:
-                row["error"] = one.error
-        if key and sys.stderr.isatty():
-            print(f"\r\x1b[Kcompared up to {quote(key[:60])}", end="", file=sys.stderr, flush=True)
-    if sys.stderr.isatty():
-        print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+            if result.wrong:
+                row["wrong"] = [*row.get("wrong", []), *result.wrong][:WRONG_KEYS_SHOWN]
+            if result.error:
+                row["error"] = result.error
+        if key:
+            _show_progress(f"compared up to {quote(key[:60])}")
+    _show_progress("")
+
     for row in rows.values():
         if "error" in row:  # some of the member's keys were not hashed, so its hash is meaningless
             for title in ("hash", "revision", "compact_revision"):
                 del row[title]
     return rows, disputed
+
+
+def _show_progress(text: str) -> None:
+    """Replace the terminal's current line with the text."""
+    if sys.stderr.isatty():
+        print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
 
 async def _repair(client: "Client", members: list[int]) -> None:
@@ -152,181 +150,3 @@ async def _repair(client: "Client", members: list[int]) -> None:
 
 def _text(value: Any) -> str:
     return " ".join(map(quote, value)) if isinstance(value, list) else escaped(str(value))
-
-
-def load_name(text: str) -> str:
-    if text not in LOADS:
-        raise usage(f"--load={text}: must be s, m, l or xl")
-    return LOADS[text]
-
-
-@dataclass(slots=True)
-class Outcome:
-    """The result of one load test."""
-
-    seconds: float = 0.0
-    latencies: list[float] = field(default_factory=list)  # in seconds, of successful puts
-    failures: dict[str, int] = field(default_factory=dict)
-
-    @property
-    def rate(self) -> float:
-        return len(self.latencies) / self.seconds if self.seconds else 0.0
-
-    @property
-    def slowest(self) -> float:
-        return max(self.latencies, default=0.0)
-
-    @property
-    def deviation(self) -> float:
-        return pstdev(self.latencies) if self.latencies else 0.0
-
-    def failure_lines(self) -> list[str]:
-        errors = [f"FAIL: ERROR({text}) -> {count}" for text, count in sorted(self.failures.items())]
-        return ["FAIL: too many errors", *errors] if errors else []
-
-
-@asynccontextmanager
-async def _load_clients(session: Session, count: int, prefix: str, compact: bool) -> "AsyncIterator[list[Client]]":
-    """Yield the clients for a load test. The prefix must be empty, and is cleared afterwards."""
-    where = os.fsencode(prefix)
-    async with AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(session.new_client()) for _ in range(count)]
-        if (await clients[0].get(where, prefix=True, count_only=True)).count:
-            raise Failure(f"{prefix} has keys; delete them with `kvctl del {prefix} --prefix` first")
-        try:
-            yield clients
-        finally:
-            deleted = await clients[0].delete(where, prefix=True, timeout=60)
-        if compact:
-            await clients[0].compact(deleted.header.revision)
-
-
-async def put_all(clients: "list[Client]", prefix: bytes, count: int, rate: float, progress: Progress) -> Outcome:
-    """Put `count` random keys, at most `rate` per second (0 is unlimited). Each client has one request in flight."""
-    outcome = Outcome()
-    loop = asyncio.get_running_loop()
-    numbers = iter(range(count))
-    began = loop.time()
-
-    async def worker(client: "Client") -> None:
-        for number in numbers:
-            if rate:
-                await asyncio.sleep(began + number / rate - loop.time())
-            key = prefix + random.randbytes(KEY_BYTES)
-            sent = loop.time()
-            try:
-                await client.put(key, bytes(VALUE_BYTES))
-            except ClientError as error:
-                outcome.failures[error.message] = outcome.failures.get(error.message, 0) + 1
-            else:
-                outcome.latencies.append(loop.time() - sent)
-            progress.advance()
-
-    async with asyncio.TaskGroup() as group:
-        for client in clients:
-            group.create_task(worker(client))
-    outcome.seconds = loop.time() - began
-    return outcome
-
-
-async def check_perf(
-    session: SimpleOrJson,
-    load: Annotated[str, typer.Option(help="s, m, l or xl: 150, 1000, 8000 or 15000 puts per second.")] = "s",
-    prefix: TestPrefix = "/etcdctl-check-perf/",
-    duration: Annotated[int, typer.Option(min=1, help="Duration of the test in seconds.")] = 60,
-    auto_compact: AutoCompact = False,
-    auto_defrag: AutoDefrag = False,
-) -> None:
-    """Write at a fixed rate for a minute, and report whether the cluster keeps up.
-
-    All clients run in this one process, so kvctl itself may be the bottleneck for the loads l and xl.
-
-    Examples:
-
-    kvctl check perf
-
-    kvctl check perf --load m --auto-compact
-    """
-    rate, count = RATES[load_name(load)]
-    async with _load_clients(session, count, prefix, auto_compact) as clients:
-        with Progress("check perf", rate * duration) as progress:
-            outcome = await put_all(clients, os.fsencode(prefix), rate * duration, rate, progress)
-    lines, passed = evaluate(outcome, rate)
-    document = {
-        "pass": passed,
-        "writes_per_second": outcome.rate,
-        "slowest_seconds": outcome.slowest,
-        "stddev_seconds": outcome.deviation,
-        "errors": outcome.failures,
-    }
-    session.show(document, *lines, "PASS" if passed else "FAIL")
-    if not passed:
-        raise typer.Exit(ExitCode.ERROR)
-
-
-def evaluate(outcome: Outcome, rate: int) -> tuple[list[str], bool]:
-    """Return the report lines that etcdctl would print, and whether its thresholds are met."""
-    lines = outcome.failure_lines()
-    speed = int(outcome.rate) + 1
-    fast = outcome.rate / rate > SHARE_MIN
-    lines.append(f"PASS: Throughput is {speed} writes/s" if fast else f"FAIL: Throughput too low: {speed} writes/s")
-    slowest = outcome.slowest
-    deviation = outcome.deviation
-    quick = slowest <= SLOWEST_SECONDS
-    lines.append(
-        f"PASS: Slowest request took {slowest:f}s" if quick else f"Slowest request took too long: {slowest:f}s"
-    )
-    even = deviation <= DEVIATION_SECONDS
-    lines.append(f"PASS: Stddev is {deviation:f}s" if even else f"Stddev too high: {deviation:f}s")
-    return lines, not outcome.failures and fast and quick and even
-
-
-async def check_datascale(
-    session: SimpleOrJson,
-    load: Annotated[str, typer.Option(help="s, m, l or xl: 10,000, 100,000, a million or three million keys.")] = "s",
-    prefix: TestPrefix = "/etcdctl-check-datascale/",
-    auto_compact: AutoCompact = False,
-    auto_defrag: AutoDefrag = False,
-) -> None:
-    """Write many keys, and report how much the memory use of the first endpoint's member grows.
-
-    Examples:
-
-    kvctl check datascale
-
-    kvctl check datascale --load m --auto-compact
-    """
-    keys, count = SCALES[load_name(load)]
-    async with _load_clients(session, count, prefix, auto_compact) as clients:
-        before = await asyncio.to_thread(resident_bytes, session.settings)
-        size = f"{keys} key-value pairs, {VALUE_BYTES} bytes per key-value, {count} concurrent clients"
-        if not session.is_json:
-            write(f"Start data scale check for work load [{size}].")
-        with Progress("check datascale", keys) as progress:
-            outcome = await put_all(clients, os.fsencode(prefix), keys, 0, progress)
-        after = await asyncio.to_thread(resident_bytes, session.settings)
-    used = (after - before) / (1 << 20)
-    lines = outcome.failure_lines() or [f"PASS: Approximate system memory used : {used:.2f} MB."]
-    session.show({"memory_megabytes": used, "errors": outcome.failures}, *lines)
-    if outcome.failures:
-        raise typer.Exit(ExitCode.ERROR)
-
-
-def resident_bytes(settings: Settings) -> float:
-    """Return the resident memory of the first endpoint's member, read from its /metrics."""
-    endpoint = settings.endpoints[0]
-    url = endpoint if "://" in endpoint else f"http{'s' if settings.asks_for_tls else ''}://{endpoint}"
-    context = None
-    if url.startswith("https://"):
-        from kvstore.rpc.tls import client_context
-
-        context = client_context(settings.cacert)
-        if settings.cert is not None:
-            context.load_cert_chain(settings.cert, settings.key)
-        if settings.insecure_skip_tls_verify:
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    with urllib.request.urlopen(f"{url}/metrics", timeout=settings.command_timeout, context=context) as response:
-        for line in response:
-            if line.startswith(METRIC + b" "):
-                return float(line.split()[1])
-    raise Failure(f"{url}/metrics has no {METRIC.decode()}; the endpoint must be a member's client port")

@@ -10,7 +10,6 @@ from typing import Annotated, Any
 import typer
 
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import write, write_json
 from kvstore.kvctl.session import Session
 
 INDEX_MAX = 2**63 - 1
@@ -67,37 +66,44 @@ async def debug_log(
 
 def _log_summary_lines(summary: dict[str, Any]) -> Iterator[str]:
     for name, value in summary.items():
-        if name != "problems":
-            yield f"# {name:<14} {_fields(value) if name == 'configuration' else value}"
+        if name == "configuration":
+            yield f"# {name:<14} {_fields(value)}"
+        elif name != "problems":
+            yield f"# {name:<14} {value}"
 
 
 def _record_line(record: dict[str, Any]) -> str:
-    more = record.get("kind") or (f"vote {record['vote']}" if "vote" in record else "")
+    note = f"vote {record['vote']}" if "vote" in record else record.get("kind", "")
     position = f"{record['index']}@{record['term']}"
-    return f"{record['segment']}:{record['offset']:<9} {record['type']:<8} {position:<12} {record['bytes']:>7} B {more}"
+    return f"{record['segment']}:{record['offset']:<9} {record['type']:<8} {position:<12} {record['bytes']:>7} B {note}"
 
 
 def _entry_lines(entry: dict[str, Any]) -> Iterator[str]:
-    open_ = "" if entry["committed"] else "  (not known to be committed)"
+    note = "" if entry["committed"] else "  (not known to be committed)"
     position = f"{entry['index']}@{entry['term']}"
-    yield f"{position:<12} {entry['kind']:<13} {entry['bytes']:>7} B  {entry.get('time', '')}{open_}".rstrip()
+    yield f"{position:<12} {entry['kind']:<13} {entry['bytes']:>7} B  {entry.get('time', '')}{note}".rstrip()
     for request in entry.get("requests", ()):
         origin = " ".join(f"{name}={value}" for name, value in request["by"].items())
-        fields = " ".join(f"{name}={_shown(value)}" for name, value in request.items() if name not in ("op", "by"))
+        fields = _pairs({name: value for name, value in request.items() if name not in ("op", "by")})
         yield f"    {request['op']:<14} {fields}   [{origin}]"
     if "configuration" in entry:
-        change = " ".join(f"{name}={_shown(value)}" for name, value in entry["change"].items())
-        yield f"    {_fields(entry['configuration'])}   [{change}]"
+        yield f"    {_fields(entry['configuration'])}   [{_pairs(entry['change'])}]"
     if "undecoded" in entry:
         yield f"    cannot be decoded: {entry['undecoded']}"
 
 
+def _pairs(fields: dict[str, Any]) -> str:
+    return " ".join(f"{name}={_shown(value)}" for name, value in fields.items())
+
+
 def _shown(value: Any) -> str:
     if isinstance(value, dict):
-        return "{" + " ".join(f"{name}={_shown(one)}" for name, one in value.items()) + "}"
+        return "{" + _pairs(value) + "}"
     if isinstance(value, list):
         return "[" + ", ".join(map(_shown, value)) + "]"
-    return f'"{value}"' if isinstance(value, str) and " " in value else str(value)
+    if isinstance(value, str) and " " in value:
+        return f'"{value}"'
+    return str(value)
 
 
 async def debug_state(
@@ -129,7 +135,8 @@ async def debug_state(
             session.show(summary, *_state_summary_lines(summary))
             if keys:
                 for key in state.keys(store, os.fsencode(prefix), show_values):
-                    write_json(key) if session.is_json else write(f"{key.pop('key')}   {_fields(key)}")
+                    metadata = {name: value for name, value in key.items() if name != "key"}
+                    session.show(key, f"{key['key']}   {_fields(metadata)}")
     except (NotThere, state.StoreError) as error:
         raise Failure(str(error)) from None
 
@@ -148,7 +155,11 @@ def _state_summary_lines(summary: dict[str, Any]) -> Iterator[str]:
 
 
 def _fields(fields: dict[str, Any]) -> str:
-    return " ".join(f"{name}={','.join(value) if isinstance(value, list) else value}" for name, value in fields.items())
+    pairs = []
+    for name, value in fields.items():
+        text = ",".join(value) if isinstance(value, list) else value
+        pairs.append(f"{name}={text}")
+    return " ".join(pairs)
 
 
 async def debug_trace(
@@ -187,6 +198,6 @@ async def debug_trace(
         print(f"{skipped_count} lines are not events, and were skipped", file=sys.stderr)
     if not events:
         raise Failure("the files contain no events; `kvstore serve --raft-trace FILE` writes traces")
-    for one in trace.chosen(events, node or [], from_ms, to_ms, event or []):
-        document = {"ms": round(one.ms, 3), "node": one.node, "text": one.text}
-        session.show(document, f"{one.ms:11.3f} {one.node:>5} {one.text}")
+    for match in trace.chosen(events, node or [], from_ms, to_ms, event or []):
+        document = {"ms": round(match.ms, 3), "node": match.node, "text": match.text}
+        session.show(document, f"{match.ms:11.3f} {match.node:>5} {match.text}")

@@ -33,12 +33,15 @@ async def backup_status(session: NoFields) -> None:
     """
     peers = (await session.client.peers()).peers
     _show_rows(session, list(map(_status_json, peers)), STATUS_TITLES, map(_status_row, peers))
-    found = [peer for peer in peers if peer.shipping]
-    if not found:
+
+    reports = [(peer.member.name, peer.shipping) for peer in peers if peer.shipping]
+    if not reports:
         raise Failure("no member reports that it ships the log; set --backup-url or --backup-dir on the members")
-    if problems := [peer.shipping.problem for peer in found if peer.shipping and peer.shipping.problem]:
-        raise Failure(escaped(problems[0]))
-    if stale := [peer.member.name for peer in found if peer.shipping and peer.shipping.is_stale]:
+    for _, shipping in reports:
+        if shipping.problem:
+            raise Failure(escaped(shipping.problem))
+    stale = [name for name, shipping in reports if shipping.is_stale]
+    if stale:
         raise Failure(f"the shipped log is stale; the log of {escaped(', '.join(stale))} gives the cause")
 
 
@@ -46,22 +49,28 @@ def shipping_text(shipping: Shipping) -> str:
     if shipping.problem:
         return f"FAILING: {escaped(shipping.problem)}"
     if not shipping.restorable_time_ns:
-        return "nothing can be restored" + ("" if shipping.is_stale else " yet")
-    until = f"restorable up to {shown_ns(shipping.restorable_time_ns)}"
-    missing = (
-        f"the writes of the last {math.ceil(shipping.lag)} s are missing" if shipping.lag else "no write is missing"
-    )
-    return f"{'STALE: ' * shipping.is_stale}{until}; {missing}"
+        return "nothing can be restored" if shipping.is_stale else "nothing can be restored yet"
+
+    text = f"restorable up to {shown_ns(shipping.restorable_time_ns)}"
+    if shipping.is_stale:
+        text = f"STALE: {text}"
+    if shipping.lag:
+        return f"{text}; the writes of the last {math.ceil(shipping.lag)} s are missing"
+    return f"{text}; no write is missing"
 
 
 def _status_row(peer: Peer) -> list[str]:
     if peer.shipping is None:
-        return [peer.member.name, "", "reports no shipping" if peer.is_reachable else "unreachable"]
-    return [peer.member.name, "standby" if peer.shipping.is_standby else "shipper", shipping_text(peer.shipping)]
+        role = ""
+        status = "reports no shipping" if peer.is_reachable else "unreachable"
+    else:
+        role = "standby" if peer.shipping.is_standby else "shipper"
+        status = shipping_text(peer.shipping)
+    return [peer.member.name, role, status]
 
 
 def _status_json(peer: Peer) -> dict[str, Any]:
-    shipping = peer.shipping and asdict(peer.shipping)
+    shipping = asdict(peer.shipping) if peer.shipping else None
     return {"member": peer.member.name, "is_reachable": peer.is_reachable, "shipping": shipping}
 
 
@@ -82,10 +91,13 @@ async def backup_init(
     from kvstore.backup.complete.identity import initialize
 
     with reported(folder):
-        if (path := Bucket(folder).folder) is None or path.is_file():
+        path = Bucket(folder).folder
+        if path is None or path.is_file():
             raise Failure(f"{escaped(folder)} is not a directory")
         initialize(path)
-        if not (found := path.stat()).st_uid and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        status = path.stat()
+        others_may_write = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+        if status.st_uid == 0 and not others_may_write:
             say(f"Warning: only root can write to {escaped(str(path))}; if the members run as another user, chown it")
     session.show({"destination": str(path)}, f"Members now accept {escaped(str(path))}")
 
@@ -108,29 +120,31 @@ async def backup_timelines(
         catalog = read_catalog(destination)
     if not catalog.timelines:
         raise Failure(f"{escaped(catalog.location)} has no shipped log")
-    rows = [one.columns() for one in catalog.timelines]
+    rows = [timeline.columns() for timeline in catalog.timelines]
     _show_rows(session, list(map(_timeline_json, catalog.timelines)), TITLES, rows)
     if advice := _choice_needed(catalog):
         say(f"Warning: {advice}")
 
 
-def _timeline_json(one: "Summary") -> dict[str, Any]:
+def _timeline_json(timeline: "Summary") -> dict[str, Any]:
     from kvstore.backup.complete.timeline import cluster_of
 
     return {
-        "timeline": one.name,
-        "cluster_id": cluster_of(one.name),
-        "parent": one.lineage.parent,
-        "first_time_ns": one.bases[0].time if one.bases else None,
-        "last_time_ns": one.newest.time,
-        "keys": one.keys,
-        "size": one.size,
+        "timeline": timeline.name,
+        "cluster_id": cluster_of(timeline.name),
+        "parent": timeline.lineage.parent,
+        "first_time_ns": timeline.bases[0].time if timeline.bases else None,
+        "last_time_ns": timeline.newest.time,
+        "keys": timeline.keys,
+        "size": timeline.size,
     }
 
 
 def _choice_needed(catalog: "Catalog") -> str:
     problem = catalog.choice_needed()
-    return problem and f"{escaped(problem)}; a restore needs --timeline, and cannot be unattended"
+    if not problem:
+        return ""
+    return f"{escaped(problem)}; a restore needs --timeline, and cannot be unattended"
 
 
 def verify_destination(
@@ -150,17 +164,22 @@ def verify_destination(
     timelines = [catalog.choose()] if catalog.named else catalog.timelines
     if not files and not timelines:
         raise Failure(f"{escaped(bucket.location)} has no backups and no shipped log")
-    with Progress("verify", sum([one.size for one in files] + [one.size for one in timelines]), in_bytes=True) as bar:
+
+    total_bytes = sum(file.size for file in files) + sum(timeline.size for timeline in timelines)
+    with Progress("verify", total_bytes, in_bytes=True) as bar:
         verifier = Verifier(keys, is_deep=is_deep, on_progress=bar.advance)
         for file in files:
             verifier.backup_file(bucket, file)
-        spans = [(one.name, span) for one in timelines for span in verifier.timeline(catalog, one)]
+        spans = [(timeline.name, span) for timeline in timelines for span in verifier.timeline(catalog, timeline)]
+
     findings = verifier.findings
     try:
         verifier.publish(catalog, deletes=deletes)
     except BucketError as error:
         findings.warnings.append(f"the members were not told the result; repeat this with write permission: {error}")
-    findings.warnings += filter(None, [_choice_needed(catalog)])
+    if advice := _choice_needed(catalog):
+        findings.warnings.append(advice)
+
     if session.is_json:
         restorable = [{"timeline": name, "from_ns": span.base.time, "to_ns": span.end.time} for name, span in spans]
         write_json({"destination": bucket.location, "restorable": restorable, **asdict(findings)})
@@ -168,8 +187,11 @@ def verify_destination(
         for name, span in spans:
             write(f"{escaped(name)}: restorable from {shown_ns(span.base.time)} to {shown_ns(span.end.time)}")
         write(f"Verified {findings.files} files in {escaped(bucket.location)}")
-        for text in [f"Warning: {text}" for text in findings.warnings] + findings.problems[:PROBLEMS_SHOWN]:
-            say(escaped(text))
+        for warning in findings.warnings:
+            say(f"Warning: {escaped(warning)}")
+        for problem in findings.problems[:PROBLEMS_SHOWN]:
+            say(escaped(problem))
+
     if findings.problems:
         raise Failure(
             f"{escaped(bucket.location)} has {len(findings.problems)} problems; -w json lists them all. "

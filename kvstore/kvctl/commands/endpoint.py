@@ -4,7 +4,7 @@ import asyncio
 import sys
 import time
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
 
@@ -32,6 +32,12 @@ STATUS_TITLES = (
 )
 
 
+class _Probe(NamedTuple):
+    url: str
+    took: str
+    error: str  # empty for a healthy endpoint
+
+
 async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
     """Print the status of each endpoint: version, data size, leader, term and log positions.
 
@@ -43,15 +49,16 @@ async def endpoint_status(session: Session, cluster: Cluster = False) -> None:
     """
     urls = await targets(session, cluster)
     responses = await query_each(session, urls, lambda client, url: client.status(url))
-    found = [(url, status) for url, status in responses if isinstance(status, Status)]
+    statuses = [(url, status) for url, status in responses if isinstance(status, Status)]
     if session.write_out is WriteOut.FIELDS:
-        for url, status in found:
+        for url, status in statuses:
             _status_fields(url, status)
     else:
-        document = [{"Endpoint": url, "Status": _status_json(status)} for url, status in found]
-        session.show_rows(document, STATUS_TITLES, [_status_row(url, status) for url, status in found])
-    if session.write_out is WriteOut.TABLE and found:
-        await _say_shipping(session, found[0][0])
+        document = [{"Endpoint": url, "Status": _status_json(status)} for url, status in statuses]
+        session.show_rows(document, STATUS_TITLES, [_status_row(url, status) for url, status in statuses])
+    if session.write_out is WriteOut.TABLE and statuses:
+        first_url, _ = statuses[0]
+        await _say_shipping(session, first_url)
     await raise_failures(session, "status", responses)
 
 
@@ -59,15 +66,27 @@ async def _say_shipping(session: Session, url: str) -> None:
     """Report how current the shipped log is. The line goes to stderr, so that stdout matches etcdctl's table."""
     with suppress(ClientError):  # etcd does not implement the `peers` request
         async with session.new_client((url,)) as client:
-            found = [peer.shipping for peer in (await client.peers()).peers if peer.shipping]
-        if found:
-            worst = max(found, key=lambda one: (one.problem, one.is_stale, not one.is_standby, one.lag))
+            reports = [peer.shipping for peer in (await client.peers()).peers if peer.shipping]
+        if reports:
+            worst = max(
+                reports, key=lambda report: (report.problem, report.is_stale, not report.is_standby, report.lag)
+            )
             print(f"Shipped log: {shipping_text(worst)}", file=sys.stderr)
 
 
 def _status_row(url: str, status: Status) -> tuple[object, ...]:
-    member = (f"{status.header.member_id:x}", status.version, size(status.db_size), status.is_leader, status.is_learner)
-    return url, *member, status.raft_term, status.raft_index, status.raft_applied_index, ", ".join(status.errors)
+    return (
+        url,
+        f"{status.header.member_id:x}",
+        status.version,
+        size(status.db_size),
+        status.is_leader,
+        status.is_learner,
+        status.raft_term,
+        status.raft_index,
+        status.raft_applied_index,
+        ", ".join(status.errors),
+    )
 
 
 def _status_json(status: Status) -> dict[str, Any]:
@@ -84,7 +103,7 @@ def _status_json(status: Status) -> dict[str, Any]:
         isLearner=status.is_learner,
         storageVersion=status.storage_version,
         dbSizeQuota=status.db_size_quota,
-        downgradeInfo=status.downgrade and {"enabled": True, "targetVersion": status.downgrade},
+        downgradeInfo={"enabled": True, "targetVersion": status.downgrade} if status.downgrade else None,
     )
 
 
@@ -105,30 +124,38 @@ async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
     """
     urls, unpublished = await all_targets(session, cluster)
 
-    async def probe(url: str) -> tuple[str, str, str]:
-        """Return the URL, the duration of the probe, and the error, which is empty for a healthy endpoint."""
-        began = time.monotonic()
-        error = ""
-        # The client gets only this endpoint, so that no other member can respond in its place.
-        async with session.new_client((url,)) as client:
-            try:
-                await client.get("health")
-                error = ", ".join(f"{alarm.type} of {alarm.member_id:x}" for alarm in (await client.alarms()).alarms)
-            except PermissionDenied:
-                pass  # a rejection is still a response, so the endpoint is healthy
-            except ClientError as failure:
-                error = await session.reason(failure, url)
-        return url, duration(time.monotonic() - began), error
+    probes = await asyncio.gather(*[_probe(session, url) for url in urls])
+    probes += [_Probe(member, duration(0), UNPUBLISHED) for member in unpublished]
+    _print_health(session, probes)
+    if any(probe.error for probe in probes):
+        raise Failure("unhealthy cluster; see `kvctl endpoint status --cluster`")
 
-    probed = [*await asyncio.gather(*map(probe, urls)), *((one, duration(0), UNPUBLISHED) for one in unpublished)]
+
+async def _probe(session: Session, url: str) -> _Probe:
+    began = time.monotonic()
+    error = ""
+    # The client gets only this endpoint, so that no other member can respond in its place.
+    async with session.new_client((url,)) as client:
+        try:
+            await client.get("health")
+            response = await client.alarms()
+            error = ", ".join(f"{alarm.type} of {alarm.member_id:x}" for alarm in response.alarms)
+        except PermissionDenied:
+            pass  # a rejection is still a response, so the endpoint is healthy
+        except ClientError as failure:
+            error = await session.reason(failure, url)
+    return _Probe(url, duration(time.monotonic() - began), error)
+
+
+def _print_health(session: Session, probes: list[_Probe]) -> None:
     if session.write_out in (WriteOut.JSON, WriteOut.TABLE):
         document = [
-            {"endpoint": url, "health": not error, "took": took, **present(error=error)} for url, took, error in probed
+            {"endpoint": url, "health": not error, "took": took, **present(error=error)} for url, took, error in probes
         ]
-        rows = [(url, not error, took, error) for url, took, error in probed]
+        rows = [(url, not error, took, error) for url, took, error in probes]
         session.show_rows(document, ("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows)
     else:
-        for url, took, error in probed:
+        for url, took, error in probes:
             if session.write_out is WriteOut.FIELDS:
                 write_fields(Endpoint=url.encode(), Health=not error, Took=took, Error=error)
                 write()
@@ -136,8 +163,6 @@ async def endpoint_health(session: Session, cluster: Cluster = False) -> None:
                 print(f"{url} is unhealthy: failed to commit proposal: {error}", file=sys.stderr)
             else:
                 write(f"{url} is healthy: successfully committed proposal: took = {took}")
-    if any(error for _, _, error in probed):
-        raise Failure("unhealthy cluster; see `kvctl endpoint status --cluster`")
 
 
 async def endpoint_hashkv(
@@ -153,15 +178,16 @@ async def endpoint_hashkv(
     """
     urls = await targets(session, cluster)
     responses = await query_each(session, urls, lambda client, url: client.hash_kv(url, revision=rev))
-    found = [(url, response) for url, response in responses if isinstance(response, HashKv)]
+    hashes = [(url, response) for url, response in responses if isinstance(response, HashKv)]
     if session.write_out is WriteOut.FIELDS:
-        for url, one in found:
-            header_fields(one.header, Endpoint=url.encode(), Hash=one.hash)
+        for url, result in hashes:
+            header_fields(result.header, Endpoint=url.encode(), Hash=result.hash)
             write()
     else:
-        document = [
-            {"Endpoint": url, "HashKV": response_json(one.header, hash=one.hash, compact_revision=one.compact_revision)}
-            for url, one in found
-        ]
-        session.show_rows(document, ("ENDPOINT", "HASH"), [(url, one.hash) for url, one in found])
+        document = [{"Endpoint": url, "HashKV": _hash_json(result)} for url, result in hashes]
+        session.show_rows(document, ("ENDPOINT", "HASH"), [(url, result.hash) for url, result in hashes])
     await raise_failures(session, "hash", responses)
+
+
+def _hash_json(result: HashKv) -> dict[str, Any]:
+    return response_json(result.header, hash=result.hash, compact_revision=result.compact_revision)

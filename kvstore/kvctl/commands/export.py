@@ -47,17 +47,19 @@ async def export(
     raw_prefix = os.fsencode(prefix)
     left_out = LeftOut()
     warn = Warnings()
-    found = await session.client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
-    revision = rev or found.header.revision
-    expiring = await session.client.find_ttl(raw_prefix)
+    total = await session.client.get(raw_prefix, prefix=True, revision=rev, count_only=True)
+    revision = rev or total.header.revision
+    key_with_ttl = await session.client.find_ttl(raw_prefix)
     is_lines = destination.suffix == ".jsonl"
-    if expiring and not is_lines:
-        warn("TTLs are not exported to a directory; a .jsonl file can hold them", quote(expiring))
+    if key_with_ttl and not is_lines:
+        warn("TTLs are not exported to a directory; a .jsonl file can hold them", quote(key_with_ttl))
     elif rev:
-        kept = "; keys have the TTLs that they have now" if expiring else ""
+        kept = "; keys have the TTLs that they have now" if key_with_ttl else ""
         warn(f"any TTLs that keys had at revision {rev} are not exported{kept}")
-    kvs = _keys(session.client, raw_prefix, revision, is_lines and bool(expiring or rev), warn)
-    with Progress("export", found.count) as progress:
+
+    may_have_ttls = bool(key_with_ttl or rev)
+    kvs = _keys(session.client, raw_prefix, revision, is_lines and may_have_ttls, warn)
+    with Progress("export", total.count) as progress:
         if is_lines:
             count = await to_lines(destination, kvs, len(raw_prefix), progress)
         else:
@@ -82,12 +84,13 @@ async def _keys(client: "Client", prefix: bytes, revision: int, with_ttls: bool,
             yield kv, deadlines.get(kv.key)
 
 
-async def to_lines(file: Path, kvs: Keys, cut: int, progress: Progress) -> int:
+async def to_lines(file: Path, kvs: Keys, prefix_length: int, progress: Progress) -> int:
     """Write the keys without their prefix, so that they can be imported under another prefix."""
     count = 0
     with replacing(str(file)) as out:
         async for kv, deadline in kvs:
-            record = {**(kv_json(kv) or {}), "key": base64_text(kv.key[cut:])}
+            record = kv_json(kv) or {}
+            record["key"] = base64_text(kv.key[prefix_length:])
             if deadline:
                 record["expires_at"] = datetime.fromtimestamp(deadline, UTC).isoformat(timespec="milliseconds")
             out.write(json.dumps(record).encode() + b"\n")
@@ -97,7 +100,7 @@ async def to_lines(file: Path, kvs: Keys, cut: int, progress: Progress) -> int:
 
 
 async def to_folder(root: Path, kvs: Keys, prefix: bytes, left_out: LeftOut, progress: Progress) -> int:
-    inside = _make_root(root)
+    real_root = _make_root(root)
     count = 0
     warn = Warnings()
     async for kv, _ in kvs:
@@ -107,7 +110,7 @@ async def to_folder(root: Path, kvs: Keys, prefix: bytes, left_out: LeftOut, pro
         reason = refusal(name)
         if not reason:
             try:
-                _write_file(inside, name, kv.value)
+                _write_file(real_root, name, kv.value)
                 count += 1
             except OSError as error:
                 reason = error.strerror or str(error)

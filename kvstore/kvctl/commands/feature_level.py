@@ -34,7 +34,10 @@ async def feature_level(
     kvctl feature-level --raise
     """
     try:
-        level = await (session.client.raise_feature_level() if raise_ else session.client.feature_level())
+        if raise_:
+            level = await session.client.raise_feature_level()
+        else:
+            level = await session.client.feature_level()
     except Unimplemented:
         raise Failure("this member is etcd, or too old for `kvctl feature-level`: upgrade it") from None
     except Unavailable as error:

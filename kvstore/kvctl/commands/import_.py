@@ -16,7 +16,8 @@ from kvstore.kvctl.importing.journal import Journal, default_path
 from kvstore.kvctl.importing.loader import Import
 from kvstore.kvctl.importing.records import Format, Leased, Reading
 from kvstore.kvctl.importing.sources import Source
-from kvstore.kvctl.session import Session, ungrouped
+from kvstore.kvctl.invocation import ungrouped
+from kvstore.kvctl.session import Session
 from kvstore.settings.values import seconds
 
 REQUEST_BYTES_MAX: Final = 1536 * 1024  # the server's default --max-request-bytes
@@ -92,7 +93,9 @@ async def import_(
     raw_prefix = os.fsencode(prefix)
     left_out = LeftOut()
     reading = Reading(format_, encoding, separator, key_column, value_column, base64, leased, allow_empty, document)
-    with Source(source, raw_prefix, reading, max_request_bytes, skip_invalid, left_out).checked() as (items, total):
+    records = Source(source, raw_prefix, reading, max_request_bytes, skip_invalid, left_out)
+
+    with records.checked() as (items, total):
         if dry_run:
             _preview(session, items, reading.format or "directory")
         else:
@@ -124,8 +127,8 @@ async def _put(run: Import, prefix: bytes, resume: bool, items: Iterator[Item], 
 def _preview(session: Session, items: Iterator[Item], kind: str) -> None:
     count = total_bytes = 0
     for item in items:
-        count = count + 1
-        total_bytes = total_bytes + item.size
+        count += 1
+        total_bytes += item.size
         value = item.load()
         if session.is_json:
             write_json({"name": item.name, "key": base64_text(item.key), "value": base64_text(value)})

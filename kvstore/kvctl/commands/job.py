@@ -51,17 +51,23 @@ async def job_run(
     if job is Job.CHECK:
         await check(session)
         return
-    keep = await _default_keep(session.client) if keep is None else keep
-    # `try_restore` is sent only if it is set, because older members reject it.
-    arguments = {"keep": keep} | ({"try_restore": True} if try_restore else {})
-    row = _result(await _run(session.client, BACKUP_QUEUE, "backup", arguments))
-    write_labelled(session, [row], [{title: escaped(str(value)) for title, value in row.items()}], row)
+
+    if keep is None:
+        keep = await _default_keep(session.client)
+    arguments = {"keep": keep}
+    if try_restore:  # sent only if it is set, because older members reject it
+        arguments["try_restore"] = True
+    task = await _run(session.client, BACKUP_QUEUE, "backup", arguments)
+
+    row = _result(task)
+    texts = {title: escaped(str(value)) for title, value in row.items()}
+    write_labelled(session, [row], [texts], titles=row)
     if "error" in row:
         raise Failure(f"{job}: no member completed the job")
 
 
 async def _default_keep(client: "Client") -> int:
-    """A backup that is taken by hand must not delete those that a schedule keeps."""
+    """Return how many backups to keep, so that none is deleted that a schedule keeps. 0 keeps all."""
     counts = [BACKUPS_KEPT]
     for schedule in await client.tasks.schedules():
         if schedule.queue == BACKUP_QUEUE:
@@ -76,7 +82,8 @@ async def _run(client: "Client", queue: str, name: str, arguments: dict[str, Any
     from kvstore.tasks.function import TaskOptions, make_task
 
     options = TaskOptions(start_timeout=START_SECONDS, retries=1, queue=queue)
-    (id_,) = (await client.tasks.submit([make_task(name, [], arguments, options)])).ids
+    submitted = await client.tasks.submit([make_task(name, [], arguments, options)])
+    (id_,) = submitted.ids
     print(f"waiting for a member; see `kvctl task show {id_}`", file=sys.stderr)
     while True:
         with suppress(DeadlineExceeded):

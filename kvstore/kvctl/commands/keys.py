@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvstore.auth.ranges import Ranges
 from kvstore.client.types import DeleteResult, GetResult, KeyValue, WatchResponse
 from kvstore.common.key_ranges import range_bounds
 from kvstore.kvctl import printers
@@ -78,7 +77,7 @@ async def put(
         raise usage("put: give either a value or --ignore-value")
     if keep_ttl and ttl is not None:
         raise usage("put: give either --ttl or --keep-ttl")
-    bound_to = lease_id(lease)
+    lease_number = lease_id(lease)
     ttl_seconds = parse_ttl(ttl, "put: --ttl")
     data = b"" if ignore_value else value_bytes(value)
     result = await session.client.put(
@@ -86,7 +85,7 @@ async def put(
         data,
         ttl=ttl_seconds,
         keep_ttl=keep_ttl,
-        lease=bound_to,
+        lease=lease_number,
         prev_kv=prev_kv,
         ignore_value=ignore_value,
         ignore_lease=ignore_lease,
@@ -152,9 +151,12 @@ async def get(
     if print_value_only and session.write_out is not WriteOut.SIMPLE:
         raise usage("get: --print-value-only works with -w simple only")
     first, end = key_and_range("get", key, range_end, range_end_option, prefix, from_key)
-    if only_readable and (sort_by or order or not end):
+    is_unsorted_range = end and not (sort_by or order)
+    if only_readable and not is_unsorted_range:
         raise usage("get: --only-readable needs a range of keys, and cannot be sorted")
-    result = await (partial(_get_readable, session.client) if only_readable else session.client.get)(
+
+    read = partial(_get_readable, session.client) if only_readable else session.client.get
+    result = await read(
         first,
         end,
         revision=rev,
@@ -166,6 +168,10 @@ async def get(
         max_staleness=staleness,
         serializable=consistency is Consistency.SERIALIZABLE,
     )
+    _print_keys(session, result, count_only, print_value_only)
+
+
+def _print_keys(session: Session, result: GetResult, count_only: bool, print_value_only: bool) -> None:
     if session.write_out is WriteOut.TABLE:
         printers.kvs_table(result.kvs)
     elif session.write_out is WriteOut.SIMPLE and count_only:
@@ -181,16 +187,29 @@ async def _get_readable(
     client: "Client", key: bytes, end: bytes | None, *, revision: int, limit: int, **options: Any
 ) -> GetResult:
     """Read the parts of a range that the user may read, all at one revision."""
-    readable = Ranges([range_bounds(*one) for one in (await client.auth.access()).readable])
-    parts: list[tuple[bytes, bytes | None]]
-    parts = [(low, high or b"\0") for low, high in readable.within(*range_bounds(key, end or b""))] or [(key, end)]
-    found = await client.get(*parts[0], revision=revision, limit=limit, **options)
-    for part in parts[1:]:
-        more = await client.get(*part, revision=revision or found.header.revision, limit=limit, **options)
-        kvs = found.kvs + more.kvs
-        is_cut = found.more or more.more or 0 < limit < len(kvs)
-        found = GetResult(found.header, kvs[:limit] if limit > 0 else kvs, is_cut, found.count + more.count)
-    return found
+    first_part, *other_parts = await _readable_parts(client, key, end)
+    result = await client.get(*first_part, revision=revision, limit=limit, **options)
+    revision = revision or result.header.revision
+    for part in other_parts:
+        addition = await client.get(*part, revision=revision, limit=limit, **options)
+        kvs = result.kvs + addition.kvs
+        has_more = result.more or addition.more
+        if limit > 0 and len(kvs) > limit:
+            kvs = kvs[:limit]
+            has_more = True
+        result = GetResult(result.header, kvs, has_more, result.count + addition.count)
+    return result
+
+
+async def _readable_parts(client: "Client", key: bytes, end: bytes | None) -> list[tuple[bytes, bytes | None]]:
+    from kvstore.auth.ranges import Ranges
+
+    access = await client.auth.access()
+    readable = Ranges([range_bounds(*permitted) for permitted in access.readable])
+    parts = list(readable.within(*range_bounds(key, end or b"")))
+    if not parts:
+        return [(key, end)]  # the member then refuses the read
+    return [(low, high or b"\0") for low, high in parts]
 
 
 async def del_(
@@ -234,14 +253,14 @@ async def _in_chunks(client: "Client", first: bytes, end: bytes, size: int, prev
     deleted = 0
     prev_kvs: tuple[KeyValue, ...] = ()
     while True:
-        found = await client.get(first, end, limit=size, keys_only=True)
-        last = found.kvs[-1].key + b"\0" if found.more else end
-        result = await client.delete(first, last, prev_kv=prev_kv)
+        chunk = await client.get(first, end, limit=size, keys_only=True)
+        chunk_end = chunk.kvs[-1].key + b"\0" if chunk.more else end
+        result = await client.delete(first, chunk_end, prev_kv=prev_kv)
         deleted += result.deleted
         prev_kvs += result.prev_kvs
-        if not found.more:
+        if not chunk.more:
             return DeleteResult(result.header, deleted, prev_kvs)
-        first = last
+        first = chunk_end
 
 
 async def txn(
@@ -301,8 +320,8 @@ async def watch(
     """
     first, end = key_and_range("watch", key, range_end, range_end_option, prefix, from_key)
     show = PRINTERS[session.write_out]
-    watching = session.client.watch(first, end, start_revision=rev, prev_kv=prev_kv, progress_notify=progress_notify)
-    async with watching as watched:
-        async for response in watched:
+    stream = session.client.watch(first, end, start_revision=rev, prev_kv=prev_kv, progress_notify=progress_notify)
+    async with stream as responses:
+        async for response in responses:
             show(response)
             flush()

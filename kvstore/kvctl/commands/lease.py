@@ -28,8 +28,8 @@ async def lease_grant(
 
     kvctl put services/web 10.0.0.1 --lease 32695410dcc0ca06
     """
-    wanted = lease_id(lease)
-    result = await session.client.lease_grant(ttl, wanted)
+    number = lease_id(lease)
+    result = await session.client.lease_grant(ttl, number)
     _show_ttl(session, result, f"lease {result.id:016x} granted with TTL({result.ttl}s)", Error="")
 
 
@@ -94,8 +94,8 @@ async def lease_timetolive(
     number = lease_id(lease)
     result = await session.client.lease_time_to_live(number, keys=keys)
     if session.is_json:
-        found = [base64_text(key) for key in result.keys] or None
-        fields = {"id": result.id, "ttl": result.ttl, "granted-ttl": result.granted_ttl, "keys": found}
+        encoded_keys = [base64_text(key) for key in result.keys] or None
+        fields = {"id": result.id, "ttl": result.ttl, "granted-ttl": result.granted_ttl, "keys": encoded_keys}
         write_json(header_json(result.header) | fields)
     elif session.write_out is WriteOut.FIELDS:
         header_fields(result.header, ID=result.id, TTL=result.ttl, GrantedTTL=result.granted_ttl)

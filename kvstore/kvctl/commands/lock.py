@@ -45,27 +45,27 @@ def _signalled(stopped: Stopped, number: signal.Signals) -> None:
         stopped.set_result(number)
 
 
-async def unless(stopped: Stopped, work: Coroutine[Any, Any, T]) -> T:
+async def unless_stopped(stopped: Stopped, work: Coroutine[Any, Any, T]) -> T:
     """Return the result of `work`. If a signal arrives first, cancel `work` and raise CancelledError."""
     task = asyncio.create_task(work)
     try:
-        await first(task, stopped)
+        await wait_for_any(task, stopped)
     finally:
         task.cancel()  # does nothing if the task has finished
     return await task
 
 
-async def until(stopped: Stopped, lost: Coroutine[Any, Any, None]) -> bool:
+async def is_stopped_before(stopped: Stopped, lost: Coroutine[Any, Any, None]) -> bool:
     """Return whether a signal arrived before `lost` completed."""
     task = asyncio.create_task(lost)
     try:
-        await first(task, stopped)
+        await wait_for_any(task, stopped)
     finally:
         task.cancel()
     return stopped.done()
 
 
-async def first(*futures: "asyncio.Future[Any]") -> None:
+async def wait_for_any(*futures: "asyncio.Future[Any]") -> None:
     """Wait until any of the futures is done."""
     await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
 
@@ -101,35 +101,35 @@ async def lock(
     with stopping() as stopped:
         async with AsyncExitStack() as stack:
             entering = stack.enter_async_context(session.client.lock(os.fsencode(name), ttl))
-            held = await unless(stopped, entering)
+            acquired_lock = await unless_stopped(stopped, entering)
             if command:
-                code = await run_held(held, command, stopped)
+                code = await run_locked(acquired_lock, command, stopped)
             else:
-                write_result(await session.client.get(held.key), session.write_out)
+                write_result(await session.client.get(acquired_lock.key), session.write_out)
                 flush()
-                if not await until(stopped, held.lost()):
+                if not await is_stopped_before(stopped, acquired_lock.lost()):
                     raise Failure(LOST)
     if code:
         raise typer.Exit(code)
 
 
-async def run_held(held: "Lock", command: list[str], stopped: Stopped) -> int:
+async def run_locked(acquired_lock: "Lock", command: list[str], stopped: Stopped) -> int:
     """Run the command and return its exit code, or 128 plus the signal number if a signal killed it."""
     if stopped.done():
         raise asyncio.CancelledError
-    own = {"ETCD_LOCK_KEY": os.fsdecode(held.key), "ETCD_LOCK_REV": str(held.header.revision)}
+    variables = {"ETCD_LOCK_KEY": os.fsdecode(acquired_lock.key), "ETCD_LOCK_REV": str(acquired_lock.header.revision)}
     try:
-        process = await asyncio.create_subprocess_exec(*command, env={**os.environ, **own})
+        process = await asyncio.create_subprocess_exec(*command, env={**os.environ, **variables})
     except OSError as error:
         raise Failure(f"{command[0]}: {error.strerror}") from None
     running = asyncio.create_task(process.wait())
-    lost = asyncio.create_task(held.lost())
-    await first(running, lost, stopped)
+    lost = asyncio.create_task(acquired_lock.lost())
+    await wait_for_any(running, lost, stopped)
     if stopped.done():
         # SIGINT is not forwarded, because the terminal sends it to the command too.
         if stopped.result() is signal.SIGTERM:
             terminate(process)
-        await first(running, lost)
+        await wait_for_any(running, lost)
     if not running.done():
         terminate(process)
         await running
@@ -171,16 +171,16 @@ async def elect(
 async def campaign(session: Session, name: bytes, proposal: bytes) -> None:
     with stopping() as stopped:
         async with session.client.election(name) as election:
-            await unless(stopped, election.campaign(proposal))
+            await unless_stopped(stopped, election.campaign(proposal))
             write_result(await session.client.get(election.key), session.write_out)
             flush()
-            if not await until(stopped, election.lost()):
+            if not await is_stopped_before(stopped, election.lost()):
                 raise Failure("kvctl could not renew its lease in time: another candidate may now be the leader")
 
 
 async def observe(session: Session, name: bytes) -> None:
     from kvstore.client.recipes import lock_queue
 
-    async for found in lock_queue.observe(session.client, name):
-        write_result(found, session.write_out)
+    async for leader in lock_queue.observe(session.client, name):
+        write_result(leader, session.write_out)
         flush()

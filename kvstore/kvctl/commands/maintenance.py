@@ -71,8 +71,8 @@ async def alarm_list(session: Session) -> None:
 
     kvctl alarm list -w table
     """
-    found = await session.client.alarms()
-    write_alarms(found.header, found.alarms, session.write_out)
+    active = await session.client.alarms()
+    write_alarms(active.header, active.alarms, session.write_out)
 
 
 async def alarm_disarm(session: Session) -> None:
@@ -86,9 +86,9 @@ async def alarm_disarm(session: Session) -> None:
     kvctl alarm disarm
     """
     cleared: list[Alarm] = []
-    found = await session.client.alarms()
-    header = found.header
-    for alarm in found.alarms:
+    active = await session.client.alarms()
+    header = active.header
+    for alarm in active.alarms:
         response = await session.client.alarm_disarm(alarm)
         header = response.header
         cleared += response.alarms
@@ -136,8 +136,8 @@ async def _downgrade(session: Session, action: Literal["validate", "enable", "ca
 def write_alarms(header: Header, alarms: tuple[Alarm, ...], write_out: WriteOut) -> None:
     if write_out is WriteOut.JSON:
         types = {"NOSPACE": 1, "CORRUPT": 2}
-        found = [present(memberID=alarm.member_id, alarm=types.get(alarm.type, 0)) for alarm in alarms]
-        write_json(response_json(header, alarms=found))
+        documents = [present(memberID=alarm.member_id, alarm=types.get(alarm.type, 0)) for alarm in alarms]
+        write_json(response_json(header, alarms=documents))
     elif write_out is WriteOut.TABLE:
         write_table(("MEMBER ID", "ALARM"), [(f"{alarm.member_id:x}", alarm.type) for alarm in alarms])
     elif write_out is WriteOut.FIELDS:

@@ -43,8 +43,10 @@ async def member_list(session: Session) -> None:
 
 
 def _row(member: Member) -> tuple[object, ...]:
-    urls = ",".join(member.peer_urls), ",".join(member.client_urls)
-    return f"{member.id:x}", "started" if member.name else "unstarted", member.name, *urls, member.is_learner
+    status = "started" if member.name else "unstarted"
+    peer_urls = ",".join(member.peer_urls)
+    client_urls = ",".join(member.client_urls)
+    return f"{member.id:x}", status, member.name, peer_urls, client_urls, member.is_learner
 
 
 def _fields(result: MemberList) -> None:
@@ -79,11 +81,11 @@ async def member_add(
         write_json(members_json(result.header, result.members, member=member_json(result.member)))
         return
     write(f"Member {result.member.id:16x} added to cluster {result.header.cluster_id:16x}")
-    cluster = [
-        f"{name if member.id == result.member.id else member.name}={url}"
-        for member in result.members
-        for url in member.peer_urls
-    ]
+
+    cluster = []
+    for member in result.members:
+        member_name = name if member.id == result.member.id else member.name
+        cluster += [f"{member_name}={url}" for url in member.peer_urls]
     write()
     write(f"ETCD_NAME={quote(name.encode())}")
     write(f"ETCD_INITIAL_CLUSTER={quote(','.join(cluster).encode())}")
@@ -121,15 +123,17 @@ async def member_voters(
 
     kvctl member voters 3
     """
-    if number and number != ANY and not _NUMBER.fullmatch(number):
+    if number == ANY:
+        await session.client.set_voters(None)
+    elif _NUMBER.fullmatch(number):
+        await session.client.set_voters(int(number))
+    elif number:
         raise usage(f"member voters: {number!r} is not a number of members, such as 3, or {ANY}")
-    if number:
-        await session.client.set_voters(None if number == ANY else int(number))
-    found = await session.client.peers()
-    voters = sum(not one.member.is_learner for one in found.peers)
-    session.show(
-        {"wanted": found.voters_wanted, "voters": voters}, f"wanted: {found.voters_wanted or ANY}, now: {voters}"
-    )
+
+    cluster = await session.client.peers()
+    target = cluster.voters_wanted
+    voters = [peer for peer in cluster.peers if not peer.member.is_learner]
+    session.show({"wanted": target, "voters": len(voters)}, f"wanted: {target or ANY}, now: {len(voters)}")
 
 
 async def member_invite(
@@ -142,10 +146,10 @@ async def member_invite(
 
     KVSTORE_JOIN_TOKEN=... kvstore serve --name=m4 --join=10.0.0.1:2380
     """
-    time = round(seconds(ttl, "--ttl"))
-    if time < 1:
+    ttl_seconds = round(seconds(ttl, "--ttl"))
+    if ttl_seconds < 1:
         raise usage("--ttl must be at least one second")
-    token = await session.client.member_invite(time)
+    token = await session.client.member_invite(ttl_seconds)
     session.show({"token": token}, token)
 
 
@@ -215,10 +219,11 @@ async def move_leader(
     target = hex_id(member)
     urls = await targets(session, cluster)
     responses = await query_each(session, urls, lambda client, url: client.status(url))
-    leader = next(((url, one) for url, one in responses if isinstance(one, Status) and one.is_leader), None)
-    if leader is None:
+    leaders = [(url, status) for url, status in responses if isinstance(status, Status) and status.is_leader]
+    if not leaders:
         raise Failure(f"the leader is not among {', '.join(urls)}; add its endpoint, or use --cluster")
-    url, status = leader
+
+    url, status = leaders[0]
     async with session.new_client((url,)) as client:
         await client.move_leader(target)
     session.show({}, f"Leadership transferred from {status.header.member_id:x} to {target:x}")
@@ -235,7 +240,7 @@ def member_json(member: Member) -> dict[str, Any]:
 
 
 def members_json(header: Header, members: tuple[Member, ...], **fields: Any) -> dict[str, Any]:
-    return response_json(header, **fields, members=[member_json(one) for one in members])
+    return response_json(header, **fields, members=[member_json(member) for member in members])
 
 
 def _show_change(session: Session, result: MemberList, member: str, change: str) -> None:

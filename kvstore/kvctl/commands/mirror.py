@@ -13,6 +13,7 @@ from kvstore.common.client_urls import parse_endpoints
 from kvstore.kvctl.failures import as_usage, usage
 from kvstore.kvctl.formats import flush, write
 from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import Settings
 
 REPORT_SECONDS: Final = 30.0
 
@@ -39,7 +40,7 @@ async def make_mirror(
     The changes of one revision are copied in one transaction, unless they exceed --max-txn-ops or 512 KiB. Leases are
     not copied, and keys that exist only in the destination are left alone. The number of copied changes is printed
     every 30 seconds. TTLs are copied and their renewals are polled. Messages and offsets are skipped, unless a prefix
-    names them.
+    names them. A TTL that `expire` gives to a key that was copied without one is not copied.
 
     Examples:
 
@@ -51,18 +52,14 @@ async def make_mirror(
 
     if no_dest_prefix and dest_prefix is not None:
         raise usage("make-mirror: give either --dest-prefix or --no-dest-prefix")
-    target_prefix = "" if no_dest_prefix else prefix if dest_prefix is None else dest_prefix
-    with as_usage("make-mirror: "):
-        url = parse_endpoints(destination, has_tls=bool(dest_cacert or dest_cert))
-    if not url.endpoints:
-        raise usage("make-mirror: name an endpoint of the other cluster, such as 10.0.1.1:2379")
-    if (dest_cert is None) != (dest_key is None):
-        raise usage("make-mirror: --dest-cert and --dest-key must be given together")
-    cert, key = (dest_cert, dest_key) if dest_cert else (url.files.get("cert"), url.files.get("key"))
-    settings = replace(session.settings, endpoints=tuple(url.endpoints), cert=cert, key=key)
-    settings = replace(settings, cacert=dest_cacert or url.files.get("cacert"))
-    if url.user or url.token_file:
-        settings = replace(settings, user=url.user, password=url.password, token_file=url.token_file)
+    if no_dest_prefix:
+        target_prefix = ""
+    elif dest_prefix is None:
+        target_prefix = prefix
+    else:
+        target_prefix = dest_prefix
+
+    settings = _destination_settings(session.settings, destination, dest_cacert, dest_cert, dest_key)
     async with Session(settings).new_client() as target:
         mirror = Mirror(session.client, target, os.fsencode(prefix), os.fsencode(target_prefix), max_txn_ops, ttls)
 
@@ -75,9 +72,33 @@ async def make_mirror(
         async with asyncio.TaskGroup() as group:
             reporting = group.create_task(_every(REPORT_SECONDS, report))
             refreshing = group.create_task(_every(REFRESH_SECONDS, mirror.refresh))
-            await mirror.follow(rev or await mirror.copy() + 1)
+            if not rev:
+                rev = await mirror.copy() + 1
+            await mirror.follow(rev)
             reporting.cancel()
             refreshing.cancel()
+
+
+def _destination_settings(
+    source: Settings, destination: str, cacert: Path | None, cert: Path | None, key: Path | None
+) -> Settings:
+    """Return the source's settings with the destination's endpoints and certificates, and its user if it names one."""
+    with as_usage("make-mirror: "):
+        url = parse_endpoints(destination, has_tls=bool(cacert or cert))
+    if not url.endpoints:
+        raise usage("make-mirror: name an endpoint of the other cluster, such as 10.0.1.1:2379")
+    if (cert is None) != (key is None):
+        raise usage("make-mirror: --dest-cert and --dest-key must be given together")
+
+    if cacert is None:
+        cacert = url.files.get("cacert")
+    if cert is None:
+        cert = url.files.get("cert")
+        key = url.files.get("key")
+    settings = replace(source, endpoints=tuple(url.endpoints), cacert=cacert, cert=cert, key=key)
+    if url.user or url.token_file:
+        return replace(settings, user=url.user, password=url.password, token_file=url.token_file)
+    return settings
 
 
 async def _every(seconds: float, call: Callable[[], Awaitable[None]]) -> None:

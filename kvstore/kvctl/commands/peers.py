@@ -40,7 +40,7 @@ async def peers(
     is_screen = watch and sys.stdout.isatty() and session.write_out in (WriteOut.SIMPLE, WriteOut.TABLE)
     while True:
         try:
-            found = await session.client.peers()
+            cluster = await session.client.peers()
         except Unimplemented:
             raise Failure(
                 "these members are too old for `kvctl peers`; use --endpoints to name an upgraded member"
@@ -51,13 +51,15 @@ async def peers(
             print(await session.reason(error), file=sys.stderr)
             await asyncio.sleep(POLL_SECONDS)
             continue
-        current = [_stable_fields(one) for one in found.peers]
-        if current != before or is_screen:
-            before = current
-            if is_screen:
-                sys.stdout.buffer.write(CLEAR.encode())
-            _write(found, WriteOut.TABLE if is_screen else session.write_out)
-            flush()
+        current = [_stable_fields(peer) for peer in cluster.peers]
+        if is_screen:
+            sys.stdout.buffer.write(CLEAR.encode())
+            _write(cluster, WriteOut.TABLE)
+        elif current != before:
+            _write(cluster, session.write_out)
+        flush()
+        before = current
+
         if not watch:
             return
         await asyncio.sleep(POLL_SECONDS)
@@ -70,50 +72,55 @@ def _stable_fields(peer: Peer) -> tuple[Any, ...]:
     return peer.member.id, peer.member.name, _role(peer), peer.version, peer.zone, links, condition
 
 
-def _write(found: PeerList, write_out: WriteOut) -> None:
-    names = {one.member.id: escaped(one.member.name) or f"{one.member.id:x}" for one in found.peers}
+def _write(cluster: PeerList, write_out: WriteOut) -> None:
+    names = {peer.member.id: escaped(peer.member.name) or f"{peer.member.id:x}" for peer in cluster.peers}
     if write_out is WriteOut.JSON:
-        write_json(response_json(found.header) | {"peers": [_json(peer, names) for peer in found.peers]})
+        write_json(response_json(cluster.header) | {"peers": [_json(peer, names) for peer in cluster.peers]})
     elif write_out is WriteOut.TABLE:
-        write_table(TITLES, [_row(peer, names) for peer in found.peers])
+        write_table(TITLES, [_row(peer, names) for peer in cluster.peers])
     elif write_out is WriteOut.FIELDS:
-        header_fields(found.header)
-        for peer in found.peers:
+        header_fields(cluster.header)
+        for peer in cluster.peers:
             for title, text in zip(TITLES, _row(peer, names), strict=True):
-                write(f'"{title.capitalize() if title != "ID" else title}" : {quote(text.encode())}')
+                name = title if title == "ID" else title.capitalize()
+                write(f'"{name}" : {quote(text.encode())}')
             write()
     else:
-        for peer in found.peers:
+        for peer in cluster.peers:
             write(", ".join(_row(peer, names)))
 
 
 def _row(peer: Peer, names: dict[int, str]) -> tuple[str, ...]:
     if not peer.is_reachable:
-        seen = ("", "", "", "does not answer")
+        reported = ("", "", "", "does not answer")
     elif not peer.version:
-        seen = ("older", "", "", "")
+        reported = ("older", "", "", "")
     else:
-        seen = (escaped(peer.version), escaped(peer.zone), str(peer.lag), _reaches(peer, names))
+        reported = (escaped(peer.version), escaped(peer.zone), str(peer.lag), _reaches(peer, names))
     id_ = peer.member.id
     notes = [note for note in (peer.unfit, peer.next) if note]
-    return f"{id_:x}", names[id_], _role(peer), *seen, escaped("; ".join(notes))
+    return f"{id_:x}", names[id_], _role(peer), *reported, escaped("; ".join(notes))
 
 
 def _role(peer: Peer) -> str:
-    return "leader" if peer.is_leader else "learner" if peer.member.is_learner else "voter"
+    if peer.is_leader:
+        return "leader"
+    return "learner" if peer.member.is_learner else "voter"
 
 
 def _reaches(peer: Peer, names: dict[int, str]) -> str:
     """Summarize a member's links, naming only the peers that it cannot reach."""
-    links = peer.links
-    lost = [
-        f"{names.get(one.member_id, f'{one.member_id:x}')} ({_time(one.seconds)})"
-        for one in links
-        if not one.is_reachable
-    ]
-    if lost:
-        return f"not {', '.join(lost)}"
-    return f"all for {_time(min(one.seconds for one in links))}" if links else "is alone"
+    if not peer.links:
+        return "is alone"
+
+    unreachable = []
+    for link in peer.links:
+        if not link.is_reachable:
+            name = names.get(link.member_id, f"{link.member_id:x}")
+            unreachable.append(f"{name} ({_time(link.seconds)})")
+    if unreachable:
+        return f"not {', '.join(unreachable)}"
+    return f"all for {_time(min(link.seconds for link in peer.links))}"
 
 
 def _time(seconds: float) -> str:

@@ -64,17 +64,19 @@ async def quota_set(
     """
     _check_subject("quota set", prefix, for_user)
     has_user_limits = max_rate is not None or max_watches is not None
-    if for_user is None:
+    if prefix is not None:
         if has_user_limits:
             raise usage("quota set: --max-rate and --max-watches apply to a user; give --for-user")
-        limit = None if max_bytes is None else byte_limit("quota set", max_bytes)
-        finished = finished_limit("quota set", max_finished_bytes)
+        limit = byte_limit("quota set", max_bytes)
+        finished = byte_limit("quota set", max_finished_bytes, "--max-finished-bytes")
         async with _client(session) as client:
             quota = await client.set_prefix_quota(
-                os.fsencode(prefix or ""), max_bytes=limit, max_keys=max_keys, max_finished_bytes=finished
+                os.fsencode(prefix), max_bytes=limit, max_keys=max_keys, max_finished_bytes=finished
             )
         _write(session, [quota], [])
         return
+
+    assert for_user is not None
     if max_bytes is not None or max_keys is not None:
         raise usage("quota set: --max-bytes and --max-keys apply to a prefix; give --prefix")
     if max_finished_bytes is not None:
@@ -104,8 +106,8 @@ async def quota_list(session: NoFields) -> None:
     kvctl quota list -w table
     """
     async with _client(session) as client:
-        found = await client.quotas()
-    _write(session, found.prefixes, found.users)
+        quotas = await client.quotas()
+    _write(session, quotas.prefixes, quotas.users)
 
 
 async def quota_remove(session: NoFields, prefix: Prefix = None, for_user: User = None) -> None:
@@ -119,10 +121,11 @@ async def quota_remove(session: NoFields, prefix: Prefix = None, for_user: User 
     """
     _check_subject("quota remove", prefix, for_user)
     async with _client(session) as client:
-        if for_user is None:
-            subject = f"prefix {quote(os.fsencode(prefix or ''))}"
-            removed = await client.remove_prefix_quota(os.fsencode(prefix or ""))
+        if prefix is not None:
+            subject = f"prefix {quote(os.fsencode(prefix))}"
+            removed = await client.remove_prefix_quota(os.fsencode(prefix))
         else:
+            assert for_user is not None
             subject = f"user {quote(for_user.encode())}"
             removed = await client.remove_user_quota(for_user)
     if not removed:
@@ -135,19 +138,17 @@ def _check_subject(subcommand: str, prefix: str | None, user: str | None) -> Non
         raise usage(f"{subcommand}: give either --prefix or --for-user")
 
 
-def finished_limit(subcommand: str, text: str | None) -> int | None:
-    return None if text is None else byte_limit(subcommand, text, "--max-finished-bytes")
-
-
-def byte_limit(subcommand: str, text: str, flag: str = "--max-bytes") -> int:
-    try:
+def byte_limit(subcommand: str, text: str | None, flag: str = "--max-bytes") -> int | None:
+    """Parse a size. Return None if the flag was omitted."""
+    if text is None:
+        return None
+    with suppress(ValueError, OverflowError):
         count = parse_bytes(text)
-    except (ValueError, OverflowError):
-        count = -1
-    # Also reject a size below one byte, because it would be rounded to 0, which means no limit.
-    if not 0 <= count <= BYTES_MAX or (count == 0 and any(digit in text for digit in "123456789")):
-        raise usage(f"{subcommand}: {flag} must be a size such as 10GB or 500MiB, not {text!r}")
-    return count
+        # A size below one byte must not become 0, which means no limit.
+        is_rounded_to_zero = count == 0 and any(digit in text for digit in "123456789")
+        if 0 <= count <= BYTES_MAX and not is_rounded_to_zero:
+            return count
+    raise usage(f"{subcommand}: {flag} must be a size such as 10GB or 500MiB, not {text!r}")
 
 
 @asynccontextmanager
@@ -176,9 +177,13 @@ def _write(session: Session, prefixes: "Sequence[PrefixQuota]", users: "Sequence
 
 
 def _prefix_row(quota: "PrefixQuota", is_for_people: bool) -> tuple[str, str, str]:
-    keys = _share(quota.used_keys, quota.max_keys, str) + (" (still counting)" if quota.counting else "")
-    backlog = f", backlog {_share(quota.backlog_bytes, quota.max_bytes, size)}" if quota.backlog_bytes else ""
-    sizes = _share(quota.used_bytes, quota.max_bytes, size) + backlog
+    keys = _share(quota.used_keys, quota.max_keys, str)
+    if quota.counting:
+        keys += " (still counting)"
+
+    sizes = _share(quota.used_bytes, quota.max_bytes, size)
+    if quota.backlog_bytes:
+        sizes += f", backlog {_share(quota.backlog_bytes, quota.max_bytes, size)}"
     # For a quota without this limit, scripts get the line that earlier releases print.
     if quota.max_finished_bytes or (is_for_people and quota.finished_bytes):
         sizes += f", finished tasks {_share(quota.finished_bytes, quota.max_finished_bytes, size)}"
@@ -191,4 +196,6 @@ def _user_row(quota: "UserQuota") -> tuple[str, str, str, str]:
 
 
 def _share(used: int, limit: int, show: Callable[[int], str]) -> str:
-    return f"{show(used)} of {show(limit)} ({100 * used // limit}%)" if limit else show(used)
+    if not limit:
+        return show(used)
+    return f"{show(used)} of {show(limit)} ({100 * used // limit}%)"

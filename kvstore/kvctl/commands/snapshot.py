@@ -43,17 +43,17 @@ async def snapshot_save(
     """
     with reported(str(file)):
         check_output(file)
-    size = 0
+    written = 0
     with reported(str(file)), disk.replacing(file) as out, Progress("save", None, in_bytes=True) as progress:
         async with aclosing(session.client.snapshot()) as parts:
-            async for piece in parts:
-                if not size:
-                    disk.check_room(file.parent, len(piece.blob) + piece.remaining, "save the snapshot")
-                    progress.begin(len(piece.blob) + piece.remaining)
-                out.write(piece.blob)
-                size += len(piece.blob)
-                progress.advance(len(piece.blob))
-    session.show({"file": str(file), "size": size}, f"Snapshot saved at {file}")
+            async for part in parts:
+                if not written:
+                    disk.check_room(file.parent, len(part.blob) + part.remaining, "save the snapshot")
+                    progress.begin(len(part.blob) + part.remaining)
+                out.write(part.blob)
+                written += len(part.blob)
+                progress.advance(len(part.blob))
+    session.show({"file": str(file), "size": written}, f"Snapshot saved at {file}")
     say(LEFT_OUT)
 
 
@@ -69,13 +69,13 @@ async def snapshot_status(
     """
     with reported(str(file)):
         is_complete = is_backup(str(file))
-        found = _backup_status(file) if is_complete else _snapshot_status(file)
+        status = _backup_status(file) if is_complete else _snapshot_status(file)
     if is_complete:
         say(f"Note: {file} is a complete backup, whose keys are not counted. See `kvctl backup verify`.")
-    hash_ = found.hash
-    revision = found.revision
-    keys = found.total_keys
-    bytes_ = found.total_size
+    hash_ = status.hash
+    revision = status.revision
+    keys = status.total_keys
+    bytes_ = status.total_size
     if session.write_out is WriteOut.FIELDS:
         write_fields(Hash=hash_, Revision=revision, Keys=keys, Size=bytes_)
     else:
@@ -89,7 +89,8 @@ def _snapshot_status(file: Path) -> "SnapshotStatus":
 
     try:
         is_hashed = has_hash(file.stat().st_size)  # a copy of etcd's member/snap/db has no hash
-        with Progress("read", database_bytes(file) * (1 + is_hashed), in_bytes=True) as progress:
+        passes = 2 if is_hashed else 1
+        with Progress("read", passes * database_bytes(file), in_bytes=True) as progress:
             if is_hashed:
                 verify(file, progress.advance)
             return status(file, progress.advance)

@@ -20,12 +20,21 @@ from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.kvctl.settings import WriteOut
 
 if TYPE_CHECKING:
+    from kvstore.client.consumer import DeadLetter
     from kvstore.client.tasks import SubscriptionInfo
 
 
 TITLES: Final = (
-    *("NAME", "READS", "WAITING", "DELAYED", "RUNNING", "DEAD-LETTERED"),
-    *("CONSUMERS", "KIND", "ACTIVE", "GAP"),
+    "NAME",
+    "READS",
+    "WAITING",
+    "DELAYED",
+    "RUNNING",
+    "DEAD-LETTERED",
+    "CONSUMERS",
+    "KIND",
+    "ACTIVE",
+    "GAP",
 )
 
 Name = Annotated[str, typer.Argument(help="The name of the subscription.")]
@@ -40,45 +49,71 @@ async def subscription_list(session: Session) -> None:
 
     kvctl subscription list -w table
     """
-    found = await session.client.tasks.subscriptions()
+    subscriptions = await session.client.tasks.subscriptions()
     if session.write_out is WriteOut.TABLE:
-        write_table(TITLES, [_row(one) for one in found])
+        write_table(TITLES, [_row(subscription) for subscription in subscriptions])
         return
-    for one in found:
-        session.show(record_json(one), _line(one, session.is_for_people))
+    for subscription in subscriptions:
+        session.show(record_json(subscription), _line(subscription, session.is_for_people))
 
 
-def _line(one: "SubscriptionInfo", is_for_people: bool) -> str:
-    dead, readers = ("dead-lettered", "consumers") if is_for_people else ("parked", "readers")
-    name, reads, waiting, delayed, running, dead_letters, consumers, _, active, _ = _row(one)
-    line = f"{name}: {waiting} waiting, {delayed} delayed, {running} running, {dead_letters} {dead}"
-    line += f", {consumers} {readers} of {reads}"
-    if one.is_ordered:
-        line += f"; ordered, at revision {one.revision}" + (f", read by {active}" if active else "")
-    if one.missed_revision:
-        line += f"; some messages were pruned before revision {one.missed_revision}"
+def _line(subscription: "SubscriptionInfo", is_for_people: bool) -> str:
+    dead_letters = "dead-lettered" if is_for_people else "parked"
+    consumers = "consumers" if is_for_people else "readers"
+    counts = (
+        f"{_waiting(subscription)} waiting",
+        f"{subscription.delayed} delayed",
+        f"{subscription.running} running",
+        f"{subscription.dead_letters} {dead_letters}",
+        f"{subscription.consumers} {consumers} of {_source(subscription)}",
+    )
+    line = f"{escaped(subscription.name)}: {', '.join(counts)}"
+
+    if subscription.is_ordered:
+        line += f"; ordered, at revision {subscription.revision}"
+        if subscription.active_consumer:
+            line += f", read by {escaped(subscription.active_consumer)}"
+    if subscription.missed_revision:
+        line += f"; some messages were pruned before revision {subscription.missed_revision}"
     return line
 
 
-def _row(one: "SubscriptionInfo") -> tuple[str, ...]:
-    reads = (
-        escaped(one.topic) if one.topic else text_of(one.key) + (f"..{text_of(one.range_end)}" if one.range_end else "")
-    )
-    waiting = f"{one.waiting}{'+' * one.has_more}"
-    # The key range is unknown if only older clients have consumed the subscription, or if the user may not read those
-    # keys.
-    if one.is_ordered and not one.key:
-        reads = "unknown keys"
-        waiting = "?"
+def _row(subscription: "SubscriptionInfo") -> tuple[object, ...]:
     return (
-        escaped(one.name),
-        reads,
-        waiting,
-        *map(str, (one.delayed, one.running, one.dead_letters, one.consumers)),
-        "ordered" if one.is_ordered else "group",
-        escaped(one.active_consumer),
-        f"before revision {one.missed_revision}" if one.missed_revision else "",
+        escaped(subscription.name),
+        _source(subscription),
+        _waiting(subscription),
+        subscription.delayed,
+        subscription.running,
+        subscription.dead_letters,
+        subscription.consumers,
+        "ordered" if subscription.is_ordered else "group",
+        escaped(subscription.active_consumer),
+        f"before revision {subscription.missed_revision}" if subscription.missed_revision else "",
     )
+
+
+def _source(subscription: "SubscriptionInfo") -> str:
+    if _has_unknown_keys(subscription):
+        return "unknown keys"
+    if subscription.topic:
+        return escaped(subscription.topic)
+    if subscription.range_end:
+        return f"{text_of(subscription.key)}..{text_of(subscription.range_end)}"
+    return text_of(subscription.key)
+
+
+def _waiting(subscription: "SubscriptionInfo") -> str:
+    if _has_unknown_keys(subscription):
+        return "?"
+    if subscription.has_more:
+        return f"{subscription.waiting}+"
+    return str(subscription.waiting)
+
+
+def _has_unknown_keys(subscription: "SubscriptionInfo") -> bool:
+    """The keys are unknown if only older clients have consumed the subscription, or if the user may not read them."""
+    return subscription.is_ordered and not subscription.key
 
 
 async def subscription_set(
@@ -127,7 +162,8 @@ async def subscription_set(
 
     kvctl subscription set search config/ --prefix --only-new
     """
-    if (key and topic) or (prefix and not key):
+    lacks_key = prefix and not key
+    if lacks_key or (key and topic):
         raise usage("subscription set: give either a KEY or --topic")
     if unlimited_retries and retries is not None:
         raise usage("subscription set: give either --retries or --unlimited-retries")
@@ -174,24 +210,30 @@ async def subscription_dead_letters(
         raise usage("subscription dead-letters: give either --retry or --discard")
     if_state = await dead_letter_check(session.client) if discard else ""
     skipped: Counter[str] = Counter()
-    async for one in session.client.dead_letters(name, *ids or ()):
-        if session.is_json:
-            message = message_json(one.message) if one.message else {}
-            write_json(present(id=one.id, error=one.error, attempts=one.attempts) | message)
-        else:
-            content = message_line(one.message) if one.message else text_of(one.key)
-            write(f"{escaped(one.id)}\t{content}\t{escaped(last_line(one.error))}")
+    async for letter in session.client.dead_letters(name, *(ids or ())):
+        _print_dead_letter(session, letter)
         if retry:
             try:
-                await session.client.tasks.retry(one.id)
+                await session.client.tasks.retry(letter.id)
             except PreconditionFailed as error:
                 skipped[error.message] += 1
         elif if_state:
-            await session.client.tasks.dismiss(one.id, if_state=if_state)
+            await session.client.tasks.dismiss(letter.id, if_state=if_state)
         elif discard:
-            await session.client.tasks.cancel(one.id)
+            await session.client.tasks.cancel(letter.id)
     if skipped:
         raise Failure("; ".join(f"skipped {number}: {reason}" for reason, number in skipped.items()))
+
+
+def _print_dead_letter(session: Session, letter: "DeadLetter") -> None:
+    if session.is_json:
+        document = present(id=letter.id, error=letter.error, attempts=letter.attempts)
+        if letter.message:
+            document |= message_json(letter.message)
+        write_json(document)
+    else:
+        content = message_line(letter.message) if letter.message else text_of(letter.key)
+        write(f"{escaped(letter.id)}\t{content}\t{escaped(last_line(letter.error))}")
 
 
 async def subscription_delete(session: SimpleOrJson, name: Name) -> None:

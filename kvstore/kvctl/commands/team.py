@@ -2,22 +2,20 @@
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
-from kvstore.client.errors import ClientError
 from kvstore.client.types import prefix_end
 from kvstore.common import levels
 from kvstore.common.reserved import QUEUE_KEYS, STREAM_KEYS, SUBSCRIPTION_KEYS, TOPIC_KEYS
-from kvstore.kvctl.commands.quota import BYTES_MAX, COUNT_MAX, byte_limit, finished_limit, warn_without_authentication
+from kvstore.kvctl.commands.quota import BYTES_MAX, COUNT_MAX, byte_limit, warn_without_authentication
 from kvstore.kvctl.failures import Failure, usage
-from kvstore.kvctl.formats import escaped, quote, say
+from kvstore.kvctl.formats import escaped, quote
 from kvstore.kvctl.session import Session, SimpleOrJson
 
 if TYPE_CHECKING:
-    from kvstore.client import PrefixQuota
+    from kvstore.client import PrefixQuota, UserQuota
 
 _NAME: Final = re.compile(r"[\w-]{1,64}", re.ASCII)  # with a dot or a slash, one team's prefix could cover another's
 
@@ -74,50 +72,65 @@ async def team_set(
     users = list(dict.fromkeys(users or ()))
     if has_user_limits and not users:
         raise usage("team set: --max-rate and --max-watches apply to users; name them after the team")
-    limit = None if max_bytes is None else byte_limit("team set", max_bytes)
-    client = session.client
-    finished = finished_limit("team set", max_finished_bytes)
-    if missing := sorted(set(users) - set((await client.auth.user_list()).names)):
-        raise Failure(f"there is no user {escaped(missing[0])}, so nothing was changed; see `kvctl user add`")
-    prefixes = [
-        f"{name}/".encode(),
-        *[keys + f"{name}.".encode() for keys in (QUEUE_KEYS, TOPIC_KEYS, SUBSCRIPTION_KEYS)],
-        STREAM_KEYS + f"{name}/".encode(),
-    ]
+    limits = _Limits(
+        max_bytes=byte_limit("team set", max_bytes),
+        max_keys=max_keys,
+        max_finished_bytes=byte_limit("team set", max_finished_bytes, "--max-finished-bytes"),
+    )
+
+    existing_users = await session.client.auth.user_list()
+    if missing := set(users) - set(existing_users.names):
+        raise Failure(f"there is no user {escaped(min(missing))}, so nothing was changed; see `kvctl user add`")
+
+    prefixes = _prefixes(name)
     changes: list[str] = []
     try:
         # Quotas come first, so that the team never has its permissions without its limits.
-        before = await client.quotas()
-        await _limit_prefixes(session, prefixes, _Limits(limit, max_keys, finished), before.prefixes, changes)
-        rates = {one.user: (one.max_requests_per_second, one.max_watches) for one in before.users}
-        for user in users if has_user_limits else ():
-            own = await client.set_user_quota(user, max_requests_per_second=max_rate, max_watches=max_watches)
-            if rates.get(user) != (own.max_requests_per_second, own.max_watches):
-                rates[user] = (own.max_requests_per_second, own.max_watches)
-                changes.append(f"set the quota of the user {escaped(user)}")
+        before = await session.client.quotas()
+        await _limit_prefixes(session, prefixes, limits, before.prefixes, changes)
+        if has_user_limits:
+            await _limit_users(session, users, max_rate, max_watches, before.users, changes)
         await _grant(session, name, prefixes, users, changes)
     except BaseException:
         session.show({"changes": changes}, *changes)
         raise
-    session.show({"changes": changes}, *changes or [f"the team {name} is up to date"])
+
+    lines = changes or [f"the team {name} is up to date"]
+    session.show({"changes": changes}, *lines)
     await warn_without_authentication(session, "the team's permissions")
-    with suppress(ClientError):  # the team is set, whether or not this advice can be given
-        for other in (await client.auth.user_list()).names if changes else ():
-            differs = other not in users and any(rates.get(user) != rates.get(other) for user in users)
-            if differs and name in (await client.auth.user_get(other)).names:
-                say(f"warning: {escaped(other)} of this team has other limits, since rates and watches are per user")
+
+
+def _prefixes(team: str) -> list[bytes]:
+    keys = f"{team}/".encode()
+    names = f"{team}.".encode()
+    return [keys, QUEUE_KEYS + names, TOPIC_KEYS + names, SUBSCRIPTION_KEYS + names, STREAM_KEYS + keys]
+
+
+async def _limit_users(
+    session: Session,
+    users: list[str],
+    max_rate: int | None,
+    max_watches: int | None,
+    quotas: "Sequence[UserQuota]",
+    changes: list[str],
+) -> None:
+    before = {quota.user: (quota.max_requests_per_second, quota.max_watches) for quota in quotas}
+    for user in users:
+        quota = await session.client.set_user_quota(user, max_requests_per_second=max_rate, max_watches=max_watches)
+        if before.get(user) != (quota.max_requests_per_second, quota.max_watches):
+            changes.append(f"set the quota of the user {escaped(user)}")
 
 
 async def _limit_prefixes(
-    session: Session, prefixes: list[bytes], given: _Limits, quotas: "Sequence[PrefixQuota]", changes: list[str]
+    session: Session, prefixes: list[bytes], requested: _Limits, quotas: "Sequence[PrefixQuota]", changes: list[str]
 ) -> None:
     before = {quota.prefix: _Limits.of(quota) for quota in quotas}
     for prefix in prefixes:
-        limits = given._replace(max_finished_bytes=None)
         if prefix.startswith(QUEUE_KEYS):  # tasks are not keys
-            limits = _Limits(
-                given.max_bytes, None, await _finished_limit(session, given, before.get(prefix, _Limits()))
-            )
+            finished = await _finished_limit(session, requested, before.get(prefix, _Limits()))
+            limits = _Limits(requested.max_bytes, max_finished_bytes=finished)
+        else:
+            limits = _Limits(requested.max_bytes, requested.max_keys)
         if limits == _Limits():
             continue
         quota = await session.client.set_prefix_quota(prefix, **limits._asdict())
@@ -125,12 +138,14 @@ async def _limit_prefixes(
             changes.append(f"set the quota of the prefix {quote(prefix)}")
 
 
-async def _finished_limit(session: Session, given: _Limits, before: _Limits) -> int | None:
+async def _finished_limit(session: Session, requested: _Limits, before: _Limits) -> int | None:
     """Return the limit of finished tasks to set. It follows --max-bytes for as long as the two are equal."""
-    if given.max_finished_bytes is not None or before.max_finished_bytes != before.max_bytes:
-        return given.max_finished_bytes
+    if requested.max_finished_bytes is not None or before.max_finished_bytes != before.max_bytes:
+        return requested.max_finished_bytes
     # A limit that the command does not name must not raise the feature level.
-    return given.max_bytes if await session.client.feature_level() >= levels.FINISHED_LIMIT else None
+    if await session.client.feature_level() < levels.FINISHED_LIMIT:
+        return None
+    return requested.max_bytes
 
 
 async def _grant(session: Session, role: str, prefixes: list[bytes], users: list[str], changes: list[str]) -> None:
@@ -139,7 +154,9 @@ async def _grant(session: Session, role: str, prefixes: list[bytes], users: list
     if role not in (await auth.role_list()).names:
         await auth.role_add(role)
         changes.append(f"added the role {role}")
-    granted = {(one.key, one.range_end) for one in (await auth.role_get(role)).permissions if one.kind == "readwrite"}
+
+    permissions = (await auth.role_get(role)).permissions
+    granted = {(permission.key, permission.range_end) for permission in permissions if permission.kind == "readwrite"}
     for prefix in prefixes:
         if (prefix, prefix_end(prefix)) not in granted:
             await auth.role_grant_permission(role, "readwrite", prefix, prefix=True)

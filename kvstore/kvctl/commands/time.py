@@ -8,7 +8,7 @@ from kvstore.client.errors import Unimplemented
 from kvstore.client.types import ClusterTime
 from kvstore.kvctl.changes import iso_time
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import escaped, say, write, write_json
+from kvstore.kvctl.formats import escaped, write, write_json
 from kvstore.kvctl.session import SimpleOrJson
 
 
@@ -25,6 +25,10 @@ async def time(
 
     Differences are relative to the time that a majority of the voters' clocks confirms. Positive means ahead.
 
+    After --correct, tasks that already have a start time start early by the amount of the correction. A cron schedule
+    skips the runs that it has already made early. In the history, changes that were dated in the future get the time of
+    the correction.
+
     Examples:
 
     kvctl time
@@ -33,29 +37,41 @@ async def time(
     """
     try:
         corrected = await session.client.correct_time() if correct else None
-        found = await session.client.cluster_time()
+        cluster = await session.client.cluster_time()
     except Unimplemented:
         raise Failure("this member is too old for `kvctl time`: upgrade it") from None
-    if corrected:
-        say(f"warning: tasks that already have a start time now start {corrected:.3f}s before it")
-        say("warning: a cron schedule skips the runs that it has already made early")
-        say("warning: in the history, changes that were dated in the future now have the time of this correction")
+
     if session.is_json:
-        write_json(_json(found) | ({} if corrected is None else {"corrected_seconds": corrected}))
+        document = _json(cluster)
+        if corrected is not None:
+            document["corrected_seconds"] = corrected
+        write_json(document)
         return
-    if corrected is not None:
-        write(f"set the cluster's time back by {corrected:.3f}s" if corrected else "the cluster's time is not ahead")
-    write(f"cluster time: {iso_time(found.time_ns)}, {_difference(found.ahead)}")
-    if not found.is_agreed:
+
+    if corrected:
+        write(f"set the cluster's time back by {corrected:.3f}s")
+    elif correct:
+        write("the cluster's time is not ahead")
+    write(f"cluster time: {iso_time(cluster.time_ns)}, {_difference(cluster.ahead)}")
+    if not cluster.is_agreed:
         write("no majority of the voters agrees on the time")
-    for clock in found.clocks:
+    for clock in cluster.clocks:
         write(f"{clock.member.id:x}, {escaped(clock.member.name)}, {_difference(clock.skew)}")
 
 
 def _difference(seconds: float | None) -> str:
-    return "unknown" if seconds is None else f"{round(seconds, 3) or 0:+.3f}s"
+    if seconds is None:
+        return "unknown"
+    return f"{seconds:+z.3f}s"
 
 
-def _json(found: ClusterTime) -> dict[str, object]:
-    clocks = [{"ID": one.member.id, "name": one.member.name, "skew_seconds": one.skew} for one in found.clocks]
-    return {"time": iso_time(found.time_ns), "ahead_seconds": found.ahead, "agreed": found.is_agreed, "clocks": clocks}
+def _json(cluster: ClusterTime) -> dict[str, object]:
+    clocks = [
+        {"ID": clock.member.id, "name": clock.member.name, "skew_seconds": clock.skew} for clock in cluster.clocks
+    ]
+    return {
+        "time": iso_time(cluster.time_ns),
+        "ahead_seconds": cluster.ahead,
+        "agreed": cluster.is_agreed,
+        "clocks": clocks,
+    }

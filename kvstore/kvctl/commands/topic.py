@@ -2,7 +2,7 @@
 
 import os
 from dataclasses import asdict
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -13,8 +13,11 @@ from kvstore.kvctl.arguments import Headers, parse_headers, value_bytes
 from kvstore.kvctl.changes import iso_time, point, when
 from kvstore.kvctl.commands.quota import BYTES_MAX, byte_limit
 from kvstore.kvctl.failures import as_usage, usage
-from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, say, size, text_of, write, write_json
+from kvstore.kvctl.formats import base64_text, duration, escaped, flush, present, say, size, text_of
 from kvstore.kvctl.session import SimpleOrJson
+
+if TYPE_CHECKING:
+    from kvstore.client import TopicLimits
 
 
 async def topic_list(session: SimpleOrJson) -> None:
@@ -54,10 +57,10 @@ async def topic_publish(
     with as_usage("topic publish: "):
         client = session.client
         data = value_bytes(value)
-        done = await client.publish(name, data, key=os.fsencode(key), headers=headers, id=id_, expected=expected)
-    if done.repeated and not session.is_json:
-        say(f"warning: nothing was published, because the message of revision {done.revision} has the same ID")
-    session.show({"revision": done.revision, "repeated": done.repeated}, str(done.revision))
+        result = await client.publish(name, data, key=os.fsencode(key), headers=headers, id=id_, expected=expected)
+    if result.repeated and not session.is_json:
+        say(f"nothing was published, because the message of revision {result.revision} has the same ID")
+    session.show({"revision": result.revision, "repeated": result.repeated}, str(result.revision))
 
 
 async def topic_follow(
@@ -75,11 +78,15 @@ async def topic_follow(
     """
     with as_usage("topic follow: "):
         key = topic_key(topic)
-    if foreign_syntax(topic) and not (await session.client.get(key, prefix=True, limit=1, keys_only=True)).kvs:
-        raise usage(f"topic follow: there is no topic {topic!r}, and this command does not take patterns")
+    if foreign_syntax(topic):
+        messages = await session.client.get(key, prefix=True, limit=1, keys_only=True)
+        if not messages.kvs:
+            raise usage(f"topic follow: there is no topic {topic!r}, and this command does not take patterns")
+
     begin = point("from_", from_)
     if not begin:
-        begin = {"from_revision": (await session.client.get(key)).header.revision + 1}
+        current = await session.client.get(key)
+        begin = {"from_revision": current.header.revision + 1}
     async for item in session.client.follow(key, prefix=True, **begin, only="PUT"):
         if isinstance(item, Change):
             message = Message.of(item)
@@ -104,28 +111,42 @@ async def topic_limit(
 
     kvctl topic limit
     """
-    limit = None if max_bytes is None else byte_limit("topic limit", max_bytes)
-    try:
-        age = None if max_age is None else parse_duration("0s" if max_age == "0" else max_age)
-    except ValueError:
-        raise usage(f"topic limit: --max-age must be a duration such as 12h or 7d, not {max_age!r}") from None
-    if (age, limit, max_messages) == (None, None, None):
-        found = [one for one in (await session.client.quotas()).topics if topic in ("", one.topic)]
+    bytes_ = byte_limit("topic limit", max_bytes)
+    age = _parse_age(max_age)
+    client = session.client
+    if (age, bytes_, max_messages) == (None, None, None):
+        quotas = await client.quotas()
+        topics = [limits for limits in quotas.topics if topic in ("", limits.topic)]
     else:
-        found = [await session.client.set_topic_limits(topic, max_age=age, max_bytes=limit, max_messages=max_messages)]
-    if session.is_json:
-        write_json(list(map(asdict, found)))
-        return
-    for one in found:
-        shown = one.max_age and duration(one.max_age), one.max_bytes and size(one.max_bytes), one.max_messages
-        write("{}: age {}, bytes {}, messages {}".format(escaped(one.topic), *[text or "unlimited" for text in shown]))
+        topics = [await client.set_topic_limits(topic, max_age=age, max_bytes=bytes_, max_messages=max_messages)]
+    session.show(list(map(asdict, topics)), *map(_limits_line, topics))
+
+
+def _parse_age(text: str | None) -> float | None:
+    if text is None:
+        return None
+    if text == "0":
+        return 0.0
+    try:
+        return parse_duration(text)
+    except ValueError:
+        raise usage(f"topic limit: --max-age must be a duration such as 12h or 7d, not {text!r}") from None
+
+
+def _limits_line(limits: "TopicLimits") -> str:
+    age = duration(limits.max_age) if limits.max_age else "unlimited"
+    bytes_ = size(limits.max_bytes) if limits.max_bytes else "unlimited"
+    messages = limits.max_messages or "unlimited"
+    return f"{escaped(limits.topic)}: age {age}, bytes {bytes_}, messages {messages}"
 
 
 def message_line(message: Message) -> str:
     headers = " ".join(f"{escaped(name)}={escaped(text)}" for name, text in message.headers.items())
     change = message.change
-    parts = (str(change.revision), iso_time(change.time_ns), text_of(message.key), text_of(message.value))
-    return "\t".join([*parts, *([headers] if headers else [])])
+    columns = [str(change.revision), iso_time(change.time_ns), text_of(message.key), text_of(message.value)]
+    if headers:
+        columns.append(headers)
+    return "\t".join(columns)
 
 
 def message_json(message: Message) -> dict[str, Any]:

@@ -22,10 +22,10 @@ Key = Annotated[str, typer.Argument(help="The key.")]
 def parse_ttl(text: str | None, origin: str) -> float | None:
     if text is None:
         return None
-    found = seconds(text, origin)
-    if found <= 0:
+    duration = seconds(text, origin)
+    if duration <= 0:
         raise usage(f"{origin}: must be more than 0")
-    return found
+    return duration
 
 
 def new_ttl(text: str | None, persist: bool) -> float | None:
@@ -37,8 +37,8 @@ def new_ttl(text: str | None, persist: bool) -> float | None:
 
 async def _run(session: Session, operation: "AnyRequest", key: str) -> None:
     """Run the operation in a txn, because a txn's result has the header that the JSON output needs."""
-    done = await session.client.txn(then=[operation])
-    result = replace(done.responses[0], header=done.header)
+    txn_result = await session.client.txn(then=[operation])
+    result = replace(txn_result.responses[0], header=txn_result.header)
     if isinstance(result, ExpireResult | TtlResult) and not result.exists:
         raise Failure(f"there is no key {key}")
     write_result(result, session.write_out)

@@ -3,11 +3,11 @@
 import io
 import re
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Final
 
 from kvstore.kvctl.formats import quote
 from kvstore.kvctl.importing.records import Format, Problem, Reading, Record, Records, Unreadable, text_record
+from kvstore.kvctl.importing.text import has_content
 
 NAMES_SHOWN: Final = 10
 
@@ -36,20 +36,28 @@ def _read_node(text: str) -> Records:
         place = f"line {line}"
         if name := _NODE_NAME.match(text, start):
             quoted = _NODE_QUOTED.match(text, name.end())
-            end = text.index("\n", quoted.end()) if quoted else end
-            value = quoted[1] if quoted else text[name.end() : end].partition("#")[0].strip()
-            if value.startswith('"'):
-                value = value.replace("\\n", "\n").replace("\\r", "\r")
-            if not value.startswith(("'", '"', "`")):
-                yield text_record(place, name[1], value)
-            elif value[1:].endswith(value[0]):
-                yield text_record(place, name[1], value[1:-1])
+            if quoted:
+                end = text.index("\n", quoted.end())
+                value = quoted[1]
             else:
-                yield Problem(place, "the quote is never closed, or text follows it")
-        elif text[start:end].strip()[:1] not in ("", "#"):
+                value = text[name.end() : end].partition("#")[0].strip()
+            yield _node_record(place, name[1], value)
+        elif has_content(text[start:end]):
             yield Problem(place, "not of the form NAME=VALUE")
         line += text.count("\n", start, end + 1)
         start = end + 1
+
+
+def _node_record(place: str, name: str, value: str) -> Record | Problem:
+    if not value.startswith(("'", '"', "`")):
+        return text_record(place, name, value)
+
+    quote_mark = value[0]
+    if not value[1:].endswith(quote_mark):
+        return Problem(place, "the quote is never closed, or text follows it")
+    if quote_mark == '"':
+        value = value.replace("\\n", "\n").replace("\\r", "\r")
+    return text_record(place, name, value[1:-1])
 
 
 def _read_properties(text: str) -> Records:
@@ -78,12 +86,23 @@ def compared(records: Records, text: str, dialects: Iterable[Format], reading: R
         if isinstance(record, Record):
             values[record.key] = record.value
         yield record
+
     for dialect in dialects:
-        with suppress(Unreadable):
-            theirs = {one.key: one.value for one in DIALECTS[dialect](text) if isinstance(one, Record)}
-            if keys := [quote(key) for key, value in values.items() if theirs.get(key, value) != value]:
-                more = f" and {len(keys) - NAMES_SHOWN} more" if len(keys) > NAMES_SHOWN else ""
-                reading.warn(
-                    f"the file was read as {reading.format}, but --format {dialect} gives other values for "
-                    f"{', '.join(keys[:NAMES_SHOWN])}{more}; compare them with --dry-run"
-                )
+        keys = _differing_keys(values, text, dialect)
+        if not keys:
+            continue
+        names = ", ".join(map(quote, keys[:NAMES_SHOWN]))
+        if len(keys) > NAMES_SHOWN:
+            names += f" and {len(keys) - NAMES_SHOWN} more"
+        reading.warn(
+            f"the file was read as {reading.format}, but --format {dialect} gives other values for "
+            f"{names}; compare them with --dry-run"
+        )
+
+
+def _differing_keys(values: dict[bytes, bytes], text: str, dialect: Format) -> list[bytes]:
+    try:
+        other_values = {record.key: record.value for record in DIALECTS[dialect](text) if isinstance(record, Record)}
+    except Unreadable:
+        return []
+    return [key for key, value in values.items() if other_values.get(key, value) != value]

@@ -4,9 +4,11 @@ import re
 from typing import Final
 
 from kvstore.kvctl.importing.records import Problem, Reading, Records, Unreadable, text_record
+from kvstore.kvctl.importing.text import has_content
 
 ASSIGNMENT: Final = re.compile(r"[^\S\n]*(?:export[^\S\n]+)?(\w[\w./-]*)[^\S\n]*=")
 NOT_EXPANDED: Final = "variables such as ${NAME} are stored as written, not expanded"
+_TEXT_AFTER_QUOTE: Final = "text follows the closing quote; check the quotes, or name the dialect with --format"
 _QUOTED: Final = re.compile(r"""[ \t]*(?:"([^"\\]*(?:\\.[^"\\]*)*)"|'([^']*)')""", re.DOTALL)
 _COMMENT: Final = re.compile(r"[ \t]#.*")
 _VARIABLE: Final = re.compile(r"(?<!\\)\$[{(A-Za-z_]")
@@ -22,38 +24,47 @@ def read_env(text: str, reading: Reading) -> Records:
         end = text.index("\n", start)
         place = f"line {line}"
         if assignment := ASSIGNMENT.match(text, start):
-            quoted = _QUOTED.match(text, assignment.end())
-            end = text.index("\n", quoted.end()) if quoted else end
-            rest = text[(quoted or assignment).end() : end]
-            if not quoted and rest.lstrip().startswith(("'", '"')):
-                raise Unreadable(f"{place}: the quote is never closed; the file may be truncated")
-            if not quoted and rest.lstrip().startswith("`"):
-                raise Unreadable(
-                    f"{place}: backticks are quotes for Node and text for Python; "
-                    "pass --format env-node or --format env-python"
-                )
-            try:
-                value = _value(quoted, rest)
-            except ValueError as error:
-                yield Problem(place, str(error))
+            name = assignment[1]
+            if quoted := _QUOTED.match(text, assignment.end()):
+                end = text.index("\n", quoted.end())
+                if _is_stray_text(text[quoted.end() : end]):
+                    yield Problem(place, _TEXT_AFTER_QUOTE)
+                else:
+                    yield text_record(place, name, _quoted_value(quoted, place, reading))
             else:
-                if _VARIABLE.search((quoted[1] or "") if quoted else value):
-                    reading.warn(NOT_EXPANDED, place)
-                yield text_record(place, assignment[1], value)
-        elif text[start:end].strip()[:1] not in ("", "#"):
+                yield text_record(place, name, _bare_value(text[assignment.end() : end], place, reading))
+        elif has_content(text[start:end]):
             yield Problem(place, "not of the form NAME=VALUE")
         line += text.count("\n", start, end + 1)
         start = end + 1
 
 
-def _value(quoted: re.Match[str] | None, rest: str) -> str:
-    rest = _COMMENT.sub("", rest).strip(" \t")
-    if quoted is None:
-        return rest
-    if rest and not rest.startswith("#"):
-        raise ValueError("text follows the closing quote; check the quotes, or name the dialect with --format")
-    if quoted[1] is None:
-        return quoted[2]
-    if _WINDOWS_PATH.match(quoted[1]):  # backslashes in a path such as "C:\temp" are not escapes
-        return quoted[1]
-    return re.sub(r"(?s)\\(.)", lambda escape: _ESCAPES.get(escape[1], escape[0]), quoted[1])
+def _is_stray_text(after_quote: str) -> bool:
+    rest = after_quote.lstrip(" \t")
+    return bool(rest) and not rest.startswith("#")
+
+
+def _quoted_value(quoted: re.Match[str], place: str, reading: Reading) -> str:
+    double_quoted, single_quoted = quoted.groups()
+    if double_quoted is None:
+        return single_quoted
+
+    if _VARIABLE.search(double_quoted):
+        reading.warn(NOT_EXPANDED, place)
+    if _WINDOWS_PATH.match(double_quoted):  # backslashes in a path such as "C:\temp" are not escapes
+        return double_quoted
+    return re.sub(r"(?s)\\(.)", lambda escape: _ESCAPES.get(escape[1], escape[0]), double_quoted)
+
+
+def _bare_value(text: str, place: str, reading: Reading) -> str:
+    if text.lstrip().startswith(("'", '"')):
+        raise Unreadable(f"{place}: the quote is never closed; the file may be truncated")
+    if text.lstrip().startswith("`"):
+        raise Unreadable(
+            f"{place}: backticks are quotes for Node and text for Python; pass --format env-node or --format env-python"
+        )
+
+    value = _COMMENT.sub("", text).strip(" \t")
+    if _VARIABLE.search(value):
+        reading.warn(NOT_EXPANDED, place)
+    return value

@@ -45,7 +45,8 @@ def scan_folder(root: Path, prefix: bytes, request_bytes_max: int, left_out: Lef
 
     for folder, folders, files in os.walk(root, onerror=refuse):
         folders.sort()
-        for name in sorted([*files, *(f for f in folders if os.path.islink(os.path.join(folder, f)))]):
+        linked_folders = [name for name in folders if os.path.islink(os.path.join(folder, name))]
+        for name in sorted(files + linked_folders):
             path = os.path.join(folder, name)
             relative = os.path.relpath(path, root)
             try:
@@ -54,8 +55,10 @@ def scan_folder(root: Path, prefix: bytes, request_bytes_max: int, left_out: Lef
                 left_out.add(relative, error.strerror or str(error))
                 continue
             key = prefix + os.fsencode(relative)
-            if not stat.S_ISREG(status.st_mode):
-                left_out.add(relative, "a symbolic link" if stat.S_ISLNK(status.st_mode) else "not a regular file")
+            if stat.S_ISLNK(status.st_mode):
+                left_out.add(relative, "a symbolic link")
+            elif not stat.S_ISREG(status.st_mode):
+                left_out.add(relative, "not a regular file")
             elif cause := refusal(key, status.st_size, request_bytes_max):
                 left_out.add(relative, cause)
             elif not os.access(path, os.R_OK):
@@ -83,17 +86,26 @@ class Staged:
             return Problem(record.place, cause)
         earlier = self._db.execute("SELECT place, value FROM records WHERE key = ?", (key,)).fetchone()
         self._db.execute("REPLACE INTO records VALUES (?, ?, ?, ?)", (key, record.place, record.value, record.deadline))
-        if earlier and earlier[1] != record.value:
-            return Problem(earlier[0], f"the key {quote(key)} gets another value at {record.place}", is_collision=True)
-        return None
+        if earlier is None:
+            return None
+
+        earlier_place, earlier_value = earlier
+        if earlier_value == record.value:
+            return None
+        return Problem(earlier_place, f"the key {quote(key)} gets another value at {record.place}", is_collision=True)
 
     def __len__(self) -> int:
         return int(self._db.execute("SELECT count(*) FROM records").fetchone()[0])
 
     def __iter__(self) -> Iterator[Item]:
         for key, place, value, deadline in self._db.execute("SELECT * FROM records ORDER BY rowid"):
-            stamp = xxhash.xxh3_64_intdigest(value, seed=xxhash.xxh3_64_intdigest(key, seed=max(int(deadline or 0), 0)))
-            yield Item(place, key, len(value), stamp, partial(bytes, value), deadline)
+            yield Item(place, key, len(value), _stamp(key, value, deadline), partial(bytes, value), deadline)
 
     def close(self) -> None:
         self._db.close()
+
+
+def _stamp(key: bytes, value: bytes, deadline: float | None) -> int:
+    expiry_second = max(int(deadline or 0), 0)
+    key_hash = xxhash.xxh3_64_intdigest(key, seed=expiry_second)
+    return xxhash.xxh3_64_intdigest(value, seed=key_hash)

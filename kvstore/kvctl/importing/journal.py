@@ -50,14 +50,21 @@ class Journal:
         The journal is cleared if `resume` is false, or if it has another cluster ID or format.
         """
         self._file.seek(0)
-        lines = [record for record in map(_record, self._file) if record is not None]
-        if resume and lines and lines[0].get("format") == FORMAT and lines[0].get("cluster_id") == cluster_id:
-            # The last line may be incomplete, so start a new line for the next entry.
-            self._file.write(b"\n")
-            return {r["name"]: Entry(r["size"], r["mtime_ns"], r["revision"]) for r in lines[1:] if "revision" in r}
-        self._file.truncate(0)
-        self._write({"format": FORMAT, "cluster_id": cluster_id})
-        return {}
+        records = (record for record in map(_record, self._file.readlines()) if record is not None)
+        header = next(records, {})
+        is_same_import = header.get("format") == FORMAT and header.get("cluster_id") == cluster_id
+        if not resume or not is_same_import:
+            self._file.truncate(0)
+            self._write({"format": FORMAT, "cluster_id": cluster_id})
+            return {}
+
+        entries = {}
+        for record in records:
+            if "revision" in record:
+                entries[record["name"]] = Entry(record["size"], record["mtime_ns"], record["revision"])
+        # The last line may be incomplete, so start a new line for the next entry.
+        self._file.write(b"\n")
+        return entries
 
     def add(self, name: str, entry: Entry) -> None:
         self._write({"name": name, "size": entry.size, "mtime_ns": entry.stamp, "revision": entry.revision})

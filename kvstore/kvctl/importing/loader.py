@@ -36,7 +36,7 @@ class Import:
     acknowledged: int = 0
     acknowledged_bytes: int = 0
     resumed: int = 0  # number of acknowledged items that an earlier run had already put
-    done: dict[str, Entry] = field(default_factory=dict)  # journal entries of earlier runs
+    earlier_entries: dict[str, Entry] = field(default_factory=dict)  # the journal of earlier runs, by item name
     revisions: dict[bytes, int] = field(default_factory=dict)  # each key's current mod revision in the cluster
     warn: Warnings = field(default_factory=Warnings)
 
@@ -47,8 +47,8 @@ class Import:
     async def prepare(self, prefix: bytes, resume: bool) -> None:
         """Load the journal, and find out which of its keys the cluster still has."""
         first = await self._with_retries(lambda: self.client.get(prefix, prefix=True, limit=1, keys_only=True))
-        self.done = self.journal.load(first.header.cluster_id, resume)
-        if not self.done:
+        self.earlier_entries = self.journal.load(first.header.cluster_id, resume)
+        if not self.earlier_entries:
             return
         key = prefix or b"\0"
         end = prefix_end(prefix)
@@ -72,16 +72,12 @@ class Import:
                 group.create_task(worker())
 
     async def _import(self, item: Item) -> None:
-        done = self.done.get(item.name)
-        if (
-            done is not None
-            and (done.size, done.stamp) == (item.size, item.stamp)
-            and self.revisions.get(item.key, 0) >= done.revision
-        ):
-            if self.revisions[item.key] > done.revision:
+        entry = self.earlier_entries.get(item.name)
+        if entry is not None and self._is_still_stored(item, entry):
+            if self.revisions[item.key] > entry.revision:
                 self.warn("keys written since an earlier run put them are kept; --no-resume replaces them", item.name)
             self.resumed += 1
-            self._acknowledge(item, done.revision)
+            self._acknowledge(item, entry.revision)
             return
         try:
             value = item.load()
@@ -94,6 +90,11 @@ class Import:
             revision = result.header.revision
             self.journal.add(item.name, Entry(item.size, item.stamp, revision))
             self._acknowledge(item, revision)
+
+    def _is_still_stored(self, item: Item, entry: Entry) -> bool:
+        """Return whether the item is as an earlier run has put it, and the cluster still has its key."""
+        is_unchanged = entry.size == item.size and entry.stamp == item.stamp
+        return is_unchanged and self.revisions.get(item.key, 0) >= entry.revision
 
     async def _put(self, item: Item, value: bytes) -> PutResult:
         if item.deadline is not None:

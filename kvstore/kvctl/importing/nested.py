@@ -17,7 +17,7 @@ def read_nested(documents: list[Node], reading: Reading) -> Records:
             _refuse_overrides(document, (), seen, reading)
         reading.warn(f"the file's {len(documents)} documents are merged; --document N imports only one")
     for document in documents:
-        if isinstance(document.value, Mapping | list):
+        if _is_section(document):
             yield from _children(document, "", reading)
         elif reading.format is Format.JSON:
             yield from _flattened(document, "", f"line {document.line}", reading)
@@ -36,7 +36,7 @@ def _refuse_overrides(node: Node, path: tuple[str, ...], seen: dict[tuple[str, .
             _refuse_overrides(child, (*path, name), seen, reading)
     else:
         records = _flattened(node, reading.separator.join(path), f"line {node.line}", reading)
-        content = {one.key: one.value for one in records if isinstance(one, Record)}
+        content = {record.key: record.value for record in records if isinstance(record, Record)}
     if seen.setdefault(path, content) != content:
         raise Unreadable(
             f"line {node.line}: an earlier document has another value for {reading.separator.join(path)!r}; "
@@ -45,19 +45,29 @@ def _refuse_overrides(node: Node, path: tuple[str, ...], seen: dict[tuple[str, .
 
 
 def _children(parent: Node, path: str, reading: Reading) -> Records:
-    value = parent.value
-    assert isinstance(value, Mapping | list)
-    pairs = value.pairs if isinstance(value, Mapping) else [(str(index), node) for index, node in enumerate(value)]
     seen: dict[str, Node] = {}
-    for name, node in pairs:
+    for name, node in _named_children(parent):
         key = path + name
         place = f"line {node.line}, key {key!r}" if node.line else f"key {key!r}"
         # Refuse two sections with the same name even if no keys collide: some parsers ignore the first section.
         first = seen.setdefault(name, node)
-        if first is not node and any(isinstance(one.value, Mapping | list) for one in (first, node)):
+        has_section = _is_section(first) or _is_section(node)
+        if first is not node and has_section:
             yield Problem(place, f"line {first.line} has the same name")
         else:
             yield from _flattened(node, key, place, reading)
+
+
+def _is_section(node: Node) -> bool:
+    return isinstance(node.value, Mapping | list)
+
+
+def _named_children(section: Node) -> list[tuple[str, Node]]:
+    """Return the children with their names. The items of a list are named by their indexes."""
+    if isinstance(section.value, Mapping):
+        return section.value.pairs
+    assert isinstance(section.value, list)
+    return [(str(index), node) for index, node in enumerate(section.value)]
 
 
 def _flattened(node: Node, key: str, place: str, reading: Reading) -> Records:

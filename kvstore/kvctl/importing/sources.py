@@ -33,26 +33,37 @@ class Source:
     def checked(self) -> Iterator[tuple[Iterator[Item], int]]:
         """Yield the items and their number. Raises Failure if the source is refused."""
         if str(self.path) != "-" and self.path.is_dir():
-            found = LeftOut(quiet=True)
-            count = sum(1 for _ in scan_folder(self.path, self.prefix, self.request_bytes_max, found))
-            if self.skip_invalid is False:
-                self._refuse_any(Problem(*pair) for pair in found.reasons.items())
-            yield self._wanted(scan_folder(self.path, self.prefix, self.request_bytes_max, self.left_out)), count
-            return
-        with closing(Staged(self.prefix, self.request_bytes_max)) as staged:
-            try:
-                self._refuse_any(self._stage(staged))
-            except Unreadable as error:
-                raise self._refusal(str(error)) from None
-            except sqlite3.Error as error:
-                raise self._refusal(f"cannot keep a temporary copy: {error}; set TMPDIR to a larger disk") from None
-            # Empty JSON Lines input is a valid export of zero keys. In other formats, empty input usually means that
-            # the previous command in the pipeline failed.
-            if not len(staged) and self.reading.format is not Format.JSONL and not self.reading.allow_empty:
-                raise self._refusal("there are no records; if that is expected, pass --allow-empty")
-            yield self._wanted(iter(staged)), len(staged)
+            count = self._check_folder()
+            files = scan_folder(self.path, self.prefix, self.request_bytes_max, self.left_out)
+            yield self._writable(files), count
+        else:
+            with closing(Staged(self.prefix, self.request_bytes_max)) as staged:
+                self._check_file(staged)
+                yield self._writable(iter(staged)), len(staged)
 
-    def _wanted(self, items: Iterator[Item]) -> Iterator[Item]:
+    def _check_folder(self) -> int:
+        """Return the number of valid files."""
+        invalid = LeftOut(quiet=True)
+        count = sum(1 for _ in scan_folder(self.path, self.prefix, self.request_bytes_max, invalid))
+        if self.skip_invalid is False:
+            self._refuse_any(Problem(name, reason) for name, reason in invalid.reasons.items())
+        return count
+
+    def _check_file(self, staged: Staged) -> None:
+        try:
+            self._refuse_any(self._stage(staged))
+        except Unreadable as error:
+            raise self._refusal(str(error)) from None
+        except sqlite3.Error as error:
+            raise self._refusal(f"cannot keep a temporary copy: {error}; set TMPDIR to a larger disk") from None
+
+        # Empty JSON Lines input is a valid export of zero keys. In other formats, empty input usually means that
+        # the previous command in the pipeline failed.
+        may_be_empty = self.reading.format is Format.JSONL or self.reading.allow_empty
+        if not len(staged) and not may_be_empty:
+            raise self._refusal("there are no records; if that is expected, pass --allow-empty")
+
+    def _writable(self, items: Iterator[Item]) -> Iterator[Item]:
         """Skip the items that are valid but must not be written, and report their number at the end."""
         skipped: dict[str, tuple[int, bytes]] = {}
         for item in items:
@@ -75,10 +86,15 @@ class Source:
                 problem = record if isinstance(record, Problem) else staged.add(record)
                 if problem is None:
                     continue
-                if self.skip_invalid or (self.skip_invalid is None and self.reading.format is Format.JSONL):
+                if self._skips_invalid_records():
                     self.left_out.add(problem.place, problem.cause)
                 else:
                     yield problem
+
+    def _skips_invalid_records(self) -> bool:
+        if self.skip_invalid is None:
+            return self.reading.format is Format.JSONL
+        return self.skip_invalid
 
     def _refuse_any(self, problems: Iterator[Problem]) -> None:
         count = 0
@@ -91,8 +107,9 @@ class Source:
                 if self.reading.format in (Format.JSON, Format.YAML, Format.TOML):
                     advice += f", or if a name contains {self.reading.separator!r}, pass another --separator"
         if count:
-            found = "1 record is" if count == 1 else f"{count} records are"
-            raise self._refusal(f"{found} invalid, see above; {advice}")
+            records_are = "1 record is" if count == 1 else f"{count} records are"
+            raise self._refusal(f"{records_are} invalid, see above; {advice}")
 
     def _refusal(self, cause: str) -> Failure:
-        return Failure(f"{'stdin' if str(self.path) == '-' else self.path}: {cause}; nothing was imported")
+        name = "stdin" if str(self.path) == "-" else self.path
+        return Failure(f"{name}: {cause}; nothing was imported")

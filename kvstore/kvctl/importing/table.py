@@ -23,26 +23,51 @@ class Layout:
     value: int
     is_padded: bool = False  # the header has spaces after its delimiters, so the rows are assumed to have them too
 
+    @property
+    def width(self) -> int:
+        """The number of columns, without the unnamed ones that a spreadsheet appends."""
+        named_columns = [number for number, name in enumerate(self.header, 1) if name]
+        return max(named_columns, default=len(self.header))
+
 
 def find_layout(text: IO[str], reading: Reading) -> Layout | None:
+    """Return None if the file has no header with a key and a value column. Raises Unreadable."""
     csv.field_size_limit(CHARACTERS_MAX)
     head = list(islice(lines(text), HEAD_LINES))
-    stated = _SEP_LINE.fullmatch(head[0]) if head else None
-    delimiters, start = (stated[1], 1) if stated else (_DELIMITERS, 0)
+    delimiters = _DELIMITERS
+    start = 0
+    sep_line = _SEP_LINE.fullmatch(head[0]) if head else None
+    if sep_line:
+        delimiters = sep_line[1]
+        start = 1
+
     if reading.key_column.isdecimal() and reading.value_column.isdecimal():
-        return _numbered(head[start:], delimiters, start, int(reading.key_column) - 1, int(reading.value_column) - 1)
-    keys = [reading.key_column.casefold()] if reading.key_column else ["key", "name"]
-    value = reading.value_column.casefold() or "value"
+        key = int(reading.key_column) - 1
+        value = int(reading.value_column) - 1
+        return _numbered(head[start:], delimiters, start, key, value)
+
     for number, line in enumerate(head[start:], start + 1):
         for delimiter in delimiters:
-            names = [cell.strip().casefold() for cell in _cells(line, delimiter)]
-            key = next((name for name in keys if name in names), None)
-            if key is None or value not in names:
-                continue
-            if names.count(key) > 1 or names.count(value) > 1:
-                raise Unreadable(f"line {number}: two columns have the same name")
-            return Layout(delimiter, number, names, names.index(key), names.index(value), f"{delimiter} " in line)
+            if layout := _from_header(line, number, delimiter, reading):
+                return layout
     return None
+
+
+def _from_header(line: str, number: int, delimiter: str, reading: Reading) -> Layout | None:
+    """Return the layout if the line is a header with this delimiter."""
+    names = _normalized(_cells(line, delimiter))
+    default_key = "key" if "key" in names else "name"
+    key = reading.key_column.casefold() or default_key
+    value = reading.value_column.casefold() or "value"
+    if key not in names or value not in names:
+        return None
+    if names.count(key) > 1 or names.count(value) > 1:
+        raise Unreadable(f"line {number}: two columns have the same name")
+    return Layout(delimiter, number, names, names.index(key), names.index(value), is_padded=f"{delimiter} " in line)
+
+
+def _normalized(cells: list[str]) -> list[str]:
+    return [cell.strip().casefold() for cell in cells]
 
 
 def _cells(line: str, delimiter: str) -> list[str]:
@@ -56,9 +81,14 @@ def _numbered(head: list[str], delimiters: str, start: int, key: int, value: int
     """
     layouts = []
     for delimiter in delimiters:
-        widths = {len(row) for row in islice(csv.reader(head, delimiter=delimiter), 10) if row}
-        if len(widths) == 1 and min(key, value) >= 0 and min(widths) > max(key, value):
-            layouts.append(Layout(delimiter, start, [""] * min(widths), key, value))
+        first_rows = islice(csv.reader(head, delimiter=delimiter), 10)
+        widths = {len(row) for row in first_rows if row}
+        if len(widths) != 1:
+            continue
+        (width,) = widths
+        if key in range(width) and value in range(width):
+            layouts.append(Layout(delimiter, start, [""] * width, key, value))
+
     if len(layouts) != 1:
         raise Unreadable("no single delimiter gives the first rows these columns; add a header, such as key,value")
     return layouts[0]
@@ -71,13 +101,9 @@ def read_table(text: IO[str], reading: Reading) -> Records:
             "line 1: no header with the columns key and value; name them with --key-column and --value-column, "
             "or pass --key-column 1 --value-column 2 if there is no header"
         )
-    if others := [name for n, name in enumerate(layout.header) if name and n not in (layout.key, layout.value)]:
-        reading.warn(f"these columns are not stored: {', '.join(map(repr, others))}")
     rest = lines(text)
-    for number, line in enumerate(islice(rest, layout.lines_before), 1):
-        filled = sum(map(bool, _cells(line, layout.delimiter)))
-        if number < layout.lines_before and filled and not _SEP_LINE.fullmatch(line):
-            reading.warn("lines above the header are not stored", f"line {number}")
+    _warn_of_losses(layout, list(islice(rest, layout.lines_before)), reading)
+
     rows = csv.reader(rest, delimiter=layout.delimiter, skipinitialspace=layout.is_padded, strict=True)
     while True:
         place = f"line {layout.lines_before + rows.line_num + 1}"
@@ -87,21 +113,41 @@ def read_table(text: IO[str], reading: Reading) -> Records:
             raise Unreadable(f"{place}: a quote is misplaced, or the file is truncated: {error}") from None
         if row is None:
             return
-        if record := _record(row, place, layout):
-            yield record
+        if _is_data(row, layout):
+            yield _record(row, place, layout)
 
 
-def _record(row: list[str], place: str, layout: Layout) -> Record | Problem | None:
-    """Convert a row to a record or a problem. Return None for an empty row, a comment, or a repeated header."""
-    names = [cell.strip().casefold() for cell in row]
-    width = len(layout.header)
-    if not any(names) or names == layout.header or (len(row) == 1 and names[0].startswith("#")):
-        return None
-    named = max(n for n, name in enumerate(layout.header, 1) if name) if any(layout.header) else width
-    if len(row) < named or any(names[named:]):
-        cause = f"expected {named} cells but found {len(row)}; quote a value that contains {layout.delimiter!r}"
+def _warn_of_losses(layout: Layout, head: list[str], reading: Reading) -> None:
+    """Warn of other columns, and of text above the header, which is the last line of `head`."""
+    stored = (layout.key, layout.value)
+    others = [name for index, name in enumerate(layout.header) if name and index not in stored]
+    if others:
+        reading.warn(f"these columns are not stored: {', '.join(map(repr, others))}")
+
+    for number, line in enumerate(head[:-1], 1):
+        if any(_cells(line, layout.delimiter)) and not _SEP_LINE.fullmatch(line):
+            reading.warn("lines above the header are not stored", f"line {number}")
+
+
+def _is_data(row: list[str], layout: Layout) -> bool:
+    """Return False for an empty row, a repeated header or a comment."""
+    cells = _normalized(row)
+    if not any(cells) or cells == layout.header:
+        return False
+    is_comment = len(cells) == 1 and cells[0].startswith("#")
+    return not is_comment
+
+
+def _record(row: list[str], place: str, layout: Layout) -> Record | Problem:
+    width = layout.width
+    has_extra_cells = any(cell.strip() for cell in row[width:])
+    if len(row) < width or has_extra_cells:
+        cause = f"expected {width} cells but found {len(row)}; quote a value that contains {layout.delimiter!r}"
         return Problem(place, cause)
-    key = row[layout.key].strip() if layout.is_padded else row[layout.key]
+
+    key = row[layout.key]
+    if layout.is_padded:
+        key = key.strip()
     if not key.strip():
         return Problem(place, "an empty key")
     if key != key.strip():

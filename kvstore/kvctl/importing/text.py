@@ -39,14 +39,18 @@ def opened(source: Path, reading: Reading) -> Iterator[IO[str]]:
     The stream is seekable, decodes without errors, and keeps its line endings.
     """
     with ExitStack() as stack:
-        file: IO[bytes] = sys.stdin.buffer if str(source) == "-" else stack.enter_context(source.open("rb"))
-        if str(source) == "-" or not file.seekable():
+        is_stdin = str(source) == "-"
+        file: IO[bytes] = sys.stdin.buffer if is_stdin else stack.enter_context(source.open("rb"))
+        if is_stdin or not file.seekable():
             pipe = file
             file = stack.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(pipe, file)
+
         encoding = _encoding(file, reading)
+        if encoding == "utf-8":
+            encoding = "utf-8-sig"  # drops a byte order mark
         file.seek(0)
-        yield io.TextIOWrapper(file, "utf-8-sig" if encoding == "utf-8" else encoding, newline="")
+        yield io.TextIOWrapper(file, encoding, newline="")
 
 
 def lines(text: IO[str]) -> Iterator[str]:
@@ -56,8 +60,16 @@ def lines(text: IO[str]) -> Iterator[str]:
 
 
 def whole(text: IO[str]) -> str:
+    """Return all of the text, with Unix line endings."""
     text.seek(0)
-    return _bounded(text.read(CHARACTERS_MAX + 1)).removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
+    content = _bounded(text.read(CHARACTERS_MAX + 1)).removeprefix("\ufeff")
+    return content.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def has_content(line: str) -> bool:
+    """Return whether the line is neither blank nor a comment."""
+    stripped = line.strip()
+    return bool(stripped) and not stripped.startswith("#")
 
 
 def _bounded(text: str) -> str:
@@ -71,26 +83,36 @@ def _encoding(file: IO[bytes], reading: Reading) -> str:
     start = file.read(4096)
     if start.startswith(_ARCHIVES):
         raise Unreadable("this is a compressed file or a workbook; unpack it, or save it as CSV")
-    stated = _named(reading.encoding) or next((name for mark, name in _MARKS.items() if start.startswith(mark)), "")
-    if not stated and b"\0" in start[:2]:
-        stated = "utf-16-be" if start[0] == 0 else "utf-16-le"
-    line = _undecodable_line(file, stated or "utf-8")
+
+    stated = _canonical_name(reading.encoding) if reading.encoding else _marked_encoding(start)
+    encoding = stated or "utf-8"
+    line = _undecodable_line(file, encoding)
     if not line:
-        return stated or "utf-8"
+        return encoding
     if not stated and _is_western(file):
         reading.warn("the text is not UTF-8 and was read as Windows-1252; --encoding overrides this", f"line {line}")
         return "cp1252"
-    raise Unreadable(
-        f"line {line}: not valid {(stated or 'utf-8').upper()}; the file is truncated or binary, or needs --encoding"
-    )
+    raise Unreadable(f"line {line}: not valid {encoding.upper()}; the file is truncated or binary, or needs --encoding")
 
 
-def _named(encoding: str) -> str:
+def _marked_encoding(start: bytes) -> str | None:
+    """Return the encoding that a byte order mark or a zero byte in the first character shows."""
+    for mark, encoding in _MARKS.items():
+        if start.startswith(mark):
+            return encoding
+    if start[:1] == b"\0":
+        return "utf-16-be"
+    if start[1:2] == b"\0":
+        return "utf-16-le"
+    return None
+
+
+def _canonical_name(encoding: str) -> str:
     try:
-        "a".encode(encoding or "utf-8")  # unlike `codecs.lookup`, this also rejects non-text codecs
+        "a".encode(encoding)  # unlike `codecs.lookup`, this also rejects non-text codecs
     except LookupError:
         raise Unreadable(f"--encoding {encoding} is unknown; use a name such as utf-8, cp1250 or shift_jis") from None
-    return encoding and codecs.lookup(encoding).name
+    return codecs.lookup(encoding).name
 
 
 def _chunks(file: IO[bytes]) -> Iterator[bytes]:
@@ -114,5 +136,7 @@ def _undecodable_line(file: IO[bytes], encoding: str) -> int:
 
 
 def _is_western(file: IO[bytes]) -> bool:
-    has_signs = any(b"\0" in chunk or _NOT_WESTERN.search(chunk) for chunk in _chunks(file))
-    return not has_signs and not _undecodable_line(file, "cp1252")
+    for chunk in _chunks(file):
+        if b"\0" in chunk or _NOT_WESTERN.search(chunk):
+            return False
+    return not _undecodable_line(file, "cp1252")

@@ -77,22 +77,6 @@ async def test_mirror_warns_that_leases_are_lost(client: Client, capsys: pytest.
     assert "without their lease" in capsys.readouterr().err
 
 
-async def test_mirror_warns_of_stale_keys_and_of_a_later_ttl(
-    client: Client, capsys: pytest.CaptureFixture[str]
-) -> None:
-    await client.put("now/a", "")
-    mirror = Mirror(client, client, b"now/", b"then/", 8)
-    await mirror.copy()
-    await mirror.refresh()
-    assert not capsys.readouterr().err
-    await client.expire("now/a", 1000)
-    await mirror.refresh()
-    assert mirroring.LATER_TTLS in capsys.readouterr().err
-    await client.delete("now/a")
-    await Mirror(client, client, b"now/", b"then/", 8).copy()
-    assert "keeps 1 other keys" in capsys.readouterr().err
-
-
 async def test_mirror_propagates_ttl_changes(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
     names = ("renewed", "persisted", "lapsed", "same")
     await client.txn(then=[txn.put(f"a/{name}", name, ttl=1000) for name in names])

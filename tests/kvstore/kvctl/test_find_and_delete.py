@@ -297,13 +297,14 @@ async def test_dismiss_leaves_a_completed_task_unless_if_state_names_it(app: App
 
 
 @pytest.mark.parametrize("stays", [False, True])
-async def test_dismiss_all_warns_only_of_tasks_that_stay(app: App, kvctl: Kvctl, stays: bool) -> None:
+async def test_dismiss_all_keeps_only_the_tasks_that_a_final_task_needed(app: App, kvctl: Kvctl, stays: bool) -> None:
     bad, last = app.task(name="bad", retries=0)(lambda: 1 / 0), app.task(name="last", queue="last")(lambda *_: None)
     await app.submit_group([bad.task()], last.using(id="last", allow_failures=not stays))
     async with working(app, queues=["default", "last"]):
         await app.client.tasks.get("last", wait=True)
     done = await kvctl("task", "dismiss", "--queue=default", "--all")
-    assert ("stay as cancelled" in done.err, bool(await ids(app.client, queue="default"))) == (stays, stays)
+    assert not done.err
+    assert bool(await ids(app.client, queue="default")) == stays
 
 
 async def test_run_and_its_child_stay_unless_the_user_may_delete_both(app: App) -> None:

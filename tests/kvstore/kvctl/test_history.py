@@ -14,8 +14,8 @@ import pytest
 import typer
 
 from kvstore.client import Client, txn
-from kvstore.kvctl.commands import history_replay
-from kvstore.kvctl.commands.history_export import cell, parquet_rows
+from kvstore.kvctl.commands.history import replay as history_replay
+from kvstore.kvctl.commands.history.export import cell, parquet_rows
 from kvstore.kvctl.failures import Failure
 from kvstore.kvctl.main import build
 from kvstore.mvcc import schema
@@ -104,8 +104,8 @@ async def test_follow_prints_past_changes_until_it_has_caught_up(
             raise Failure("that is all")
 
     found = []
-    monkeypatch.setattr("kvstore.kvctl.commands.history.print_change", lambda _, change: found.append(change))
-    monkeypatch.setattr("kvstore.kvctl.commands.history.write_json", lambda news: stop(json.dumps(news).encode()))
+    monkeypatch.setattr("kvstore.kvctl.commands.history.query.print_change", lambda _, change: found.append(change))
+    monkeypatch.setattr("kvstore.kvctl.commands.history.query.write_json", lambda news: stop(json.dumps(news).encode()))
     assert (
         await kvctl("history", "follow", "c/", "--prefix", "--from", "3", "-w", "json")
     ).err == "Error: that is all\n"
@@ -148,7 +148,7 @@ def test_parquet_is_written_in_row_groups(monkeypatch: pytest.MonkeyPatch) -> No
         SimpleNamespace(**types, RecordBatch=SimpleNamespace(from_pylist=lambda rows, _: [*rows])),  # type: ignore[arg-type]
     )
     monkeypatch.setitem(sys.modules, "pyarrow.parquet", SimpleNamespace(ParquetWriter=lambda *_: parquet))  # type: ignore[arg-type]
-    monkeypatch.setattr("kvstore.kvctl.commands.history_export.GROUP_ROWS", 2)
+    monkeypatch.setattr("kvstore.kvctl.commands.history.export.GROUP_ROWS", 2)
     kv = SimpleNamespace(key=b"k", value=b"v", version=1, lease=0)
     event = SimpleNamespace(type="PUT", kv=kv)
     change: Any = SimpleNamespace(revision=2, time_ns=5000, event=event, user="", member_id=1, request_id="")

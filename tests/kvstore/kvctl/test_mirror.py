@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import grpc
 import pytest
 
-from kvstore.kvctl.commands import check
-from kvstore.kvctl.commands.check import Outcome, evaluate
+from kvstore.kvctl.commands import load
+from kvstore.kvctl.commands.load import Outcome, evaluate
 from kvstore.kvctl.main import build
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.rpc_pb2_grpc import KVStub
@@ -135,7 +135,7 @@ def test_check_perf_fails_on_low_throughput_high_latency_or_errors() -> None:
 def test_check_datascale_reports_memory_usage(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setitem(check.SCALES, "s", (500, 50))  # 500 keys are enough here; the default is 10,000
+    monkeypatch.setitem(load.SCALES, "s", (500, 50))  # 500 keys are enough here; the default is 10,000
     arguments = [f"--endpoints={','.join(cluster.endpoints)}", "check", "datascale", "--auto-compact"]
     assert not build().main(arguments, prog_name="kvctl", standalone_mode=False)
     said = capsys.readouterr().out

@@ -224,14 +224,6 @@ def test_kvctl_warns_if_it_shows_one_of_several_tasks_with_an_id(alone: Cluster,
     assert qualified("b.q", "shown") in warning
 
 
-def test_team_set_warns_of_a_teammate_with_other_limits(alone: Cluster, users: Clients) -> None:
-    for name in ("ann", "bob"):
-        users["root"].auth.user_add(name, "pw")
-    assert kvctl(alone, ROOT, "team", "set", "shop", "ann", "--max-rate=100").error == ""
-    assert "ann of this team has other limits" in kvctl(alone, ROOT, "team", "set", "shop", "bob").error
-    assert kvctl(alone, ROOT, "team", "set", "shop", "bob", "--max-rate=100").error == ""
-
-
 def test_the_limit_of_finished_tasks_follows_max_bytes_until_it_is_set_apart(alone: Cluster, users: Clients) -> None:
     for flag, expected in [("bytes=1MB", 1), ("bytes=2MB", 2), ("finished-bytes=9MB", 9), ("bytes=3MB", 9)]:
         kvctl(alone, ROOT, "team", "set", "ops", f"--max-{flag}").ok()

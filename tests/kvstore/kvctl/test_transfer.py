@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from kvstore.kvctl.commands.export import refusal
-from kvstore.kvctl.importing.dumps import decode_entry
+from kvstore.kvctl.importing.entries import decode_entry
 from kvstore.kvctl.importing.records import Reading
 from kvstore.kvctl.importing.trees import parse_json
 from tests.kvstore.client.clusters import Cluster

@@ -219,6 +219,23 @@ def test_command_imports_only_its_own_module_and_no_slow_libraries() -> None:
     assert output.splitlines()[-1] == b"['kvstore.kvctl.commands.version']"
 
 
+@pytest.mark.parametrize("arguments", [("put", "modules", "few"), ("get", "modules")], ids=["put", "get"])
+def test_get_and_put_load_no_slow_libraries(cluster: Cluster, arguments: tuple[str, ...]) -> None:
+    code = (
+        "import os, sys; from kvstore.kvctl.main import main\n"
+        "os._exit = lambda code: print(int(code), *sys.modules, flush=True)\n"
+        "main()"
+    )
+    command = [sys.executable, "-c", code, f"--endpoints={cluster.endpoints[0]}", *arguments]
+    output = subprocess.run(command, capture_output=True, check=True, env=environment(), text=True).stdout
+    exit_code, *modules = output.splitlines()[-1].split()
+
+    assert exit_code == "0"
+    assert "kvstore.client.kv" in modules
+    slow = {"rich", "structlog", "grpc", "yaml", "tenacity", "opentelemetry", "kvstore.tasks", "kvstore.client.sync"}
+    assert not slow.intersection(modules)
+
+
 def test_importing_the_subcommands_does_not_import_grpc() -> None:
     slow = ("grpc", "google.protobuf", "tenacity", "yaml")
     code = (

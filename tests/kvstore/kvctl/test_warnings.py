@@ -7,9 +7,9 @@ from unittest import mock
 import pytest
 
 from kvstore.client import Client, errors, txn
-from kvstore.kvctl.commands import history, job
+from kvstore.kvctl.commands import job
+from kvstore.kvctl.commands.history import restore as history
 from kvstore.kvctl.commands.task import watch
-from kvstore.pb.tasks_pb2 import Task
 from kvstore.tasks import App
 from tests.kvstore.kvctl import in_process
 from tests.kvstore.kvctl.in_process import Kvctl
@@ -20,19 +20,16 @@ app = in_process.app  # a fixture
 kvctl = in_process.kvctl  # a fixture
 
 
-async def test_history_restore_warns_of_runs_and_of_ttls(app: App, kvctl: Kvctl) -> None:
+async def test_history_restore_says_if_it_compared_only_some_ttls(app: App, kvctl: Kvctl) -> None:
     async def restore() -> str:
         await app.client.put("a/1", "later")
         return (await kvctl("history", "restore", "a/", "--at", str(revision), "--yes")).err
 
     revision = (await app.client.txn(then=[txn.put("a/1"), txn.put("a/2")])).header.revision
-    await app.client.tasks.submit([Task(id="plain")])
     said = await restore()
     assert ("warning" in said, "Only the TTLs" in said) == (False, False)
-    await app.client.tasks.submit([Task(id="order", is_workflow=True)])
     with mock.patch.object(history, "KEYS_MAX", 1):
         said = await restore()
-    assert "workflow runs such as 'order' will not repeat steps" in said
     assert "Only the TTLs of the first 1 keys" in said
 
 
@@ -69,15 +66,6 @@ async def test_a_key_quota_that_refuses_a_message_says_that_ids_count(app: App, 
     await app.client.publish("shop.orders", "a cat", id="1")
     with pytest.raises(errors.QuotaExceeded, match=r"may hold 2 keys.*message id counts as a key"):
         await app.client.publish("shop.orders", "a dog", id="2")
-
-
-async def test_a_correction_of_the_time_warns_of_start_times(kvctl: Kvctl) -> None:
-    assert not (await kvctl("time", "--correct")).err
-    with mock.patch.object(Client, "correct_time", return_value=90.0):
-        warnings = (await kvctl("time", "--correct")).err
-    assert "now start 90.000s before it" in warnings
-    assert "a cron schedule skips" in warnings
-    assert "now have the time of this correction" in warnings
 
 
 async def test_import_warns_when_it_repeats_a_put(

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from kvstore.client import Client, MessagesPruned, TopicLimits, errors, txn
 from kvstore.client.errors import InvalidRequest, PreconditionFailed, RevisionError
-from kvstore.kvctl.commands.history_replay import new_replica, row_of
+from kvstore.kvctl.commands.history.replica import new_replica, row_of
 from kvstore.kvctl.failures import Failure
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key

@@ -17,9 +17,9 @@ from kvstore.client import CaughtUp, Client, KvstoreWarning, Message, SyncClient
 from kvstore.client.history import follow_lists
 from kvstore.client.task_ids import new_id
 from kvstore.common.idempotency import warn_of_empty_key
-from kvstore.kvctl.commands.history_export import csv_rows
+from kvstore.kvctl.commands.history.export import csv_rows
+from kvstore.kvctl.invocation import run_reporting
 from kvstore.kvctl.mirroring import Mirror
-from kvstore.kvctl.session import run_reporting
 from kvstore.pb.history_pb2 import FollowRequest
 from kvstore.pb.rpc_pb2 import AuthRoleAddRequest, PutRequest
 from kvstore.pb.rpc_pb2_grpc import AuthStub, KVStub

@@ -65,13 +65,13 @@ def parse_filters(subcommand: str, workflows: bool, **options: list[str] | None)
 
 def _time(option: str, text: str) -> datetime:
     try:
-        found = times.parse_point(text, datetime.now().astimezone())
+        moment = times.parse_point(text, datetime.now().astimezone())
     except ValueError as error:
         if times.EXAMPLES not in str(error):  # the time is ambiguous or in the future
             raise usage(f"{option}: {error}") from None
     else:
-        if isinstance(found, datetime):
-            return found
+        if isinstance(moment, datetime):
+            return moment
     raise usage(f"{option} must be a time such as {_TIMES}, not {text!r}")
 
 

@@ -19,6 +19,7 @@ from kvstore.kvctl.formats import escaped, say
 from kvstore.kvctl.session import Session, SimpleOrJson
 
 RETRY_CONCURRENCY: Final = 100  # concurrent requests of `task retry --all` and `task dismiss --all`
+IDS_SHOWN: Final = 10
 
 Force = Annotated[bool, typer.Option("--force", help="Do not let a workflow run compensate or cancel its children.")]
 
@@ -52,10 +53,13 @@ async def task_cancel(session: SimpleOrJson, id_: TaskId, force: Force = False) 
     kvctl task cancel 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
     """
     state = await session.client.tasks.cancel(id_, force=force, exact=False)
-    word = state_word(state) if session.is_for_people else state
-    session.show(
-        {"id": id_, "state": state}, f"running; {await _awaited(session, id_)}" if state == "running" else word
-    )
+    if state == "running":
+        line = f"running; {await _awaited(session, id_)}"
+    elif session.is_for_people:
+        line = state_word(state)
+    else:
+        line = state
+    session.show({"id": id_, "state": state}, line)
 
 
 async def _awaited(session: Session, id_: str) -> str:
@@ -97,24 +101,50 @@ async def task_retry(
 
     kvctl task retry --queue images --all
     """
-    ids, compensated = await _dead_letters(session, "retry", id_, queue, every)
-    if from_step and every:
-        raise usage("task retry: --from-step needs the ID of one run")
-    if id_ and not yes:
-        with suppress(PermissionDenied):  # retrying needs no permission to read
-            compensated = [id_] * (await session.client.tasks.get(id_)).has_compensated
-    if compensated and not yes:
-        _confirm_resume(compensated)
-    step = int(from_step) if from_step.isdecimal() else from_step or None
-    retry = partial(session.client.tasks.retry, exact=every, from_step=step, confirmed=yes or bool(compensated))
-    await _handle_dead_letters(session, retry, "retried", ids, every)
+    _check_selection("retry", id_, queue, every)
+    if every:
+        dead_letters = await _dead_letters(session, queue)
+        if from_step:
+            raise usage("task retry: --from-step needs the ID of one run")
+        compensated = [task_id for task_id, has_compensated in dead_letters.items() if has_compensated]
+        confirmed = yes or _confirm_resume(compensated)
+        retry = partial(session.client.tasks.retry, exact=True, confirmed=confirmed)
+        count = await _apply_to_all(retry, list(dead_letters))
+    else:
+        confirmed = yes
+        if not yes and await _has_compensated(session, id_):
+            confirmed = _confirm_resume([id_])
+        await session.client.tasks.retry(id_, exact=False, from_step=_parse_step(from_step), confirmed=confirmed)
+        count = 1
+    session.show({"retried": count}, str(count))
 
 
-def _confirm_resume(ids: list[str]) -> None:
-    names = ", ".join(map(escaped, ids[:10])) + (f" and {len(ids) - 10} more" if ids[10:] else "")
+def _parse_step(text: str) -> int | str | None:
+    if text.isdecimal():
+        return int(text)
+    return text or None
+
+
+async def _has_compensated(session: Session, id_: str) -> bool:
+    try:
+        task = await session.client.tasks.get(id_)
+    except PermissionDenied:  # retrying needs no permission to read
+        return False
+    return task.has_compensated
+
+
+def _confirm_resume(ids: list[str]) -> bool:
+    """Ask before these compensated runs are resumed. Return False if there are none, and raise Failure on a no."""
+    if not ids:
+        return False
+
+    names = ", ".join(map(escaped, ids[:IDS_SHOWN]))
+    if len(ids) > IDS_SHOWN:
+        names += f" and {len(ids) - IDS_SHOWN} more"
     print(f"warning: resuming does not undo the compensation that has run in {names}", file=sys.stderr)
     if sys.stdin.isatty() and not typer.confirm("Resume anyway?", err=True):
         raise Failure("nothing was retried")
+    return True
 
 
 async def task_dismiss(
@@ -125,7 +155,8 @@ async def task_dismiss(
 ) -> None:
     """Delete one dead-lettered or cancelled task, or all dead letters in a queue.
 
-    Prints the number of dismissed tasks. `kvctl task delete` also deletes completed tasks and a run's descendants.
+    Prints the number of dismissed tasks. A task that the final task of its group needed stays as cancelled.
+    `kvctl task delete` also deletes completed tasks and a run's descendants.
 
     Examples:
 
@@ -133,52 +164,44 @@ async def task_dismiss(
 
     kvctl task dismiss --queue images --all
     """
-    ids, _ = await _dead_letters(session, "dismiss", id_, queue, every)
-    dismiss = partial(
-        session.client.tasks.dismiss, exact=every, if_state=await dead_letter_check(session.client) if every else ""
-    )
-    await _handle_dead_letters(session, dismiss, "dismissed", ids, every)
-    if every and ids:
-        cancelled = {task.id async for task in session.client.tasks.find_all(queue=queue, state="cancelled")}
-        if kept := len(cancelled.intersection(ids)):
-            say(f"warning: {kept} of these tasks stay as cancelled because the final tasks of their groups needed them")
+    _check_selection("dismiss", id_, queue, every)
+    if every:
+        ids = list(await _dead_letters(session, queue))
+        if_state = await dead_letter_check(session.client)
+        dismiss = partial(session.client.tasks.dismiss, exact=True, if_state=if_state)
+        count = await _apply_to_all(dismiss, ids)
+    else:
+        await session.client.tasks.dismiss(id_, exact=False, if_state="")
+        count = 1
+    session.show({"dismissed": count}, str(count))
 
 
-async def _dead_letters(
-    session: Session, action: str, id_: str, queue: str, every: bool
-) -> tuple[list[str], list[str]]:
-    """Return the IDs that the arguments select, and with `every` also those of the runs that have compensated."""
-    if bool(id_) == every or bool(queue) != every:
+def _check_selection(action: str, id_: str, queue: str, every: bool) -> None:
+    required, forbidden = (queue, id_) if every else (id_, queue)
+    if forbidden or not required:
         raise usage(f"task {action}: give the ID of one task, or --queue QUEUE --all")
-    if not every:
-        return [id_], []
-    found = {task.id: task.has_compensated async for task in session.client.tasks.find_all(queue=queue, state="failed")}
-    return list(found), [one for one, has_compensated in found.items() if has_compensated]
 
 
-async def _handle_dead_letters(
-    session: Session, call: Callable[[str], Awaitable[None]], title: str, ids: list[str], every: bool
-) -> None:
+async def _dead_letters(session: Session, queue: str) -> dict[str, bool]:
+    """Map the ID of each dead letter in the queue to whether it is a run that has compensated."""
+    tasks = session.client.tasks.find_all(queue=queue, state="failed")
+    return {task.id: task.has_compensated async for task in tasks}
+
+
+async def _apply_to_all(action: Callable[[str], Awaitable[None]], ids: list[str]) -> int:
+    """Return for how many tasks the action succeeded. A task is skipped if it is gone or the cluster refuses."""
     skipped: Counter[str] = Counter()
 
-    async def handle(one: str) -> bool:
-        """Retry or dismiss one task. Return False if the task is gone or the cluster refuses."""
+    async def apply(id_: str) -> None:
         try:
-            await call(one)
+            await action(id_)
         except UpgradeRequired:
             raise
         except (NotFound, PreconditionFailed) as error:
             skipped[error.message] += 1
-            return False
-        return True
 
-    if every:
-        count = 0
-        for at in range(0, len(ids), RETRY_CONCURRENCY):
-            count += sum(await asyncio.gather(*[handle(one) for one in ids[at : at + RETRY_CONCURRENCY]]))
-    else:
-        await call(ids[0])
-        count = 1
+    for start in range(0, len(ids), RETRY_CONCURRENCY):
+        await asyncio.gather(*map(apply, ids[start : start + RETRY_CONCURRENCY]))
     for reason, number in skipped.items():
         say(f"warning: skipped {number}: {reason}")
-    session.show({title: count}, str(count))
+    return len(ids) - skipped.total()

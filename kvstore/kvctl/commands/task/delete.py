@@ -10,7 +10,7 @@ import typer
 from kvstore.client.errors import NotFound, PreconditionFailed, UpgradeRequired
 from kvstore.common.reserved import DJANGO_KEYS, QUEUE_KEYS
 from kvstore.kvctl.arguments import Yes
-from kvstore.kvctl.commands import history_erase
+from kvstore.kvctl.commands.history import erase as history_erase
 from kvstore.kvctl.commands.task import arguments
 from kvstore.kvctl.failures import Failure, usage
 from kvstore.kvctl.formats import counted, escaped, flush, present, say
@@ -93,7 +93,8 @@ async def task_delete(
     )
     wait_seconds = seconds(wait, "--wait")
     ids = ids or []
-    if bool(ids) == bool(filters or every):
+    selects_by_filter = bool(filters) or every
+    if bool(ids) == selects_by_filter:
         raise usage("task delete: give either IDs, or filters or --all")
     if "" in (*ids, *filters.values()):
         raise usage("task delete: an ID or a filter is empty")
@@ -101,16 +102,29 @@ async def task_delete(
         raise usage("task delete prompts for confirmation; add --yes when stdin is not a terminal")
     if erase:  # fail before anything is deleted if the user may not erase
         await session.client.erase_history(QUEUE_KEYS, dry_run=True)
-    plan = await _delete(session, ids, filters, dry_run=True) if dry_run or not yes else None
-    if plan is not None and dry_run:
+
+    if dry_run:
+        plan = await _delete(session, ids, filters, dry_run=True)
         session.show(present(ids=list(plan.ids), refused=plan.reasons or None), *map(escaped, plan.ids))
         _say_refusals(plan)
         return
-    if plan is not None:
+
+    confirmed_ids = None
+    if not yes:
+        plan = await _delete(session, ids, filters, dry_run=True)
         _confirm(plan, erase)
+        confirmed_ids = plan.ids
     with _advising(_ERASE_ALL) if erase else nullcontext():
-        result = await _delete(session, ids, filters, among=None if plan is None else plan.ids)
-    await _finish(session, result, wait_seconds if erase else None)
+        result = await _delete(session, ids, filters, among=confirmed_ids)
+
+    _say_refusals(result)
+    if erase:
+        await _erase_and_report(session, result, wait_seconds)
+    else:
+        session.show(_counts(result), str(result.deleted))
+    if result.refused:
+        flush()
+        raise Failure(f"{counted(result.refused, 'task')} could not be deleted")
 
 
 async def _delete(
@@ -125,21 +139,26 @@ async def _delete(
 
     if not ids:
         return await session.client.tasks.delete_all(everything=True, among=among, dry_run=dry_run, **filters)
-    deleted: dict[str, None] = {}
-    reasons = dict[str, str]()
-    parents = frozenset[str]()
+
+    deleted: dict[str, None] = {}  # an ordered set
+    reasons: dict[str, str] = {}
+    parents: frozenset[str] = frozenset()
     for id_ in ids:
-        if id_ not in deleted:  # it may be a descendant of an earlier one
-            try:
-                one = await session.client.tasks.delete(id_, dry_run=dry_run, partly=True)
-            except UpgradeRequired:
-                raise
-            except (NotFound, PreconditionFailed) as error:
-                one = Deleted((), {id_: error.message})
-            deleted |= dict.fromkeys(one.ids)
-            reasons |= one.reasons
-            parents |= one.parents
-    return Deleted(tuple(deleted), {id_: reason for id_, reason in reasons.items() if id_ not in deleted}, parents)
+        if id_ in deleted:  # it was a descendant of an earlier task
+            continue
+        try:
+            result = await session.client.tasks.delete(id_, dry_run=dry_run, partly=True)
+        except UpgradeRequired:
+            raise
+        except (NotFound, PreconditionFailed) as error:
+            reasons[id_] = error.message
+            continue
+        deleted |= dict.fromkeys(result.ids)
+        reasons |= result.reasons
+        parents |= result.parents
+
+    refused = {id_: reason for id_, reason in reasons.items() if id_ not in deleted}
+    return Deleted(tuple(deleted), refused, parents)
 
 
 def _confirm(plan: "Deleted", erase: bool) -> None:
@@ -154,29 +173,27 @@ def _confirm(plan: "Deleted", erase: bool) -> None:
     typer.confirm("Delete and erase permanently?" if erase else "Delete permanently?", abort=True, err=True)
 
 
-async def _finish(session: Session, result: "Deleted", erasure_seconds: float | None) -> None:
-    """Print the result, and commit an erasure and wait for it unless `erasure_seconds` is None."""
-    counts = {"deleted": result.deleted, "refused": result.refused}
-    _say_refusals(result)
-    if erasure_seconds is None:
-        session.show(counts, str(result.deleted))
-    elif not result.deleted:
-        session.show(counts, "0")
+def _counts(result: "Deleted") -> dict[str, int]:
+    return {"deleted": result.deleted, "refused": result.refused}
+
+
+async def _erase_and_report(session: Session, result: "Deleted", wait_seconds: float) -> None:
+    if not result.deleted:
+        session.show(_counts(result), "0")
         flush()
         raise Failure(_NOT_ERASED)
-    else:
-        say(f"Deleted {counted(result.deleted, 'task')}.")
-        for parent in sorted(result.parents - {*result.ids}):
-            with _advising(_ERASE_ALL), suppress(NotFound):
-                await session.client.tasks.get(parent)
-                say(f"warning: the run {escaped(parent)} stays, and its journal keeps the results of its children")
-        number = await _erase(session.client, result.ids)
-        found = await history_erase.wait_for_erasure(session.client, number, erasure_seconds)
-        session.show(counts | {"erasure": number} | history_erase.members_json(found, number), str(result.deleted))
-        history_erase.report(session, found, number, _CLAIM, _COPIES)
-    if result.refused:
-        flush()
-        raise Failure(f"{counted(result.refused, 'task')} could not be deleted")
+
+    say(f"Deleted {counted(result.deleted, 'task')}.")
+    for parent in sorted(result.parents - set(result.ids)):
+        with _advising(_ERASE_ALL), suppress(NotFound):
+            await session.client.tasks.get(parent)
+            say(f"warning: the run {escaped(parent)} stays, and its journal keeps the results of its children")
+
+    number = await _erase(session.client, result.ids)
+    status = await history_erase.wait_for_erasure(session.client, number, wait_seconds)
+    document = _counts(result) | {"erasure": number} | history_erase.members_json(status, number)
+    session.show(document, str(result.deleted))
+    history_erase.report(session, status, number, _CLAIM, _COPIES)
 
 
 async def _erase(client: "Client", ids: Collection[str]) -> int:
@@ -184,18 +201,22 @@ async def _erase(client: "Client", ids: Collection[str]) -> int:
     # An erasure rewrites all files, whatever its keys. Only Django's tasks have past values in the history.
     with _advising(_ERASE_ALL):
         past = await client.erase_history(DJANGO_KEYS, prefix=True, dry_run=True)
-        number = 0
         has_django = past.values or past.more
         attempts = await _django_attempts(client, ids) if has_django else {}
-    remaining = {prefix: f"kvctl history erase {prefix} --prefix --yes" for prefix in attempts}
-    with _advising(remaining.values() or [_ERASE_TASKS]):
-        for prefix, keys in attempts.items():
-            number = (await client.erase_history(min(keys), max(keys) + b"\0")).erasure.number
-            del remaining[prefix]
-        number = number or (await client.erase_history(QUEUE_KEYS)).erasure.number
+
+    if attempts:
+        remaining = {prefix: f"kvctl history erase {prefix} --prefix --yes" for prefix in attempts}
+        with _advising(remaining.values()):
+            for prefix, keys in attempts.items():
+                result = await client.erase_history(min(keys), max(keys) + b"\0")
+                del remaining[prefix]
+    else:
+        with _advising([_ERASE_TASKS]):
+            result = await client.erase_history(QUEUE_KEYS)
+
     if has_django:
         say(f"Past errors of other Django tasks are kept; `kvctl history erase {DJANGO_KEYS} --prefix` erases them.")
-    return number
+    return result.erasure.number
 
 
 async def _django_attempts(client: "Client", ids: Collection[str]) -> dict[str, set[bytes]]:
@@ -203,7 +224,7 @@ async def _django_attempts(client: "Client", ids: Collection[str]) -> dict[str, 
     from kvstore.client.tasks.deleting import django_prefix, is_django_attempt
 
     prefixes = set(map(django_prefix, ids))
-    attempts = dict[str, set[bytes]]()
+    attempts: dict[str, set[bytes]] = {}
     async for change in client.history(DJANGO_KEYS, prefix=True):
         key = change.event.kv.key
         prefix = key[: key.rfind(b"/") + 1].decode(errors="replace")

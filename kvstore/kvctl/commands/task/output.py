@@ -11,7 +11,7 @@ from kvstore.client.task_states import FINISHED, state_word
 from kvstore.common.task_calls import call_arguments
 from kvstore.common.times import shown_ns
 from kvstore.kvctl.changes import iso_time
-from kvstore.kvctl.formats import base64_text, escaped, present, write, write_fields, write_table
+from kvstore.kvctl.formats import base64_text, escaped, joined, present, write, write_fields, write_table
 from kvstore.kvctl.session import Session
 from kvstore.kvctl.settings import WriteOut
 
@@ -21,21 +21,46 @@ if TYPE_CHECKING:
 TASK_TITLES: Final = ("ID", "CALL", "STATE", "QUEUE", "ATTEMPT", "STARTED", "DURATION", "DETAILS")
 CALL_LENGTH: Final = 60  # a list shortens longer calls
 _OPTIONAL_FIELDS: Final = (
-    *("is_workflow", "parent", "status", "unread_signals", "has_compensated", "is_suspended", "headers"),
-    *("submitted_ms", "started_ms", "is_pruned", "group_size", "stored_bytes"),
+    "is_workflow",
+    "parent",
+    "status",
+    "unread_signals",
+    "has_compensated",
+    "is_suspended",
+    "headers",
+    "submitted_ms",
+    "started_ms",
+    "is_pruned",
+    "group_size",
+    "stored_bytes",
 )
 
 
 def readable_row(task: "TaskInfo") -> tuple[str, ...]:
     """Return the cells under TASK_TITLES."""
     started = shown_ns(task.started_ms * 10**6) if task.started_ms else ""
-    details = f"waits for {escaped(task.progress)}" if task.is_suspended and task.progress else note(task)
-    if task.state == "delayed" and task.time_ms:
-        details = "; ".join(filter(None, (details, f"until {shown_ns(task.time_ms * 10**6)}")))
+    return (
+        escaped(task.id),
+        escaped(shortened(call(task), CALL_LENGTH)),
+        state(task),
+        escaped(task.queue),
+        str(task.attempt),
+        started,
+        duration(task),
+        _details(task),
+    )
+
+
+def _details(task: "TaskInfo") -> str:
     if task.is_pruned:
-        details = "pruned for lack of space"
-    names = escaped(task.id), escaped(shortened(call(task), CALL_LENGTH)), state(task), escaped(task.queue)
-    return *names, str(task.attempt), started, duration(task), details
+        return "pruned for lack of space"
+
+    details = note(task)
+    if task.is_suspended and task.progress:
+        details = f"waits for {escaped(task.progress)}"
+    if task.state == "delayed" and task.time_ms:
+        return joined("; ", details, f"until {shown_ns(task.time_ms * 10**6)}")
+    return details
 
 
 def write_readable(session: Session, titles: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
@@ -57,27 +82,40 @@ def call(task: "TaskInfo") -> str:
     """Return the task as a Python call, such as `order(1042, rush=True)`. It is not escaped."""
     if task.is_pruned:
         return f"{task.name}(...)"
-    if (arguments := call_arguments(task.payload)) is not None:
+    arguments = call_arguments(task.payload)
+    if arguments is not None:
         positional, named = arguments
         with suppress(RecursionError):
-            words = [*map(repr, positional), *(f"{name}={value!r}" for name, value in named.items())]
+            words = [repr(value) for value in positional]
+            words += [f"{name}={value!r}" for name, value in named.items()]
             return f"{task.name}({', '.join(words)})"
     return f"{task.name} {task.payload.decode(errors='surrogateescape')}".strip()  # a message's payload is its key
 
 
 def duration(task: "TaskInfo") -> str:
     """Return how long the task took, or how long it has been in progress."""
-    seconds = task.duration
-    suffix = ""
-    if task.started_ms and (task.state == "running" or (task.is_workflow and task.state not in FINISHED)):
-        seconds = max(time.time() - task.started_ms / 1000, 0)
-        suffix = " so far"
-    if seconds is None:
+    if task.started_ms and _is_in_progress(task):
+        elapsed = max(time.time() - task.started_ms / 1000, 0)
+        return f"{_duration_text(elapsed)} so far"
+    if task.duration is None:
         return ""
+    return _duration_text(task.duration)
+
+
+def _is_in_progress(task: "TaskInfo") -> bool:
+    if task.is_workflow:
+        return task.state not in FINISHED
+    return task.state == "running"
+
+
+def _duration_text(seconds: float) -> str:
     if seconds < 60:
-        return f"{seconds:.3f}s{suffix}"
-    minutes, rest = divmod(round(seconds), 60)
-    return (f"{minutes}m{rest:02}s" if minutes < 60 else f"{minutes // 60}h{minutes % 60:02}m") + suffix
+        return f"{seconds:.3f}s"
+    minutes, seconds = divmod(round(seconds), 60)
+    if minutes < 60:
+        return f"{minutes}m{seconds:02}s"
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours}h{minutes:02}m"
 
 
 def shortened(text: str, length: int) -> str:
@@ -87,8 +125,7 @@ def shortened(text: str, length: int) -> str:
 def task_row(task: "TaskInfo") -> tuple[str, ...]:
     """Return the columns that scripts parse."""
     when = iso_time(task.time_ms * 10**6) if task.time_ms else ""
-    names = (escaped(name) for name in (task.queue, task.name))
-    return (escaped(task.id), task.state, *names, str(task.attempt), when, note(task))
+    return escaped(task.id), task.state, escaped(task.queue), escaped(task.name), str(task.attempt), when, note(task)
 
 
 def note(task: "TaskInfo") -> str:
@@ -100,24 +137,34 @@ def last_line(error: str) -> str:
     return error.strip().rpartition("\n")[2]
 
 
-def record_json(found: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo | JournalEntry") -> dict[str, Any]:
-    fields = present(**asdict(found))
-    return {
-        name: base64_text(value) if isinstance(value, bytes) else value for name, value in fields.items() if value != {}
-    }
+def record_json(record: "TaskInfo | QueueInfo | ScheduleInfo | SubscriptionInfo | JournalEntry") -> dict[str, Any]:
+    document = {}
+    for name, value in present(**asdict(record)).items():
+        if isinstance(value, bytes):
+            document[name] = base64_text(value)
+        elif value != {}:
+            document[name] = value
+    return document
 
 
-def show_record(session: Session, found: "TaskInfo | QueueInfo | ScheduleInfo", *lines: str) -> None:
+def show_record(session: Session, record: "TaskInfo | QueueInfo | ScheduleInfo", *lines: str) -> None:
     """Print one item of a list.
 
     `lines` is the output for `-w simple`. With `-w table`, nothing is printed: the caller prints the table.
     """
     if session.write_out is WriteOut.FIELDS:
-        for name, value in asdict(found).items():
-            title = "ID" if name == "id" else name.title().replace("_", "")
+        for name, value in asdict(record).items():
             if value or name not in _OPTIONAL_FIELDS:
-                text = json.dumps(value) if isinstance(value, dict) else value
-                write_fields(**{title: text.encode() if isinstance(text, str) else text})
+                _write_field(name, value)
         write()
     elif session.write_out is not WriteOut.TABLE:
-        session.show(record_json(found), *lines)
+        session.show(record_json(record), *lines)
+
+
+def _write_field(name: str, value: object) -> None:
+    title = "ID" if name == "id" else name.title().replace("_", "")
+    if isinstance(value, dict):
+        value = json.dumps(value)
+    if isinstance(value, str):
+        value = value.encode()  # so that it is quoted
+    write_fields(**{title: value})

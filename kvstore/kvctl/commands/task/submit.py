@@ -12,7 +12,7 @@ from kvstore.kvctl.arguments import Headers, parse_headers
 from kvstore.kvctl.commands.task.arguments import POLL_SECONDS, Workflow, parse_arguments
 from kvstore.kvctl.commands.task.output import note, record_json, state
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import escaped, present, write, write_json
+from kvstore.kvctl.formats import escaped, joined, present, write, write_json
 from kvstore.kvctl.session import Session, SimpleOrJson
 from kvstore.settings.values import seconds
 
@@ -108,21 +108,24 @@ async def task_submit(
         options["backoff_max"] = seconds(backoff_max, "--backoff-max")
     if keep:
         options["keep"] = seconds(keep, "--keep")
+
     task = make_task(name, positional, named, options)
     task.id = id_ or task.id
     task.is_workflow = workflow
     for header_name, text in parse_headers("task submit", header).items():
         task.headers.add(name=header_name, value=text)
+
     submitted = await session.client.tasks.submit([task])
-    made = submitted.ids[0]
+    stored_id = submitted.ids[0]
     # After a client retry, a task with a generated ID looks like a duplicate of itself. Do not report that.
-    duplicate = bool(submitted.duplicates) and bool(id_ or not submitted.repeated)
+    may_be_own_retry = submitted.repeated and not id_
+    duplicate = bool(submitted.duplicates) and not may_be_own_retry
     if duplicate:
-        print(f"no task was created: this is a duplicate of {escaped(made)}", file=sys.stderr)
+        print(f"no task was created: this is a duplicate of {escaped(stored_id)}", file=sys.stderr)
     if wait:
-        await _print_result(session, made)
+        await _print_result(session, stored_id)
     else:
-        session.show(present(id=made, duplicate=duplicate), made)
+        session.show(present(id=stored_id, duplicate=duplicate), stored_id)
 
 
 async def _print_result(session: Session, id_: str) -> None:
@@ -138,4 +141,4 @@ async def _print_result(session: Session, id_: str) -> None:
     elif task.result:
         write(task.result)
     if task.state != "done":
-        raise Failure(": ".join(filter(None, (f"task {escaped(id_)} was {state(task)}", note(task)))))
+        raise Failure(joined(": ", f"task {escaped(id_)} was {state(task)}", note(task)))

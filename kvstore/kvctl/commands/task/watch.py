@@ -12,7 +12,7 @@ from kvstore.client.task_states import FINISHED, state_word
 from kvstore.kvctl.commands.task.arguments import POLL_SECONDS
 from kvstore.kvctl.commands.task.output import note, show_record, task_row
 from kvstore.kvctl.failures import Failure
-from kvstore.kvctl.formats import escaped, flush, say
+from kvstore.kvctl.formats import escaped, flush, joined, say
 from kvstore.kvctl.session import NoTable, Session
 
 if TYPE_CHECKING:
@@ -46,14 +46,17 @@ async def task_watch(
         tasks: Sequence[TaskInfo] = await asyncio.gather(*[session.client.tasks.get(id_) for id_ in ids])
     else:
         tasks = [task async for task in session.client.tasks.find_all(state="running", limit=WATCHED_MAX + 1)]
-        if tasks[WATCHED_MAX:]:
+        if len(tasks) > WATCHED_MAX:
             say(f"more than {WATCHED_MAX} tasks are running; the others are not watched")
             tasks = tasks[:WATCHED_MAX]
-    with _bars() if session.is_for_people else _lines(session) as show:
+
+    display = _bars() if session.is_for_people else _lines(session)
+    with display as show:
         while tasks:
             for task in tasks:
                 show(task)
-            unsuccessful += sum(task.state in ("failed", "cancelled") for task in tasks)
+                if task.state in ("failed", "cancelled"):
+                    unsuccessful += 1
             tasks = [task for task in tasks if task.state not in FINISHED]
             if tasks:
                 await asyncio.sleep(POLL_SECONDS)
@@ -82,12 +85,13 @@ def _lines(session: Session) -> Iterator[Show]:
 def _bars() -> Iterator[Show]:
     from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
-    what, state = (TextColumn(f"{{task.fields[{field}]}}", markup=False) for field in ("what", "state"))
-    with Progress(what, BarColumn(20), state, TimeElapsedColumn()) as progress:
+    task_column = TextColumn("{task.fields[what]}", markup=False)
+    state_column = TextColumn("{task.fields[state]}", markup=False)
+    with Progress(task_column, BarColumn(20), state_column, TimeElapsedColumn()) as progress:
         bars: dict[str, TaskID] = {}
 
         def show(task: "TaskInfo") -> None:
-            state = " ".join(filter(None, (state_word(task.state, task.is_suspended), note(task))))
+            state = joined(" ", state_word(task.state, task.is_suspended), note(task))
             if task.id not in bars:
                 what = f"{escaped(task.id)} {escaped(task.name)}"
                 bars[task.id] = progress.add_task("", total=None, what=what, state=state)
@@ -101,7 +105,8 @@ def _bars() -> Iterator[Show]:
 
 def share(progress: str) -> tuple[float, float | None]:
     """Parse (completed, total) from a worker's progress text. The total is None if the text has no such numbers."""
-    found = _SHARE.search(progress)
-    if found is None:
+    match = _SHARE.search(progress)
+    if match is None:
         return 0, None
-    return float(found[1]), float(found[2] or 100) or None
+    completed, total = match.groups(default="100")  # a percentage has no total
+    return float(completed), float(total) or None

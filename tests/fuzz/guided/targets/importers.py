@@ -20,7 +20,18 @@ from tests.fuzz.guided.support import scratch
 MODULES = (
     *(
         f"kvstore.kvctl.importing.{name}"
-        for name in ("dialects", "dumps", "env", "nested", "readers", "sources", "table")
+        for name in (
+            "detection",
+            "dialects",
+            "dumps",
+            "entries",
+            "env",
+            "nested",
+            "readers",
+            "sources",
+            "table",
+            "yaml_trees",
+        )
     ),
     *("kvstore.kvctl.importing.text", "kvstore.kvctl.importing.trees", "yaml.scanner", "yaml.composer", "tomllib"),
 )

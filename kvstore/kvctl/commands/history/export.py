@@ -50,10 +50,10 @@ async def history_export(
 
     kvctl history export all.jsonl
     """
-    make = WRITERS.get(file.suffix)
-    if make is None:
+    writer = WRITERS.get(file.suffix)
+    if writer is None:
         raise usage(f"history export: the file extension must be one of {', '.join(WRITERS)}, not {file.suffix!r}")
-    count = erased = timed = 0
+    count = erased = with_ttls = 0
     changes = session.client.history(
         **range_of("history export", key, prefix=prefix),
         **point("from_", from_),
@@ -61,14 +61,17 @@ async def history_export(
         user=by,
         only=kind(only),
     )
-    with replacing(str(file)) as out, make(out) as add:
+    with replacing(str(file)) as out, writer(out) as add:
         async for change in changes:
             add(change)
-            count = count + 1
-            erased = erased + change.event.kv.erased
-            timed += bool(change.event.ttl or change.event.expired or change.ttl_changes)
-    if timed and make is not json_lines:
-        say(f"Changes whose TTL or expiry only a .jsonl file would show: {timed}")
+            count += 1
+            if change.event.kv.erased:
+                erased += 1
+            if change.event.ttl or change.event.expired or change.ttl_changes:
+                with_ttls += 1
+
+    if with_ttls and writer is not json_lines:
+        say(f"Changes whose TTL or expiry only a .jsonl file would show: {with_ttls}")
     if erased:
         say(f"Values that are empty because they were erased: {erased}")
     write(f"exported {count} changes to {file}")
@@ -89,7 +92,9 @@ def csv_rows(out: IO[bytes]) -> Writer:
         nonlocal altered
         values = row(change)
         cells = [cell(value) for value in values]
-        altered += sum(old not in (new, str(new).encode()) for old, new in zip(values, cells, strict=True))
+        for value, written in zip(values, cells, strict=True):
+            if value not in (written, str(written).encode()):
+                altered += 1
         rows.writerow(cells)
 
     yield add
@@ -117,20 +122,32 @@ def cell(value: Any) -> Any:
     """Return the value in a form that a spreadsheet will not evaluate as a formula."""
     if isinstance(value, int):
         return value
-    text = escaped(value.decode(errors="surrogateescape") if isinstance(value, bytes) else value)
-    return f"'{text}" if _FORMULA.match(text) and not _NUMBER.fullmatch(text) else text
+    if isinstance(value, bytes):
+        value = value.decode(errors="surrogateescape")
+
+    text = escaped(value)
+    if _FORMULA.match(text) and not _NUMBER.fullmatch(text):
+        return f"'{text}"
+    return text
 
 
 @contextmanager
 def parquet_rows(out: IO[bytes]) -> Writer:
     try:
-        pyarrow, parquet = import_module("pyarrow"), import_module("pyarrow.parquet")
+        pyarrow = import_module("pyarrow")
+        parquet = import_module("pyarrow.parquet")
     except ImportError:
         raise Failure("a Parquet file needs pyarrow: `pip install pyarrow`, or write .jsonl or .csv") from None
-    types = {"revision": "int64", "version": "int64", "lease": "int64", "key": "binary", "value": "binary"}
-    fields = [(name, getattr(pyarrow, types.get(name, "string"))()) for name in TITLES]
-    fields[1] = ("time", pyarrow.timestamp("us", "UTC"))
-    schema = pyarrow.schema(fields)
+
+    types = {
+        "revision": pyarrow.int64(),
+        "time": pyarrow.timestamp("us", "UTC"),
+        "key": pyarrow.binary(),
+        "value": pyarrow.binary(),
+        "version": pyarrow.int64(),
+        "lease": pyarrow.int64(),
+    }
+    schema = pyarrow.schema([(title, types.get(title, pyarrow.string())) for title in TITLES])
     writer = parquet.ParquetWriter(out, schema)
     rows: list[dict[str, Any]] = []
 
@@ -139,7 +156,9 @@ def parquet_rows(out: IO[bytes]) -> Writer:
         rows.clear()
 
     def add(change: Change) -> None:
-        rows.append(dict(zip(TITLES, row(change), strict=True)) | {"time": change.time_ns // 1000 or None})
+        fields = dict(zip(TITLES, row(change), strict=True))
+        fields["time"] = change.time_ns // 1000 or None
+        rows.append(fields)
         if len(rows) >= GROUP_ROWS:
             write_group()
 

@@ -60,8 +60,8 @@ async def history_erase(
     wait_seconds = seconds(wait, "--wait")
     if not (yes or dry_run or sys.stdin.isatty()):
         raise usage("history erase prompts for confirmation; add --yes when stdin is not a terminal")
-    raw = os.fsencode(key)
-    plan = await session.client.erase_history(raw, prefix=prefix, dry_run=True)
+    raw_key = os.fsencode(key)
+    plan = await session.client.erase_history(raw_key, prefix=prefix, dry_run=True)
     for line in _plan_lines(plan):
         say(line)
     if dry_run:
@@ -69,11 +69,11 @@ async def history_erase(
         return
     if not yes:
         typer.confirm("Erase permanently?", abort=True, err=True)
-    result = await session.client.erase_history(raw, prefix=prefix, revision=plan.erasure.revision)
+    result = await session.client.erase_history(raw_key, prefix=prefix, revision=plan.erasure.revision)
     number = result.erasure.number
-    found = await wait_for_erasure(session.client, number, wait_seconds)
-    session.show(_result_json(result) | members_json(found, number))
-    report(session, found, number)
+    status = await wait_for_erasure(session.client, number, wait_seconds)
+    session.show(_result_json(result) | members_json(status, number))
+    report(session, status, number)
     if result.kept:
         say(f"The current value of {counted(result.kept, 'key')} was not erased, even if it equals a past one.")
 
@@ -90,44 +90,52 @@ async def history_erasures(session: SimpleOrJson, wait: Wait = "0s") -> None:
     kvctl history erasures --wait 10m
     """
     wait_seconds = seconds(wait, "--wait")
-    found = await session.client.erasures()
-    erasures = list(found.erasures)
+    status = await session.client.erasures()
+    erasures = list(status.erasures)
     while erasures and erasures[-1].number > 1:
         erasures += (await session.client.erasures(before=erasures[-1].number)).erasures
     number = len(erasures)
-    if wait_seconds and found.pending(number):
-        found = await _wait(session.client, number, wait_seconds, wait_seconds)
+    if wait_seconds and status.pending(number):
+        status = await _wait(session.client, number, wait_seconds, wait_seconds)
     if session.is_json:
-        write_json({"erasures": [_erasure_json(one) for one in reversed(erasures)]} | members_json(found, number))
+        document = {"erasures": [_erasure_json(erasure) for erasure in reversed(erasures)]}
+        write_json(document | members_json(status, number))
     else:
-        for one in reversed(erasures):
-            who = quote(one.user.encode()) if one.user else "(authentication off)"
-            write(f"{one.number}\t{shown_ns(one.time_ns)}\t{who}\t{_keys_text(one)}\tup to revision {one.revision}")
+        for erasure in reversed(erasures):
+            write(_erasure_line(erasure))
     if erasures:
-        report(session, found, number)
+        report(session, status, number)
     else:
         say("Nothing has been erased")
 
 
+def _erasure_line(erasure: "Erasure") -> str:
+    user = quote(erasure.user.encode()) if erasure.user else "(authentication off)"
+    when = shown_ns(erasure.time_ns)
+    return f"{erasure.number}\t{when}\t{user}\t{_keys_text(erasure)}\tup to revision {erasure.revision}"
+
+
 def _plan_lines(plan: "EraseResult") -> list[str]:
-    least = "at least " * plan.more
+    at_least = "at least " if plan.more else ""
     keys = _keys_text(plan.erasure)
     if plan.values or plan.more:
-        lines = [f"To erase: {least}{counted(plan.values, 'past value')} of {keys}"]
+        lines = [f"To erase: {at_least}{counted(plan.values, 'past value')} of {keys}"]
     else:
         lines = [f"The history has no past values of {keys}. Erasing still removes any that linger in files."]
     if plan.erasure.range_end:
-        lines += _listed(plan.first_keys, plan.keys, least)
+        lines += _listed(plan.first_keys, plan.keys, at_least)
     if plan.kept:
-        lines.append(f"NOT erased: the current value of {least}{counted(plan.kept, 'key')}")
-        lines += _listed(plan.first_kept, plan.kept, least)
+        lines.append(f"NOT erased: the current value of {at_least}{counted(plan.kept, 'key')}")
+        lines += _listed(plan.first_kept, plan.kept, at_least)
         lines.append("To erase a current value, first delete or overwrite its key.")
     return [*lines, "Members that ship their log to a --backup-dir lose all earlier points in time there."]
 
 
-def _listed(keys: tuple[bytes, ...], count: int, least: str) -> list[str]:
-    rest = [f"  and {least}{counted(count - len(keys), 'other key')}"] if count > len(keys) else []
-    return [f"  {quote(key)}" for key in keys] + rest
+def _listed(keys: tuple[bytes, ...], count: int, at_least: str) -> list[str]:
+    lines = [f"  {quote(key)}" for key in keys]
+    if count > len(keys):
+        lines.append(f"  and {at_least}{counted(count - len(keys), 'other key')}")
+    return lines
 
 
 def _keys_text(erasure: "Erasure") -> str:
@@ -151,14 +159,17 @@ async def _wait(client: "Client", number: int, timeout: float, problem_seconds: 
     began = working_at = time.monotonic()
     shown: set[str] = set()
     while True:
-        found = await client.erasures()
+        status = await client.erasures()
         now = time.monotonic()
-        pending = found.pending(number)
-        if any(not one.problem for one in pending):
+        pending = status.pending(number)
+        if any(not member.problem for member in pending):
             working_at = now
-        if not pending or now - began >= timeout or now - working_at >= problem_seconds:
-            return found
-        lines = [f"  {_state(one)}" for one in pending]
+        is_late = now - began >= timeout
+        is_stuck = now - working_at >= problem_seconds
+        if not pending or is_late or is_stuck:
+            return status
+
+        lines = [f"  {_state(member)}" for member in pending]
         for line in lines:
             if line not in shown:
                 say(line)
@@ -170,16 +181,16 @@ def _state(member: "ErasureProgress") -> str:
     return f"{member.name}: {member.problem or member.activity or 'catching up with the cluster'}"
 
 
-def report(session: Session, found: "Erasures", number: int, claim: str = _CLAIM, copies: str = _COPIES) -> None:
+def report(session: Session, status: "Erasures", number: int, claim: str = _CLAIM, copies: str = _COPIES) -> None:
     """Print that all members have finished, and where `copies` may remain, or raise Failure."""
-    if pending := found.pending(number):
+    if pending := status.pending(number):
         flush()
         raise Failure(
-            f"{len(pending)} of {counted(len(found.members), 'member')} may still hold erased values "
+            f"{len(pending)} of {counted(len(status.members), 'member')} may still hold erased values "
             f"({'; '.join(map(_state, pending))}). To check again, run `kvctl history erasures --wait 10m`"
         )
     if session.write_out is WriteOut.SIMPLE:
-        members = counted(len(found.members), "member")
+        members = counted(len(status.members), "member")
         write(f"{claim} ({members} confirmed)")
     say("Backups include old timelines, the files in a member's --backup-dir, and the log in a --backup-url.")
     say(copies)
@@ -194,5 +205,5 @@ def _result_json(result: "EraseResult") -> dict[str, Any]:
     return {"erasure": _erasure_json(result.erasure)} | counts
 
 
-def members_json(found: "Erasures", number: int) -> dict[str, Any]:
-    return {"members": [asdict(one) for one in found.members], "finished": not found.pending(number)}
+def members_json(status: "Erasures", number: int) -> dict[str, Any]:
+    return {"members": [asdict(member) for member in status.members], "finished": not status.pending(number)}

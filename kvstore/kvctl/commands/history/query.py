@@ -1,0 +1,226 @@
+"""The subcommands that query the history: `kvctl history`, `log`, `state`, `diff` and `follow`."""
+
+import re
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvstore.client.types import Change, KeyValue
+from kvstore.kvctl.arguments import Prefix
+from kvstore.kvctl.changes import (
+    Key,
+    Only,
+    User,
+    kind,
+    listed_range,
+    point,
+    print_change,
+    print_changes,
+    revision_text,
+    when,
+)
+from kvstore.kvctl.failures import usage
+from kvstore.kvctl.formats import (
+    flush,
+    present,
+    say,
+    text_of,
+    write,
+    write_json,
+)
+from kvstore.kvctl.printers import kv_fields, kv_json, kvs_table, value_text
+from kvstore.kvctl.session import NoTable, Session, SimpleOrJson
+from kvstore.kvctl.settings import WriteOut
+
+if TYPE_CHECKING:
+    from kvstore.client.history import Difference
+
+
+async def history(
+    session: Session,
+    key: Key = "",
+    prefix: Prefix = False,
+    from_revision: Annotated[int, typer.Option("--from", metavar="REV", help="The first revision to print.")] = 0,
+    to_revision: Annotated[
+        int, typer.Option("--to", metavar="REV", help="The last revision to print; 0 means the latest.")
+    ] = 0,
+    limit: Annotated[int, typer.Option(help="Print at most this many changes; 0 means no limit.")] = 0,
+) -> None:
+    """Print every change to a key, a prefix or all keys, oldest first, with timestamps.
+
+    Compacted changes are included for as long as the retention policy keeps them. `kvctl history log` has more filters.
+    For a key that has the name of a subcommand, write `kvctl history -- log`.
+
+    Examples:
+
+    kvctl history config/color
+
+    kvctl history config/ --prefix --from 3 --to 9 -w table
+    """
+    keys = listed_range("history", key, prefix=prefix)
+    changes = session.client.history(**keys, from_revision=from_revision, to_revision=to_revision, limit=limit)
+    await print_changes(session, changes)
+
+
+async def history_log(
+    session: Session,
+    key: Key = "",
+    prefix: Prefix = False,
+    from_: Annotated[str, when("--from", "Start at this point")] = "",
+    to: Annotated[str, when("--to", "Stop at this point")] = "",
+    backwards: Annotated[bool, typer.Option("--reverse", help="Print the newest change first.")] = False,
+    by: User = "",
+    only: Only = "",
+    limit: Annotated[int, typer.Option(help="Print at most this many changes; 0 means no limit.")] = 0,
+    after: Annotated[
+        str, typer.Option(metavar="POSITION", help="Resume after this position, which the previous page printed.")
+    ] = "",
+) -> None:
+    """Print who changed what and when, including compacted changes.
+
+    Examples:
+
+    kvctl history log config/ --prefix --from "2h ago"
+
+    kvctl history log --reverse --limit 20 --only delete
+    """
+    position = _parse_position(after) if after else None
+    changes = session.client.history(
+        **listed_range("history log", key, prefix=prefix),
+        **point("from_", from_),
+        **point("to_", to),
+        limit=limit,
+        backwards=backwards,
+        user=by,
+        only=kind(only),
+        after=position,
+    )
+    last, count = await print_changes(session, changes)
+    if last is not None and count == limit:
+        say(f"For the next page, add --after {last.revision}.{last.sub}")
+
+
+def _parse_position(text: str) -> tuple[int, int]:
+    """Return the revision, and the index of the change within it."""
+    match = re.fullmatch(r"(\d{1,18})(?:\.(\d{1,9}))?", text)
+    if match is None:
+        raise usage(f"--after must be a position such as 1234.0, not {text!r}")
+    revision, index = match.groups(default="0")
+    return int(revision), int(index)
+
+
+async def history_state(
+    session: Session,
+    key: Key = "",
+    prefix: Prefix = False,
+    at: Annotated[str, when("--at", "Print the keys as of this point")] = "",
+    keys_only: Annotated[bool, typer.Option("--keys-only", help="Print only the keys.")] = False,
+    limit: Annotated[int, typer.Option(help="Print at most this many keys; 0 means no limit.")] = 0,
+) -> None:
+    """Print the keys as of a revision or a time, even one before the last compaction.
+
+    Examples:
+
+    kvctl history state config/ --prefix --at "yesterday 18:00"
+
+    kvctl history state config/color --at 3
+    """
+    rows: list[KeyValue] = []
+    past = await session.client.state_at(
+        **listed_range("history state", key, prefix=prefix), **point("", at), keys_only=keys_only, limit=limit
+    )
+    if not session.is_json:
+        say(f"As of {revision_text(past.revision, past.time_ns)}")
+    async for kv in past:
+        if session.is_json:
+            write_json(kv_json(kv))
+        elif session.write_out is WriteOut.FIELDS:
+            kv_fields(kv)
+        elif session.write_out is WriteOut.TABLE:
+            rows.append(kv)
+        elif keys_only:
+            write(text_of(kv.key))
+        else:
+            write(f"{text_of(kv.key)}\t{value_text(kv)}")
+        flush()
+    if session.write_out is WriteOut.TABLE:
+        kvs_table(rows, value_text)
+    if past.kvs.more:
+        say("There are more keys: raise --limit")
+
+
+async def history_diff(
+    session: SimpleOrJson,
+    from_: Annotated[str, when("--from", "The first point")],
+    key: Key = "",
+    prefix: Prefix = False,
+    to: Annotated[str, when("--to", "The second point (default: now)")] = "",
+    limit: Annotated[int, typer.Option(help="Print at most this many keys; 0 means no limit.")] = 0,
+) -> None:
+    """Print the keys whose values differ between two points, even before the last compaction.
+
+    Lines that begin with - show the value at the first point, and lines with + the value at the second.
+
+    Examples:
+
+    kvctl history diff config/ --prefix --from "yesterday 18:00"
+
+    kvctl history diff --from 3 --to 9
+    """
+    diff = await session.client.diff(
+        **listed_range("history diff", key, prefix=prefix),
+        **point("from_", from_, is_state=True),
+        **point("to_", to),
+        limit=limit,
+    )
+    if session.write_out is WriteOut.SIMPLE:
+        say(f"--- {revision_text(diff.from_revision, diff.from_time_ns)}")
+        say(f"+++ {revision_text(diff.to_revision, diff.to_time_ns)}")
+    async for difference in diff:
+        print_difference(session, difference)
+    if diff.items.more:
+        say("There are more differences: raise --limit")
+
+
+def print_difference(session: Session, difference: "Difference") -> None:
+    if session.is_json:
+        ttls = present(before_ttl=difference.before_ttl, after_ttl=difference.after_ttl)
+        write_json({"before": kv_json(difference.before), "after": kv_json(difference.after), **ttls})
+    else:
+        for sign, kv in (("-", difference.before), ("+", difference.after)):
+            if kv:
+                write(f"{sign} {text_of(kv.key)}\t{value_text(kv)}")
+    flush()
+
+
+async def history_follow(
+    session: NoTable,
+    key: Key = "",
+    prefix: Prefix = False,
+    from_: Annotated[str, when("--from", "First print the changes since this point")] = "",
+    by: User = "",
+    only: Only = "",
+) -> None:
+    """Print new changes as they happen, until Ctrl-C.
+
+    Once all past changes are printed, a notice appears on stderr, or with -w json a line {"caught_up": REVISION}.
+
+    Examples:
+
+    kvctl history follow config/ --prefix
+
+    kvctl history follow config/ --prefix --from "10m ago" -w json
+    """
+    range_ = listed_range("history follow", key, prefix=prefix)
+    begin = point("from_", from_)
+    if not begin:
+        current = await session.client.state_at(**range_, keys_only=True, limit=1)
+        begin = {"from_revision": current.revision + 1}
+    async for item in session.client.follow(**range_, **begin, user=by, only=kind(only)):
+        if isinstance(item, Change):
+            print_change(session, item)
+        elif session.is_json:
+            write_json({"caught_up": item.revision})
+            flush()
+        else:
+            say(f"Caught up at revision {item.revision}; new changes follow")

@@ -1,0 +1,194 @@
+"""`kvctl history restore`: bring the keys under a prefix back to an earlier state."""
+
+import os
+import sys
+from collections import Counter
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from kvstore.client import errors
+from kvstore.common.reserved import STREAM_KEYS, is_internal
+from kvstore.kvctl.arguments import Yes
+from kvstore.kvctl.changes import (
+    point,
+    revision_text,
+    when,
+)
+from kvstore.kvctl.commands.history.query import print_difference
+from kvstore.kvctl.failures import Failure, usage
+from kvstore.kvctl.formats import (
+    counted,
+    quote,
+    say,
+    text_of,
+)
+from kvstore.kvctl.session import Session, SimpleOrJson
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+    from kvstore.client.history import Difference, Differences
+
+KEYS_MAX: Final = 10_000  # maximum keys per `history restore`; higher than any sensible --max-txn-ops
+
+
+async def history_restore(
+    session: SimpleOrJson,
+    prefix: Annotated[str, typer.Argument(help="Restore the keys with this prefix.", show_default=False)],
+    at: Annotated[str, when("--at", "Restore the keys to this point")],
+    yes: Yes = False,
+) -> None:
+    """Restore the keys under a prefix to an earlier state, in one transaction.
+
+    The command prints the differences and prompts for confirmation. Lines that begin with - show the current value, and
+    lines with + the restored value. Nothing is written if a key is written in the meantime. Keys that have a lease, or
+    had one at that point, are skipped because a running program owns them. So are the keys of topics,
+    subscriptions and stream versions. A key gets the TTL that it had, which starts again. A key that differs only in
+    its TTL is listed and left alone. A workflow run does not repeat a step whose writes this undoes.
+
+    Examples:
+
+    kvctl history restore config/ --at "yesterday 18:00"
+
+    kvctl history restore config/ --at 1234 --yes
+    """
+    if not yes and not sys.stdin.isatty():
+        raise usage("history restore prompts for confirmation; add --yes when stdin is not a terminal")
+    raw_prefix = os.fsencode(prefix)
+    client = session.client
+    past = point("", at, is_state=True)  # parse it only once, since the meaning of "2h ago" changes
+    from_past = {f"from_{unit}": value for unit, value in past.items()}
+    to_past = {f"to_{unit}": value for unit, value in past.items()}
+
+    diff, changes, skipped = await _differences(client, raw_prefix, from_past)
+    _print_plan(session, changes, skipped)
+    await _report_other_ttls(client, raw_prefix, to_past, diff.to_revision)
+    then = revision_text(diff.from_revision, diff.from_time_ns)
+    if not changes:
+        keys = "other keys" if skipped else "keys"
+        say(f"Nothing to restore: the {keys} have the values that they had at {then}")
+        return
+
+    await _write(client, raw_prefix, diff.to_revision, changes, dry_run=True)
+    if not yes:
+        typer.confirm(f"Restore {_keys(changes)} to {then}?", abort=True, err=True)
+    revision = await _write(client, raw_prefix, diff.to_revision, changes)
+    say(f"Changed {_keys(changes)} in revision {revision}; `--at {revision - 1}` undoes this")
+    # The transaction's comparison cannot detect a key that was deleted since the first diff, so diff again.
+    _, missed, _ = await _differences(client, raw_prefix, {"from_revision": diff.from_revision})
+    if missed:
+        raise Failure(f"{_keys(missed)} more changed in the meantime: run the command again to restore them too")
+
+
+def _print_plan(session: Session, changes: "list[Difference]", skipped: Counter[str]) -> None:
+    for reason, count in skipped.items():
+        say(f"Keys skipped because they {reason}: {count}")
+    for change in changes:
+        print_difference(session, change)
+        if change.after_ttl:
+            say(f"  with a TTL of {change.after_ttl:.13g}s, which starts again")
+
+    unknown = [change for change in changes if change.after and change.after_ttl is None]
+    if unknown:
+        say(f"Keys that get no TTL, because the history does not know whether they had one: {len(unknown)}")
+
+
+async def _differences(
+    client: "Client", prefix: bytes, from_: dict[str, Any]
+) -> "tuple[Differences, list[Difference], Counter[str]]":
+    """Return the diff since `from_`, the changes that undo it, and the number of keys skipped for each reason."""
+    from kvstore.client.history import Difference
+
+    diff = await client.diff(prefix, prefix=True, **from_)
+    changes: list[Difference] = []
+    skipped: Counter[str] = Counter()
+    async for difference in diff:
+        # Restoring a stream's version would make new events reuse the numbers of earlier events.
+        if is_internal(difference.key) or difference.key.startswith(STREAM_KEYS):
+            skipped["hold messages, offsets or stream versions"] += 1
+        elif any(kv is not None and kv.lease for kv in (difference.before, difference.after)):
+            skipped["have or had a lease"] += 1
+        elif len(changes) == KEYS_MAX:
+            raise _too_large(f"more than {KEYS_MAX} keys")
+        else:
+            changes.append(Difference(difference.after, difference.before, difference.after_ttl, difference.before_ttl))
+    for difference in changes:
+        if difference.after is not None and difference.after.erased:
+            raise Failure(
+                f"the value that {quote(difference.key)} had at that point has been erased, and nothing was restored: "
+                "choose another point, or a prefix without this key"
+            )
+    return diff, changes, skipped
+
+
+async def _report_other_ttls(client: "Client", prefix: bytes, past: dict[str, Any], revision: int) -> None:
+    """Print the keys whose value is the same as at `past` but whose TTL differs. A diff omits such keys."""
+    old_ttls = await _read_ttls(client, prefix, past)
+    new_ttls = await _read_ttls(client, prefix, {"to_revision": revision})
+    lines = []
+    for (key, value_hash), old_ttl in old_ttls.items():
+        new_ttl = new_ttls.get((key, value_hash), old_ttl)
+        if new_ttl != old_ttl:
+            lines.append(f"  {text_of(key)}: {_ttl_text(old_ttl)} then, {_ttl_text(new_ttl)} now")
+
+    if lines:
+        say(f"Keys left alone because only their TTL differs: {len(lines)}; set it with `kvctl expire`")
+        say("\n".join(lines))
+
+
+async def _read_ttls(client: "Client", prefix: bytes, to: dict[str, Any]) -> dict[tuple[bytes, int], float]:
+    """Return the known TTLs at a point, by each key and the hash of its value."""
+    # Revision 1 is the empty store, so this diff lists every key with its TTL.
+    diff = await client.diff(prefix, prefix=True, from_revision=1, **to, limit=KEYS_MAX)
+    ttls = {}
+    async for difference in diff:
+        kv = difference.after
+        if kv and difference.after_ttl is not None:
+            ttls[kv.key, hash(kv.value)] = difference.after_ttl
+    if diff.items.more:
+        say(f"Only the TTLs of the first {KEYS_MAX} keys of revision {diff.to_revision} were compared")
+    return ttls
+
+
+def _ttl_text(ttl: float) -> str:
+    return f"TTL {ttl:.13g}s" if ttl else "no TTL"
+
+
+async def _write(
+    client: "Client", prefix: bytes, revision: int, changes: "list[Difference]", *, dry_run: bool = False
+) -> int:
+    """Apply the changes if nothing under the prefix is newer than `revision`, and return the new revision.
+
+    A dry run uses a comparison that is always false, so the server checks the request's size and the user's permissions
+    but writes nothing.
+    """
+    from kvstore.client import txn
+
+    unchanged = txn.mod_revision(prefix, prefix=True).less(0 if dry_run else revision + 1)
+    operations: list[txn.AnyRequest] = []
+    for change in changes:
+        if change.after:
+            operations.append(txn.put(change.key, change.after.value, ttl=change.after_ttl or None))
+        else:
+            operations.append(txn.delete(change.key))
+
+    try:
+        result = await client.txn(when=[unchanged], then=operations)
+    except errors.RequestTooLarge:
+        raise _too_large("values of this size") from None
+    except errors.TooManyOperations:
+        raise _too_large(_keys(changes)) from None
+    if not result.succeeded and not dry_run:
+        raise Failure("nothing was restored: a key has changed since the differences were read; run it again")
+    return result.header.revision
+
+
+def _keys(changes: "list[Difference]") -> str:
+    return counted(len(changes), "key")
+
+
+def _too_large(what: str) -> Failure:
+    return Failure(
+        f"one transaction cannot change {what}, and nothing was restored: restore longer prefixes one after another, "
+        "or raise the server's --max-txn-ops and --max-request-bytes"
+    )

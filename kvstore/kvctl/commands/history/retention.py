@@ -1,0 +1,174 @@
+"""`kvctl history retention`: show or set how much history is kept."""
+
+import os
+from contextlib import suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from kvstore.common.durations import parse_duration
+from kvstore.common.sizes import parse_bytes
+from kvstore.kvctl.changes import (
+    revision_text,
+)
+from kvstore.kvctl.failures import as_usage, usage
+from kvstore.kvctl.formats import (
+    base64_text,
+    counted,
+    quote,
+    say,
+    write,
+    write_json,
+)
+from kvstore.kvctl.formats import size as shown_size
+from kvstore.kvctl.session import Session, SimpleOrJson
+
+if TYPE_CHECKING:
+    from kvstore.client.history import HistoryRetention
+
+
+async def history_retention(
+    session: SimpleOrJson,
+    size: Annotated[
+        str,
+        typer.Option(
+            metavar="BYTES", help="Prune history beyond this size, such as 10GB; 0 keeps no compacted history."
+        ),
+    ] = "",
+    age: Annotated[
+        str, typer.Option(metavar="AGE", help="Prune history older than this, in whole hours: 12h, 30d, 4w.")
+    ] = "",
+    prefix: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PREFIX=AGE", help="Use a different age for keys with this prefix, such as audit/=52w. Repeatable."
+        ),
+    ] = None,
+    none: Annotated[bool, typer.Option("--none", help="Keep all history.")] = False,
+    unread_size: Annotated[
+        str,
+        typer.Option(
+            metavar="BYTES", help="Keep up to this much more history for messages that subscriptions have not read."
+        ),
+    ] = "",
+) -> None:
+    """Show or set the history retention policy, and show how much history is stored.
+
+    The policy applies only to compacted revisions. They are pruned permanently on all members, oldest first. Setting
+    any option replaces the whole policy, except for --unread-size, which is set on its own.
+
+    Examples:
+
+    kvctl history retention
+
+    kvctl history retention --size 10GB --age 30d
+
+    kvctl history retention --age 7d --prefix audit/=52w --prefix locks/=1h
+    """
+    has_limits = any((size, age, prefix))
+    if none and has_limits:
+        raise usage("history retention: --none cannot be combined with other options")
+    max_bytes = parse_size(size) if size else None
+    max_age = parse_age(age) if age else None
+    prefixes = _parse_prefixes(prefix or [])
+
+    if unread_size:
+        await session.client.set_unread_retention(parse_size(unread_size, "--unread-size"))
+    if has_limits or none:
+        retention = await session.client.set_history_retention(max_bytes, max_age, prefixes=prefixes or None)
+        if not none:
+            say("Only compacted revisions are pruned; see `kvctl compact` and --auto-compaction-retention.")
+    else:
+        retention = await session.client.history_retention()
+
+    if session.is_json:
+        write_json(_retention_json(retention))
+    else:
+        _write_retention(session, retention)
+
+
+def _retention_json(retention: "HistoryRetention") -> dict[str, Any]:
+    prefixes = [{"prefix": base64_text(key), "age_seconds": _seconds(age)} for key, age in retention.prefixes.items()]
+    return {
+        "size": retention.size,
+        "age_seconds": _seconds(retention.age),
+        "prefixes": prefixes,
+        "whole_revision": retention.whole_revision,
+        "unread_size": retention.unread_size,
+        "is_default": retention.is_default,
+        "bytes": retention.bytes,
+        "first_revision": retention.first_revision,
+        "first_time": retention.first_time_ns,
+        "disk_bytes": retention.disk_bytes,
+        "disk_full_seconds": _seconds(retention.disk_full),
+    }
+
+
+def _seconds(duration: timedelta | None) -> int | None:
+    return None if duration is None else int(duration.total_seconds())
+
+
+def _write_retention(session: Session, retention: "HistoryRetention") -> None:
+    write(f"{session.name}: {_policy_text(retention)}")  # the user typed either `retention` or `budget`
+    for key, age in retention.prefixes.items():
+        write(f"  keys that begin with {quote(key)}: {_age_text(age)}")
+    first = revision_text(retention.first_revision, retention.first_time_ns)
+    write(f"history takes {shown_size(retention.bytes)}, and begins at {first}")
+    if retention.whole_revision > retention.first_revision:
+        write(f"  the history of some keys begins later, at revision {retention.whole_revision} at most")
+    write(f"this member's store takes {shown_size(retention.disk_bytes)} on disk")
+    if retention.unread_size is not None:
+        write(f"subscriptions can keep {shown_size(retention.unread_size)} more for their unread messages")
+    if retention.disk_full is not None:
+        write(f"its disk will be full in about {_age_text(retention.disk_full)}; set a retention policy: --size 10GB")
+
+
+def parse_size(text: str, what: str = "--size") -> int:
+    """Parse a size such as 10GB or 500MiB into bytes. Raises Failure."""
+    with as_usage(f"{what} "):
+        return parse_bytes(text)
+
+
+def parse_age(text: str, what: str = "--age") -> timedelta:
+    """Parse an age. Raises Failure.
+
+    Only whole hours are accepted. A user may write 6m for six months, and reading that as six minutes would prune the
+    history.
+    """
+    with suppress(ValueError, OverflowError):
+        age = timedelta(seconds=parse_duration("".join(text.lower().split())))
+        if not age % timedelta(hours=1):
+            return age
+    raise usage(f"{what} must be a number of hours, days or weeks such as 12h, 30d or 4w, not {text!r}")
+
+
+def _parse_prefixes(texts: list[str]) -> dict[bytes, timedelta]:
+    ages = {}
+    for text in texts:
+        prefix, _, age = text.rpartition("=")
+        if not prefix or os.fsencode(prefix) in ages:
+            raise usage(f"--prefix takes PREFIX=AGE, such as audit/=52w, once per prefix; got {text!r}")
+        ages[os.fsencode(prefix)] = parse_age(age, "the age of a prefix")
+    return ages
+
+
+def _policy_text(retention: "HistoryRetention") -> str:
+    bounds = []
+    if retention.size is not None:
+        bounds.append(shown_size(retention.size))
+    if retention.age is not None:
+        bounds.append(_age_text(retention.age))
+
+    if bounds:
+        text = " and ".join(bounds)
+    elif retention.prefixes:
+        text = "none, except for"
+    else:
+        text = "none, everything is kept"
+    return f"{text} (the default)" if retention.is_default else text
+
+
+def _age_text(age: timedelta) -> str:
+    hours = round(age.total_seconds() / 3600)
+    return counted(hours, "hour") if hours < 48 else f"{round(hours / 24)} days"

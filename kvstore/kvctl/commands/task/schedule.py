@@ -1,0 +1,117 @@
+"""`kvctl task schedule`."""
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from kvstore.kvctl.changes import iso_time
+from kvstore.kvctl.commands.task.arguments import Workflow, parse_arguments
+from kvstore.kvctl.commands.task.output import show_record
+from kvstore.kvctl.failures import usage
+from kvstore.kvctl.formats import escaped, write_table
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+from kvstore.settings.values import seconds
+
+if TYPE_CHECKING:
+    from kvstore.client.tasks import ScheduleInfo
+
+SCHEDULE_TITLES: Final = ("SCHEDULE", "WHEN", "TASK", "QUEUE", "NEXT", "LAST", "SKIPPED")
+
+
+async def task_schedule(
+    session: Session,
+    name: Annotated[
+        str, typer.Argument(help="The schedule's name. Default: list all schedules.", show_default=False)
+    ] = "",
+    task: Annotated[str, typer.Argument(help="The name of the task function to run.", show_default=False)] = "",
+    arguments: Annotated[
+        list[str] | None, typer.Argument(help="The task's arguments, as for `task submit`.", show_default=False)
+    ] = None,
+    cron: Annotated[
+        str, typer.Option(help="Cron expression (minute hour day month weekday), such as '0 3 * * MON-FRI'.")
+    ] = "",
+    every: Annotated[str, typer.Option(help="Fixed interval, such as 10m, instead of --cron.")] = "",
+    time_zone: Annotated[
+        str, typer.Option(help="The time zone of --cron, such as Europe/Berlin.", show_default="UTC")
+    ] = "",
+    queue: Annotated[
+        str,
+        typer.Option(
+            help="The queue to submit the tasks to. It also selects among schedules with the same name.",
+            show_default="default",
+        ),
+    ] = "",
+    overlap: Annotated[
+        bool, typer.Option("--overlap", help="Submit a task even if the previous one has not finished.")
+    ] = False,
+    paused: Annotated[
+        bool, typer.Option("--pause", "--paused", help="Keep the schedule, but do not submit tasks.")
+    ] = False,
+    resume: Annotated[bool, typer.Option("--resume", help="Let a paused schedule submit tasks again.")] = False,
+    delete: Annotated[
+        bool, typer.Option("--delete", help="Delete the schedule. Tasks that it already submitted remain.")
+    ] = False,
+    workflow: Workflow = False,
+) -> None:
+    """Create, pause, resume, delete or list recurring tasks.
+
+    Examples:
+
+    kvctl task schedule
+
+    kvctl task schedule nightly report '["sales"]' --cron "0 3 * * *" --time-zone Europe/Berlin
+
+    kvctl task schedule nightly --pause
+
+    kvctl task schedule nightly --delete
+    """
+    actions = [paused, resume, delete]
+    has_task_options = any((cron, every, time_zone, overlap, workflow))
+    if queue and not any(actions):  # with an action, --queue only selects the schedule
+        has_task_options = True
+    if has_task_options and not task:
+        raise usage("task schedule: name the task to schedule")
+    if actions.count(True) > 1 or (delete and task):
+        raise usage("task schedule: give only one of --pause, --resume and --delete, and no task with --delete")
+    if any(actions) and not name:
+        raise usage("task schedule: name the schedule")
+
+    changes_pause = paused or resume
+    client = session.client
+    if delete:
+        await client.tasks.delete_schedule(name, queue=queue)
+        return
+    if task:
+        from kvstore.tasks.function import make_task
+
+        positional, named = parse_arguments("task schedule", arguments or [])
+        template = make_task(task, positional, named, {"queue": queue})
+        template.is_workflow = workflow
+        await client.tasks.set_schedule(
+            name,
+            template,
+            cron=cron,
+            every=seconds(every, "--every") if every else 0,
+            time_zone=time_zone,
+            paused=paused if changes_pause else None,
+            may_overlap=overlap,
+        )
+    elif changes_pause:
+        await client.tasks.pause_schedule(name, paused, queue=queue)
+    await _print_schedules(session, name)
+
+
+async def _print_schedules(session: Session, name: str) -> None:
+    schedules = await session.client.tasks.schedules(name=name)
+    for schedule in schedules:
+        show_record(session, schedule, "\t".join(_schedule_row(schedule)))
+    if session.write_out is WriteOut.TABLE:
+        write_table(SCHEDULE_TITLES, [_schedule_row(schedule) for schedule in schedules])
+
+
+def _schedule_row(schedule: "ScheduleInfo") -> tuple[str, ...]:
+    when = f"{schedule.cron} {schedule.time_zone}".strip() if schedule.cron else f"every {schedule.every:g}s"
+    next_ = iso_time(schedule.next_ms * 10**6) if schedule.next_ms else "paused"
+    names = [escaped(text) for text in (schedule.name, when, schedule.task, schedule.queue)]
+    return (*names, next_, escaped(schedule.last_id), str(schedule.skipped))

@@ -1,0 +1,146 @@
+"""`kvctl task show`."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from kvstore.client.errors import PreconditionFailed
+from kvstore.client.task_states import FINISHED, state_word
+from kvstore.common.times import shown_ns
+from kvstore.kvctl.changes import iso_time
+from kvstore.kvctl.commands.task import arguments, output
+from kvstore.kvctl.formats import escaped, joined, say, write, write_json
+from kvstore.kvctl.session import Session
+from kvstore.kvctl.settings import WriteOut
+
+if TYPE_CHECKING:
+    from kvstore.client.tasks import JournalEntry, TaskInfo
+
+TIMELINE_TITLES: Final = ("ENTRY", "TIME", "KIND", "NAME", "DURATION", "DETAILS")
+DETAIL_LENGTH: Final = 200  # a timeline shortens longer results and errors
+CHILDREN_MAX: Final = 20  # `task show` prints only the newest
+
+
+async def task_show(session: Session, id_: arguments.TaskId) -> None:
+    """Print a task's arguments, headers, state, and result or last error, and a workflow run's children and timeline.
+
+    Example:
+
+    kvctl task show 5b0c6c1e8f0a4f7e9d5a1f0e7b3c2d19
+    """
+    try:
+        task = await session.client.tasks.get(id_, exact=False)
+    except PreconditionFailed as error:  # a script may have the id from `submit`, so an exact match still wins
+        task = await session.client.tasks.get(id_)
+        say(f"warning: showing the task of the queue {escaped(task.queue)}; {escaped(str(error))}")
+    journal = await session.client.tasks.journal(id_) if task.is_workflow else []
+    if session.is_json:
+        document = output.record_json(task)
+        if task.is_workflow:
+            document["journal"] = [output.record_json(entry) for entry in journal]
+        write_json(document)
+        return
+    if session.write_out is WriteOut.FIELDS:
+        output.show_record(session, task)
+        return
+    session.show(None, *_details(task, session.is_for_people))
+    if any(entry.kind == "child" for entry in journal):
+        with suppress(PreconditionFailed):  # without the index, only the timeline shows the children
+            await _show_children(session, id_)
+    if journal:
+        _show_timeline(session, journal)
+
+
+def _show_timeline(session: Session, journal: Sequence["JournalEntry"]) -> None:
+    write("Timeline:")
+    rows = _timeline(journal, session.is_for_people)
+    if session.is_for_people:
+        output.write_readable(session, TIMELINE_TITLES, rows)
+    else:
+        for _number, *cells in rows:
+            write("\t".join(cells))
+
+
+async def _show_children(session: Session, id_: str) -> None:
+    children = [child async for child in session.client.tasks.find_all(parent=id_, limit=CHILDREN_MAX + 1)]
+    if children:
+        write("Children:")
+        output.write_readable(session, output.TASK_TITLES, map(output.readable_row, children[:CHILDREN_MAX]))
+    if len(children) > CHILDREN_MAX:
+        say("there are more children; see `kvctl task list --parent ID`")
+
+
+def _timeline(journal: Sequence["JournalEntry"], is_for_people: bool) -> Iterator[tuple[str, ...]]:
+    names = {entry.key: entry.name for entry in journal if entry.kind == "child"}  # a child's end has no name
+    for entry in journal:
+        time = _time(entry.time_ms, is_for_people)
+        name = entry.name or names.get(entry.key, "")
+        took = f"{entry.took:.3f}s" if entry.kind in ("step", "retry") else ""
+        details = _entry_details(entry, is_for_people)
+        yield str(entry.number), time, entry.kind, escaped(name), took, escaped(details)
+
+
+def _entry_details(entry: "JournalEntry", is_for_people: bool) -> str:
+    state = state_word(entry.state) if is_for_people else entry.state
+    outcome = output.last_line(entry.error) or _text(entry.data)
+    parts = [state, output.shortened(outcome, DETAIL_LENGTH)]
+    if entry.wait is not None:
+        due_ms = entry.time_ms + round(1000 * entry.wait)
+        parts.append(f"until {_time(due_ms, is_for_people)}")
+    if entry.user:
+        parts.append(f"by {entry.user}")
+    return joined(" ", *parts)
+
+
+def _time(time_ms: int, is_for_people: bool) -> str:
+    if not time_ms:
+        return ""
+    time_ns = time_ms * 10**6
+    return shown_ns(time_ns) if is_for_people else iso_time(time_ns)
+
+
+def _fields(task: "TaskInfo", is_for_people: bool) -> dict[str, str]:
+    """Return the task's one-line fields by title. Those that do not apply are empty."""
+    time_title = "Ended" if task.state in FINISHED else "Until"
+    is_waiting_run = task.is_workflow and task.state == "delayed"
+    progress_title = "Waits for" if is_waiting_run else "Progress"
+    fields = {
+        "ID": task.id,
+        "Call": "",
+        "Queue": task.queue,
+        "Priority": str(task.priority),
+        "Name": task.name,
+        "Parent": task.parent,
+        "Payload": _text(task.payload),
+        "State": task.state,
+        time_title: _time(task.time_ms, is_for_people),
+        "Attempt": str(task.attempt),
+        "Worker": f"{task.worker:x}" if task.worker else "",
+        progress_title: task.progress,
+        "Status": _text(task.status),
+        "Result": _text(task.result),
+        "Unread signals": str(task.unread_signals or ""),
+        "Compensated": "yes; a retry does not undo that" if task.has_compensated else "",
+        "Submitted": _time(task.submitted_ms, is_for_people),
+        "Started": _time(task.started_ms, is_for_people),
+        "Duration": output.duration(task),
+    }
+    if is_for_people:  # the call replaces the name and the payload
+        fields |= {"Call": output.call(task), "Name": "", "Payload": "", "State": output.state(task)}
+    return fields
+
+
+def _details(task: "TaskInfo", is_for_people: bool) -> Iterator[str]:
+    for title, text in _fields(task, is_for_people).items():
+        if text:
+            yield f"{title}: {escaped(text)}"
+    for name, text in task.headers.items():
+        yield f"Header: {escaped(name)}={escaped(text)}"
+    if task.error:
+        yield "Error:"
+        for line in task.error.splitlines():
+            yield f"  {escaped(line)}"
+
+
+def _text(data: bytes) -> str:
+    return data.decode(errors="surrogateescape")

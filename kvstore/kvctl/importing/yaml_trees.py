@@ -1,0 +1,109 @@
+"""Parses YAML into the tree of trees.py, with its aliases and merge keys resolved."""
+
+import base64
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from kvstore.kvctl.importing.records import Unreadable
+from kvstore.kvctl.importing.trees import Mapping, Node, no_break_space_hint
+
+if TYPE_CHECKING:
+    import yaml  # imported lazily, because it is slow to load and kvctl's help imports this module
+
+EXPANSION_MAX: Final = 16 << 20  # maximum number of bytes that expanding aliases may add to a YAML file
+_NODE_BYTES: Final = 64  # each node counts this many bytes, plus its text, against EXPANSION_MAX
+_YAML_TAG: Final = "tag:yaml.org,2002:"
+_YAML_TYPES: Final = ("str", "int", "float", "bool", "null", "timestamp", "value", "merge", "binary", "seq", "map")
+
+
+def parse_yaml(text: str) -> list[Node]:
+    """Return the YAML documents. Scalars are not converted to Python types, so `no` and `010` stay text."""
+    import yaml
+
+    documents: list[yaml.Node] = []
+    try:
+        loader = yaml.SafeLoader(text)
+        while loader.check_node():
+            document = loader.get_node()
+            assert document is not None
+            documents.append(document)
+    except yaml.MarkedYAMLError as error:
+        marks = ((error.context, error.context_mark), (error.problem, error.problem_mark))
+        causes = [f"line {mark.line + 1}: {cause}" for cause, mark in marks if cause and mark]
+        raise Unreadable(f"not valid YAML: {'; '.join(causes)}{no_break_space_hint(text)}") from None
+    except yaml.reader.ReaderError as error:
+        line = text.count("\n", 0, error.position) + 1
+        raise Unreadable(f"line {line}: not valid YAML: {error.reason}") from None
+    except (ValueError, OverflowError):  # PyYAML does not check the range of numbers in escapes and directives
+        cause = "the number in an escape sequence or a directive is too large"
+        raise Unreadable(f"line {loader.line + 1}: not valid YAML: {cause}") from None
+
+    expander = _Expander(EXPANSION_MAX + _NODE_BYTES * len(text))
+    return [expander.node(document) for document in documents]
+
+
+class _Expander:
+    """Resolves YAML aliases and merge keys. `budget` limits the size of the expanded tree, in bytes."""
+
+    def __init__(self, budget: int) -> None:
+        self._budget = budget
+        self._ancestors: set[int] = set()
+
+    def node(self, source: "yaml.Node") -> Node:
+        import yaml
+
+        line = source.start_mark.line + 1
+        kind = source.tag.removeprefix(_YAML_TAG)
+        self._budget -= _NODE_BYTES + len(source.value)
+        if self._budget < 0:
+            raise Unreadable(f"line {line}: aliases expand the file by more than {EXPANSION_MAX >> 20} MiB")
+        if kind not in _YAML_TYPES:
+            raise Unreadable(f"line {line}: the tag {source.tag} is not supported; quote the value to store it as text")
+        if isinstance(source, yaml.ScalarNode):
+            return Node(line, _scalar(source.value, kind, line))
+
+        if id(source) in self._ancestors:
+            raise Unreadable(f"line {line}: an alias refers to the value that contains it")
+        self._ancestors.add(id(source))
+        value = self._mapping(source) if isinstance(source, yaml.MappingNode) else list(map(self.node, source.value))
+        self._ancestors.remove(id(source))
+        return Node(line, value)
+
+    def _mapping(self, source: "yaml.MappingNode") -> Mapping:
+        import yaml
+
+        pairs: list[tuple[str, Node]] = []
+        merged: dict[str, Node] = {}
+        for key, value in source.value:
+            if not isinstance(key, yaml.ScalarNode):
+                line = key.start_mark.line + 1
+                raise Unreadable(f"line {line}: a key is a list or a mapping; quote text that starts with {{ or [")
+            if key.tag == _YAML_TAG + "merge":
+                for name, node in _inherited(self.node(value)):
+                    merged.setdefault(name, node)
+            else:
+                self._budget -= len(key.value)
+                pairs.append((key.value, self.node(value)))
+
+        for name, _ in pairs:  # the mapping's own keys override the merged ones
+            merged.pop(name, None)
+        return Mapping([*merged.items(), *pairs])
+
+
+def _inherited(node: Node) -> Iterator[tuple[str, Node]]:
+    parents = node.value if isinstance(node.value, list) else [node]
+    for parent in parents:
+        if not isinstance(parent.value, Mapping):
+            raise Unreadable(f"line {parent.line}: << can only merge mappings")
+        yield from parent.value.pairs
+
+
+def _scalar(text: str, kind: str, line: int) -> str | bytes | None:
+    if kind == "null":
+        return None
+    if kind != "binary":
+        return text
+    try:
+        return base64.b64decode("".join(text.split()), validate=True)
+    except ValueError:
+        raise Unreadable(f"line {line}: the !!binary value is not base64") from None

@@ -1,0 +1,117 @@
+"""Validates the settings by which a member finds its cluster: --initial-cluster, --join and --discovery-srv."""
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from kvstore.common.urls import peer_url_problem, unix_path, url_problem
+from kvstore.settings.values import (
+    Values,
+)
+
+_NO_UNIX_PEERS: Final = "does not work with unix:// peer URLs; use --initial-cluster"
+
+
+@dataclass(frozen=True, slots=True)
+class Discovery:
+    """Settings for discovering members through DNS SRV records."""
+
+    domain: str = ""  # "" turns SRV discovery off
+    name: str = ""  # the cluster's name, if the domain has several clusters
+    dns: str = ""  # the DNS server; "" uses the system's resolvers
+
+
+def check_unix_peers(values: Values) -> None:
+    urls = (*values.urls("listen-peer-urls"), *values.urls("initial-advertise-peer-urls"))
+    for flag in ("join", "discovery-srv"):
+        if values.text(flag) and any(map(unix_path, urls)):
+            raise values.error(flag, _NO_UNIX_PEERS)
+
+
+def join_urls(values: Values) -> tuple[str, ...]:
+    """Return the peer URLs of --join. An address without a scheme gets the scheme of this member's peer port."""
+    scheme = values.urls("listen-peer-urls")[0].partition("://")[0]
+    urls = tuple(part if "://" in part else f"{scheme}://{part}" for part in values.listed("join"))
+    for url in urls:
+        if unix_path(url):
+            raise values.error("join", _NO_UNIX_PEERS)
+        if url_problem(url):
+            raise values.error("join", f"{url.partition('://')[2]!r} is not HOST:PORT, such as 10.0.0.1:2380")
+    has_initial_cluster = values.given("initial-cluster")
+    if urls and (has_initial_cluster or values.text("initial-cluster-state") == "existing"):
+        raise values.error("join", "replaces --initial-cluster and --initial-cluster-state; omit them")
+    return urls
+
+
+def srv_discovery(values: Values) -> Discovery:
+    discovery = Discovery(
+        domain=values.text("discovery-srv"),
+        name=values.text("discovery-srv-name"),
+        dns=values.text("discovery-dns"),
+    )
+    lists_members = values.given("initial-cluster") or values.given("join")
+    if discovery.domain and lists_members:
+        raise values.error("discovery-srv", "replaces --initial-cluster and --join; omit them")
+    return discovery
+
+
+def bootstrap_expect(values: Values, peers_to_join: tuple[str, ...], discovery: Discovery) -> int:
+    count = values.integer("bootstrap-expect", 0, 100)
+    if count not in (0, len(set(peers_to_join))) and not discovery.domain:
+        raise values.error(
+            "bootstrap-expect",
+            f"--join must list the peer addresses of all {count} members that bootstrap the cluster, including this "
+            f"one; it has {len(set(peers_to_join))}",
+        )
+    return count
+
+
+def _has_data(data_dir: Path) -> bool:
+    """Whether a member has been bootstrapped in this directory (server/data/directory.py)."""
+    try:
+        return json.loads((data_dir / "member.json").read_bytes())["bootstrapped"] is True
+    except (OSError, ValueError, KeyError, TypeError):
+        return False
+
+
+def initial_cluster(
+    values: Values, name: str, peer_urls: tuple[str, ...], data_dir: Path
+) -> tuple[tuple[str, tuple[str, ...]], ...]:
+    """Return the members of a new cluster, sorted by name. This member's own entry is validated as in etcd."""
+    text = values.text("initial-cluster")
+    if not text:
+        return ((name, peer_urls),)
+
+    members = _parse_members(values, text)
+    if _has_data(data_dir):
+        members[name] = list(peer_urls)  # as in etcd, a member with data may have an outdated --initial-cluster
+    if name not in members:
+        raise values.error(
+            "initial-cluster",
+            f"this member, --name={name}, is not in it; it has {', '.join(sorted(members))}",
+        )
+    own = tuple(sorted(members[name]))
+    if own != peer_urls:
+        raise values.error(
+            "initial-cluster",
+            f"it has {name}={','.join(own)}, but --initial-advertise-peer-urls is {','.join(peer_urls)}; "
+            "both must be the same",
+        )
+    return tuple((member, tuple(sorted(urls))) for member, urls in sorted(members.items()))
+
+
+def _parse_members(values: Values, text: str) -> dict[str, list[str]]:
+    """Parse name=url,name=url into the peer URLs of each member."""
+    members: dict[str, list[str]] = {}
+    for part in text.split(","):
+        member, separator, url = part.strip().partition("=")
+        problem = peer_url_problem(url) if separator else "expected name=url"
+        if problem:
+            raise values.error("initial-cluster", f"{part.strip()!r}: {problem}")
+        members.setdefault(member, []).append(url)
+
+    every_url = [url for urls in members.values() for url in urls]
+    if len(set(every_url)) != len(every_url):
+        raise values.error("initial-cluster", "the list contains the same URL twice")
+    return members
