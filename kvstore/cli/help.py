@@ -13,14 +13,23 @@ SHOWN: Final = str.maketrans({"\ue000": "-", "\ue001": "\033[1m", "\ue002": "\03
 NAMES_WIDTH_MAX: Final = 30  # the width of the left column; longer names get a line of their own
 
 
-class Command(TyperCommand):
+class _Help:
     def format_help(self, ctx: Any, formatter: Any) -> None:
         _write(self, ctx, formatter)
 
+    def get_help_option(self, ctx: Any) -> Any:
+        option = super().get_help_option(ctx)  # type: ignore[misc]  # typer's class follows this mixin
+        if option is not None:
+            option.default = False  # typer would import pydantic to convert its own default, None
+        return option
 
-class Group(TyperGroup):
-    def format_help(self, ctx: Any, formatter: Any) -> None:
-        _write(self, ctx, formatter)
+
+class Command(_Help, TyperCommand):
+    """A command with this module's help."""
+
+
+class Group(_Help, TyperGroup):
+    """A group of commands with this module's help."""
 
 
 def _write(command: Any, ctx: Any, formatter: Any) -> None:

@@ -4,6 +4,7 @@ Only the module of the invoked subcommand is imported, so that kvctl starts quic
 rest.
 """
 
+import gc
 import importlib
 import keyword
 import os
@@ -16,6 +17,7 @@ import typer
 from kvstore.cli.help import Command
 from kvstore.cli.help import Group as HelpGroup
 from kvstore.cli.process import end
+from kvstore.kvctl.conversion import skip_needless_conversions
 from kvstore.kvctl.failures import EXIT_CODES_HELP, ExitCode, Failure, usage
 from kvstore.kvctl.invocation import report, root_options, subcommand
 
@@ -110,6 +112,7 @@ GROUPS: Final = {
     "completion": "Set up tab completion for bash, zsh or fish.",
 }
 _SETTINGS: Final = {"help_option_names": ["-h", "--help"]}
+_GC_THRESHOLD: Final = 100_000  # imports create many objects and no garbage, so a short command needs no collection
 
 
 def function_name(path: str) -> str:
@@ -167,6 +170,8 @@ def build() -> Group:
     app.callback(help=f"The command-line client for kvstore and etcd clusters.\n\n{EXIT_CODES_HELP}")(root_options)
     root = typer.main.get_command(app)
     assert isinstance(root, Group)
+    skip_needless_conversions(root, root_options)
+
     root.commands = _subcommands("")
     for path in ("history", "check"):
         root.commands[path] = partial(_subcommand, path, cls=SubcommandWithGroup)
@@ -198,7 +203,10 @@ def _subcommand(path: str, cls: type[Command] = Command) -> Any:
     module = importlib.import_module(f"kvstore.kvctl.commands.{SUBCOMMANDS[target]}")
     function = getattr(module, function_name(target))
     name = path.rpartition(" ")[2]
-    return _command(name, subcommand(target, function), cls, epilog=EXIT_CODES_HELP, hidden=path in ALIASES)
+    run = subcommand(target, function)
+    command = _command(name, run, cls, epilog=EXIT_CODES_HELP, hidden=path in ALIASES)
+    skip_needless_conversions(command, run)
+    return command
 
 
 def _restore() -> Any:
@@ -215,6 +223,7 @@ def _command(name: str, function: Callable[..., None], cls: type[Command] = Comm
 
 
 def main() -> NoReturn:
+    gc.set_threshold(_GC_THRESHOLD)
     try:
         code = build().main(prog_name="kvctl", standalone_mode=False)
     except typer.TyperException as error:

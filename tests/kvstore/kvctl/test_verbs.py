@@ -232,7 +232,7 @@ def test_get_and_put_load_no_slow_libraries(cluster: Cluster, arguments: tuple[s
 
     assert exit_code == "0"
     assert "kvstore.client.kv" in modules
-    slow = {"rich", "structlog", "grpc", "yaml", "tenacity", "opentelemetry", "kvstore.tasks", "kvstore.client.sync"}
+    slow = {"rich", "structlog", "grpc", "yaml", "tenacity", "pydantic", "kvstore.tasks", "kvstore.client.sync"}
     assert not slow.intersection(modules)
 
 
