@@ -248,7 +248,7 @@ pydantic-ai: $(DEV_READY) ## suite: Pydantic AI's tests of durable engines, with
 	$(BIN)/uv run --no-project --python $(BIN)/python --with 'fastmcp-slim[client,server]==4.2.11' \
 		python -m pytest -rA tests/kvstore/contrib/test_pydantic_ai_conformance.py $(ARGS)
 chart: $(DEV_READY) build/kubernetes/.ready ## suite: the Helm chart on a real control plane, ten minutes (root, micromamba)
-	PATH="$(CURDIR)/build/kubernetes/bin:$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m tests.chart
+	PATH="$(CURDIR)/build/kubernetes/bin:$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m tests.chart $(ARGS)
 single-sign-on: $(DEV_READY) build/kubernetes/.ready ## suite: sign-in with the tokens of a real kube-apiserver (micromamba)
 	PATH="$(CURDIR)/build/kubernetes/bin:$$PATH" $(PYTEST) -s tests/e2e/security/test_single_sign_on.py -m long $(ARGS)
 alerts: MINUTES = 10

@@ -21,8 +21,9 @@ RUN PYTHONPATH=/opt/mypyc /opt/kvstore/bin/pip install --no-cache-dir --no-deps 
 
 FROM python:3.11-slim
 COPY --from=build /opt/kvstore /opt/kvstore
-# A new volume takes the owner of the folder that it is mounted on.
+# A new volume takes the owner of the folder that it is mounted on. A user that OpenShift chooses is in the group root.
 RUN useradd --system --uid 10001 --user-group --home-dir /var/lib/kvstore --create-home kvstore && \
+    install -d -o kvstore -g root -m 0770 /var/lib/kvstore && \
     install -d -o kvstore -g kvstore -m 0700 /mnt/backups
 ENV PATH=/opt/kvstore/bin:$PATH
 # Kubernetes' runAsNonRoot refuses a user name.

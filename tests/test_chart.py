@@ -348,3 +348,65 @@ def test_upgrade_is_blocked_if_it_would_restart_a_pod_while_a_lower_ordinal_is_d
 def test_only_the_named_upgrade_skips_the_readiness_hook(tmp_path: Path, revision: int, hooks: str) -> None:
     job = rendered(tmp_path, "ready.yaml", {}, f"--set=uncheckedRevision={revision}")["Job"]
     assert job["metadata"]["annotations"]["helm.sh/hook"] == hooks
+
+
+def pod_specs(tmp_path: Path, values: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the pod specs of the members and of the four jobs."""
+    option = "--set-json=" + ",".join(f"{name}={json.dumps(value)}" for name, value in values.items())
+    backups = rendered(tmp_path, "backup.yaml", {}, option)
+    owners = [
+        rendered(tmp_path, "members.yaml", {}, option)["StatefulSet"],
+        rendered(tmp_path, "fewer.yaml", {}, option)["Job"],
+        rendered(tmp_path, "ready.yaml", {}, option)["Job"],
+        backups["Job"],
+        backups["CronJob"]["spec"]["jobTemplate"],
+    ]
+    return [owner["spec"]["template"]["spec"] for owner in owners]
+
+
+@pytest.mark.slow
+def test_values_for_cluster_policies_reach_every_pod(tmp_path: Path) -> None:
+    fields = {
+        "imagePullSecrets": [{"name": "registry"}],
+        "serviceAccountName": "store",
+        "nodeSelector": {"pool": "storage"},
+        "tolerations": [{"operator": "Exists"}],
+    }
+    member, *jobs = pod_specs(tmp_path, fields | {"userId": "auto", "jobResources.limits.cpu": 3})
+    for spec in (member, *jobs):
+        assert {name: spec[name] for name in fields} == fields
+        assert spec["securityContext"].keys().isdisjoint({"runAsUser", "runAsGroup", "fsGroup"})
+    for spec in jobs:
+        assert spec["containers"][0]["resources"]["limits"]["cpu"] == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("value", "user_id"), [("1000660000", 1000660000), ("null", 10001)])
+def test_user_id_is_that_of_the_image_unless_one_is_given(tmp_path: Path, value: str, user_id: int) -> None:
+    members = rendered(tmp_path, "members.yaml", {}, f"--set-json=userId={value}")["StatefulSet"]
+    context = members["spec"]["template"]["spec"]["securityContext"]
+    assert context["runAsUser"] == context["runAsGroup"] == context["fsGroup"] == user_id
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", ["0", "nobody"])
+def test_invalid_user_id_is_refused(tmp_path: Path, value: str, capfd: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(subprocess.CalledProcessError):
+        rendered(tmp_path, "members.yaml", {}, f"--set=userId={value}")
+    assert "userId must be" in capfd.readouterr().err
+
+
+@pytest.mark.slow
+def test_restore_has_the_resources_and_extra_volumes_of_a_member(tmp_path: Path) -> None:
+    volume = {"name": "extra", "emptyDir": {}}
+    mount = {"name": "extra", "mountPath": "/extra"}
+    extras = f"--set-json=extraVolumes={json.dumps([volume])},extraVolumeMounts={json.dumps([mount])}"
+    members = rendered(tmp_path, "members.yaml", {}, "--set=replicas=1,restore=b.db", extras)["StatefulSet"]
+
+    spec = members["spec"]["template"]["spec"]
+    [member] = spec["containers"]
+    [restore] = spec["initContainers"]
+    assert volume in spec["volumes"]
+    assert mount in member["volumeMounts"]
+    assert mount in restore["volumeMounts"]
+    assert restore["resources"] == member["resources"]

@@ -179,3 +179,9 @@ def test_systemd_unit_may_write_to_the_backup_folders_that_the_manual_names() ->
     writable += re.findall(f"ReadWritePaths=-?{folder}", pages)
     assert "/mnt/backups/kvstore" in named
     assert {path for path in named if not any(map(Path(path).is_relative_to, writable))} == set()
+
+
+def test_systemd_unit_may_write_the_audit_file_that_the_manual_names() -> None:
+    page = (DEPLOY.parent / "docs/operations/audit-log.md").read_text()
+    [file] = re.findall(r"KVSTORE_AUDIT_LOG=([\w/.]+)", page)
+    assert Path(file).parent == Path("/var/log", unit("LogsDirectory"))

@@ -13,9 +13,28 @@ storage:
   size: 10Gi # five times the quota
   className: "" # default: the cluster's default class; it must honour fsync
 
+# The resources of each member.
 resources:
   requests: {cpu: 500m, memory: 512Mi}
   limits: {memory: 2Gi}
+
+# The resources of each job: the backup, the job that binds the backup claim, and the two hooks.
+jobResources:
+  requests: {cpu: 100m, memory: 256Mi}
+  limits: {memory: 2Gi}
+
+# These fields of a pod's spec apply to members and jobs.
+imagePullSecrets: [] # such as [{name: registry}]
+serviceAccountName: "" # an existing service account; it needs no permissions
+nodeSelector: {}
+tolerations: []
+
+# The user and group ID of all pods and their volumes. `auto` lets the platform choose them, as OpenShift requires.
+userId: 10001
+
+# Further volumes of the members, for files that `settings` names.
+extraVolumes: []
+extraVolumeMounts: []
 
 # Any setting from docs/reference/settings.md, such as auto-compaction-retention: 1h. It replaces the chart's own value.
 settings: {}

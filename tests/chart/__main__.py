@@ -7,6 +7,7 @@ kernel kills the others and removes the interfaces and mounts.
 docs/internals/deployment-tests.md says which parts are real.
 """
 
+import argparse
 import compileall
 import json
 import os
@@ -19,6 +20,7 @@ import time
 import traceback
 from pathlib import Path
 
+from tests.chart.admission import check_admission, restrict_namespace
 from tests.chart.control_plane import control_plane
 from tests.chart.network import GATEWAY, Network
 from tests.chart.nodes import Nodes
@@ -41,13 +43,19 @@ def isolate(folder: Path) -> None:
     shutil.copytree(ROOT / "deploy/chart", folder / "kvstore/deploy/chart")  # where the manual's commands expect it
 
 
-def run(folder: Path) -> None:
+def run(folder: Path, *, admission_only: bool) -> None:
     isolate(folder)
-    network, certificates = Network(), Certificates(folder)
+    network = Network()
+    certificates = Certificates(folder)
     with control_plane(folder, certificates) as api:
-        release = Release(api, Nodes(api, network, folder, certificates.server))
         version = json.loads(shell("kubectl version -o json"))["serverVersion"]["gitVersion"]
         print(f"Kubernetes {version} on three kvstore members, Helm {shell('helm version --short').strip()}")
+        restrict_namespace(api)
+        print(f"ok        ResourceQuota and restricted profile: {check_admission(api)}", flush=True)
+        if admission_only:
+            return
+
+        release = Release(api, Nodes(api, network, folder, certificates.server))
         for step in STEPS:
             began = time.monotonic()
             result = step(release)
@@ -63,14 +71,19 @@ def fail(error: BaseException | None) -> None:
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--admission-only", action="store_true", help="only check that the API server admits the chart")
+    parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+
     folder = ROOT / "build/chart"
-    if sys.argv[1:] != ["isolated"] or os.getpid() != 1:
+    if not options.isolated or os.getpid() != 1:
         if os.geteuid():
             sys.exit("This needs root, to create namespaces.")
         for package in ("kvstore", "raft"):  # the pods cannot write bytecode
             compileall.compile_dir(ROOT / package, quiet=1)
         unshare = ["unshare", "--net", "--mount", "--pid", "--mount-proc", "--kill-child"]
-        command = [*unshare, sys.executable, "-m", "tests.chart", "isolated"]
+        command = [*unshare, sys.executable, "-m", "tests.chart", "--isolated", *sys.argv[1:]]
         os.execvpe("unshare", command, {"PATH": os.environ["PATH"], "HOME": str(folder)})
     threading.excepthook = lambda failure: fail(failure.exc_value)
     signal.signal(signal.SIGALRM, lambda *_: fail(TimeoutError(f"the run took more than {LIMIT_SECONDS} s")))
@@ -78,7 +91,7 @@ def main() -> None:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     try:
-        run(folder)
+        run(folder, admission_only=options.admission_only)
     except (Exception, KeyboardInterrupt) as error:
         fail(error)
     print("All steps passed.", flush=True)

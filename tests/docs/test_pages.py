@@ -140,7 +140,7 @@ def test_python_examples_run_and_print_the_documented_output(page: Path, folder:
 def test_yaml_examples_are_valid(page: Path, tmp_path: Path) -> None:
     for text in blocks(page, "yaml"):
         assert isinstance(yaml.safe_load(text), dict)
-        is_foreign = "scrape_configs" in text or "volumeMounts" in text or page.name == "proxies.md"
+        is_foreign = "scrape_configs" in text or "volumeMounts" in text or page.name in ("proxies.md", "kubernetes.md")
         if page.name == "audit-log.md":
             (tmp_path / "policy.yaml").write_text(text)
             assert resolve({"audit-log": "-", "audit-policy-file": str(tmp_path / "policy.yaml")}, {}).audit

@@ -36,11 +36,22 @@ env:
 {{- define "kvstore.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
+{{- range $field, $value := pick .Values "imagePullSecrets" "serviceAccountName" "nodeSelector" "tolerations" }}
+{{- if $value }}
+{{ $field }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
 securityContext:
   runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
+  {{- /* With --reuse-values, a release of an older chart has no userId. */}}
+  {{- $userId := hasKey .Values "userId" | ternary .Values.userId 10001 }}
+  {{- if gt (int $userId) 0 }}
+  runAsUser: {{ int $userId }}
+  runAsGroup: {{ int $userId }}
+  fsGroup: {{ int $userId }}
+  {{- else if ne (toString $userId) "auto" }}
+  {{- fail "userId must be a number above 0, or auto" }}
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
@@ -63,6 +74,7 @@ spec:
       image: {{ include "kvstore.image" . }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       command: ["true"]
+      resources: {{- .Values.jobResources | default dict | toYaml | nindent 8 }}
       securityContext: {{- include "kvstore.containerSecurity" . | nindent 8 }}
       volumeMounts: [{name: backup, mountPath: /backup}]
   volumes:

@@ -71,6 +71,7 @@ spec:
                   END
                   {{- end }}
                   kvctl backup list
+              resources: {{- .Values.jobResources | default dict | toYaml | nindent 16 }}
               securityContext: {{- include "kvstore.containerSecurity" . | nindent 16 }}
               volumeMounts:
                 - {name: backup, mountPath: /backup}

@@ -48,6 +48,7 @@ spec:
                 sort -rn | while read -r number id; do
                   [ "$number" -lt $replicas ] || kvctl member remove "$id"
                 done
+          resources: {{- .Values.jobResources | default dict | toYaml | nindent 12 }}
           securityContext: {{- include "kvstore.containerSecurity" . | nindent 12 }}
           {{- if .Values.tls.issuer }}
           volumeMounts: [{name: certificate, mountPath: /etc/kvstore}]

@@ -89,6 +89,9 @@ spec:
             {{- if (.Values.serviceAccounts).issuer }}
             - {name: issuer, mountPath: /etc/kvstore-issuer}
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       {{- if .Values.restore }}
       initContainers:
         - name: restore
@@ -112,6 +115,7 @@ spec:
                 --initial-advertise-peer-urls $KVSTORE_INITIAL_ADVERTISE_PEER_URLS \
                 --initial-cluster-token $KVSTORE_INITIAL_CLUSTER_TOKEN --bump-revision $bump --mark-compacted
           workingDir: /var/lib/kvstore
+          resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext: {{- include "kvstore.containerSecurity" . | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvstore}
@@ -119,6 +123,9 @@ spec:
             - {name: backup, mountPath: /backup, readOnly: true}
             {{- if .Values.backup.keySecret }}
             - {name: backup-key, mountPath: /etc/kvstore-backup}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
       {{- end }}
       volumes:
@@ -138,6 +145,9 @@ spec:
             sources:
               - serviceAccountToken: {path: token}
               - configMap: {name: kube-root-ca.crt}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}

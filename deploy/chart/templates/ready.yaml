@@ -42,5 +42,6 @@ spec:
             {{- range $n := until (int .Values.replicas) }}
             - {{ $.Release.Name }}-{{ $n }}.{{ $.Release.Name }}-peers.{{ $.Release.Namespace }}.svc:2381
             {{- end }}
+          resources: {{- .Values.jobResources | default dict | toYaml | nindent 12 }}
           securityContext: {{- include "kvstore.containerSecurity" . | nindent 12 }}
 {{- end }}
