@@ -1,5 +1,5 @@
 # Every command that a developer needs; `make` lists the main ones. make does all set-up itself, and needs only Python 3.11
-# or newer. Packages come from the lock files, checked by hash.
+# to 3.14. Packages come from the lock files, checked by hash.
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -38,10 +38,12 @@ TIME ?= 60
 SIM_LEVEL := $(if $(filter member gossip,$(LEVEL)),.$(LEVEL))
 SEEDS = $(if $(SEED),$(SEED),$(FIRST)..$$(($(FIRST) + $(N) - 1)))
 
-# A Python must start, be new enough and be able to create a venv. The system's Python comes first: others are often
+# A Python must start, be supported and be able to create a venv. The system's Python comes first: others are often
 # built without optimizations, and then everything takes a quarter longer.
+CHECK_VERSION := import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))
+CHECK_PYTHON := import venv, ensurepip; $(CHECK_VERSION)
 PYTHON ?= $(shell for p in /usr/bin/python3 python3.11 python3.12 python3.13 python3.14 python3; do \
-	$$p -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && { echo $$p; break; }; done)
+	$$p -c '$(CHECK_PYTHON)' >/dev/null 2>&1 && { echo $$p; break; }; done)
 
 # The licences allowed in an install (RUN) and in development (DEV). Tools that are not shipped may also be under the MPL.
 LICENSES_RUN := MIT;BSD;Apache;ISC;PSF;Python Software Foundation;0BSD
@@ -371,12 +373,15 @@ PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-dep
 UV := $(BIN)/uv pip install --python $(BIN)/python --quiet --no-deps --require-hashes
 
 $(BIN)/python:
-	@test -n "$(PYTHON)" || { echo "kvstore needs Python 3.11 or newer with venv and ensurepip (Debian: apt install python3-venv)," \
-		"or name one: make PYTHON=/path/to/python3.11" >&2; exit 1; }
+	@$(or $(PYTHON),false) -c '$(CHECK_PYTHON)' 2>/dev/null || { printf '%s\n' \
+		"kvstore needs Python 3.11 to 3.14, with venv and ensurepip (Debian: apt install python3-venv)." \
+		"Install one with your package manager or with 'uv python install 3.14', and run make again." \
+		"If it is not on the PATH, add PYTHON=/path/to/python3.14 to the make command." >&2; exit 1; }
 	$(PYTHON) -m venv $(VENV)
 
 $(RUN_READY): requirements.lock pyproject.toml
 	@$(MAKE) --no-print-directory $(BIN)/python
+	@$(BIN)/python -c '$(CHECK_VERSION)' || { echo "$(VENV) has an unsupported Python. Delete $(VENV), and run make again." >&2; exit 1; }
 	@awk '/^uv==/,!/\\$$/' requirements-dev.lock >$(VENV)/uv.lock
 	-$(PIP) --require-hashes -r $(VENV)/uv.lock
 	$(UV) --compile-bytecode -r requirements.lock || $(PIP) --require-hashes -r requirements.lock

@@ -1,10 +1,13 @@
-"""Tests `make help`, and the targets that take a name in WHAT."""
+"""Tests `make help`, the targets that take a name in WHAT, and the choice of Python."""
 
 import re
 import subprocess
+import sys
+import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.specifiers import SpecifierSet
 
 pytestmark = pytest.mark.slow
 
@@ -50,3 +53,18 @@ def test_an_unknown_name_fails_and_lists_the_names(family: str) -> None:
 def test_the_manual_cites_only_names_that_exist(family: str) -> None:
     text = "\n".join(page.read_text() for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")))
     assert set(re.findall(rf"make {family} WHAT=([a-z0-9-]+)", text)) <= {*names(family), "list", "name"}
+
+
+@pytest.mark.parametrize("minor", [10, 11, 14, 15])
+def test_make_accepts_the_same_pythons_as_the_package(tmp_path: Path, minor: int) -> None:
+    fake_python = tmp_path / "fake.py"
+    fake_python.write_text(f"import sys\nsys.version_info = (3, {minor}, 1)\nif sys.argv[1] == '-c': exec(sys.argv[2])")
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+
+    done = make(f"{tmp_path}/bin/python", f"VENV={tmp_path}", f"PYTHON={sys.executable} {fake_python}")
+
+    if f"3.{minor}.1" in SpecifierSet(project["requires-python"]):
+        assert done.returncode == 0, done.stderr
+    else:
+        assert done.returncode != 0
+        assert "uv python install" in done.stderr
