@@ -93,7 +93,8 @@ class AuthService(AuthServicer):
         return pb.AuthStatusResponse(header=header, enabled=table.enabled, authRevision=table.revision)
 
     async def Authenticate(self, request: pb.AuthenticateRequest, context: Any) -> pb.AuthenticateResponse:
-        name, password = request.name, request.password
+        name = request.name
+        password = request.password
         request.ClearField("password")
         await self._server.linearizable()
         token = await self._server.auth.log_in(name, password)
@@ -111,7 +112,8 @@ class AuthService(AuthServicer):
 
     async def UserGet(self, request: pb.AuthUserGetRequest, context: Any) -> pb.AuthUserGetResponse:
         header = await self._read()
-        table, who = self._server.auth.table, identify(self._server, context)
+        table = self._server.auth.table
+        who = identify(self._server, context)
         if not who.user or who.user != request.name:
             check(table.refuse_root(who))
         user = table.users.get(request.name)
@@ -145,10 +147,12 @@ class AuthService(AuthServicer):
 
         Returns the caller at the auth revision of this check, so that apply notices a later change.
         """
-        auth, current = self._server.auth, unquote(ContextCaller(context).text(CURRENT_PASSWORD))
+        auth = self._server.auth
+        current = unquote(ContextCaller(context).text(CURRENT_PASSWORD))
         if current:
             await self._server.linearizable()
-        table, who = auth.table, identify(self._server, context)
+        table = auth.table
+        who = identify(self._server, context)
         refused = table.refuse_root(who)
         if not current or not table.enabled or (refused is not None and who.user != name):
             check(refused)
@@ -175,7 +179,8 @@ class AuthService(AuthServicer):
 
     async def RoleGet(self, request: pb.AuthRoleGetRequest, context: Any) -> pb.AuthRoleGetResponse:
         header = await self._read()
-        table, who = self._server.auth.table, identify(self._server, context)
+        table = self._server.auth.table
+        who = identify(self._server, context)
         user = table.users.get(who.user)
         if user is None or request.role not in user.roles:
             check(table.refuse_root(who))

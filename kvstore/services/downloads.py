@@ -28,7 +28,8 @@ async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> Asy
     A separate task does the closing, because this generator is suspended while the transport waits for the client.
     """
     now = asyncio.get_running_loop().time
-    unread_since, reason = math.inf, ""
+    unread_since = math.inf
+    reason = ""
 
     async def close_when_stalled() -> None:
         nonlocal reason

@@ -94,7 +94,8 @@ class KeysService:
             self._server.when_linearizable(partial(self._answer_times, reads), len(reads))
 
     def _answer_times(self, reads: list[tuple[Call, TimeToLiveRequest]], failed: KvError | None) -> None:
-        server, store = self._server, self._server.store
+        server = self._server
+        store = self._server.store
         for call, request in reads:
             key = request.key
             try:
@@ -138,7 +139,8 @@ async def _find_ttl(request: FindTtlRequest, view: ReadView, who: Identity, _: M
 
 async def _list_topics(request: TopicsRequest, view: ReadView, who: Identity, meter: Meter) -> bytes:
     """Read the first key of each topic, and skip the others."""
-    budget, names = view.budget(), list[bytes]()
+    budget = view.budget()
+    names = list[bytes]()
     check(view.auth.refuse_stale(who))
     start = schema.after(TOPIC_KEYS + request.after + b"/") if request.after else TOPIC_KEYS
     for low, end in view.auth.readable(who.user, start, schema.after(TOPIC_KEYS)):

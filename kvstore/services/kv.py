@@ -183,7 +183,8 @@ class KvService:
 
         The other reads are refused, or are moved to `local` because they accept this member's staleness.
         """
-        server, left = self._server, []
+        server = self._server
+        left = []
         only_learner = is_only_learner(server)
         for read in reads:
             call = read[0]
@@ -316,7 +317,8 @@ class KvService:
         check(refuse_read(table, self._server.auth.identify(call), request))
 
     async def _read_long(self, call: Call, request: Query, began: float) -> None:
-        since, good = Histogram.now(), False
+        since = Histogram.now()
+        good = False
         with fail_on_error(call, "read failed"):
             if not await self._read_view(call, request):
                 await self._read_when_there_is_room(call, request)

@@ -151,7 +151,8 @@ class LeaseService:
         elif self._server.auth.is_on:
             await self._server.auth.learn_permissions()
         if self._server.auth.is_on:
-            table, who = self._server.auth.table, self._server.auth.identify(call)
+            table = self._server.auth.table
+            who = self._server.auth.identify(call)
             check(table.refuse_user(who))
             if not table.is_root(who.user):
                 for key in LeaseTimeToLiveResponse.FromString(body).keys:
@@ -186,7 +187,9 @@ class LeaseService:
 
     async def _visible(self, view: ReadView, who: Identity, ids: list[int]) -> list[int]:
         check(view.auth.refuse_stale(who))  # otherwise all leases with keys would seem to be hidden
-        found, budget, readable = [], view.budget(), 0
+        found = []
+        budget = view.budget()
+        readable = 0
         for id_ in ids:
             with suppress(KvError):
                 await check_leases(view, who, [id_], write=False)
@@ -197,7 +200,8 @@ class LeaseService:
         if readable == len(ids):
             return found  # LeaseLeases would show them too
         # A lease without keys may be anybody's, and any user who knows its id can revoke it.
-        workers, used = self._server.tasks.ledger.workers, []
+        workers = self._server.tasks.ledger.workers
+        used = []
         for id_ in found:
             if id_ in workers or view.scan(*schema.leased_rows(id_)).first() is not None:
                 used.append(id_)
@@ -215,7 +219,9 @@ class KeepAliveHandler:
     def __init__(self, stream: Stream, server: KvServer, background: Background) -> None:
         self._stream = stream
         self._server = server
-        self._store, self._leases, self._headers = server.store, server.leases, server.headers
+        self._store = server.store
+        self._leases = server.leases
+        self._headers = server.headers
         self._background = background
         self._waiting = 0  # lists of keep-alives that have no response yet
         self._half_closed = False

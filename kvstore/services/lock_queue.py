@@ -187,7 +187,8 @@ class Queue:
         )
         async with aclosing(self._inner.watch(request)) as responses:
             async for response in responses:
-                header, kv = response.header, response.events[0].kv
+                header = response.header
+                kv = response.events[0].kv
                 header.revision = kv.mod_revision  # the header's own revision may be that of a later event
                 return header, kv
         return None

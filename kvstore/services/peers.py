@@ -53,7 +53,8 @@ class PeersService(PeersServicer):
     async def Time(self, request: pb.TimeRequest, context: Any) -> pb.TimeResponse:
         clocks = self._server.clocks
         await clocks.measure()
-        time, skews = clocks.cluster_time(), clocks.skews()
+        time = clocks.cluster_time()
+        skews = clocks.skews()
         return pb.TimeResponse(
             header=self._server.header_message(0),
             time=time,
@@ -67,7 +68,8 @@ class PeersService(PeersServicer):
         await server.features.catch_up()
         if request.linearizable:
             await server.linearizable()
-        needed, usable = request.needed_level, 0
+        needed = request.needed_level
+        usable = 0
         if server.store.feature_level < needed <= schema.LEVEL_NEWEST:
             check(server.store.auth.refuse_user(identify(server, context)))
             await server.features.check_raising(f"feature level {needed}")

@@ -68,7 +68,9 @@ def may_read_range(table: AuthTable, who: Identity, request: Any) -> KvError | N
 
 async def queue_readers(server: KvServer) -> list[str]:
     """Return the first users who may read a task queue without being allowed to write it."""
-    table, budget, found = server.auth.table, server.store.budget(), list[str]()
+    table = server.auth.table
+    budget = server.store.budget()
+    found = list[str]()
     for name in sorted(table.users):
         if len(found) < READERS_MAX and table.may_only_read_some(name, QUEUE_KEYS, schema.after(QUEUE_KEYS)):
             found.append(name)
@@ -78,14 +80,16 @@ async def queue_readers(server: KvServer) -> list[str]:
 
 async def warn_of_queue_readers(server: KvServer) -> None:
     """Log a warning whenever the set of users changes who can destroy work with only read permission."""
-    checked, warned = None, list[str]()
+    checked = None
+    warned = list[str]()
     while True:
         await asyncio.sleep(WARNING_POLL_SECONDS)
         if (table := server.auth.table) is not checked:
             users = await queue_readers(server) if table.enabled and not table.workers_need_write else []
             if users and users != warned:
                 log.warning("read-only users can take and complete tasks; see `kvctl auth workers`", users=users)
-            checked, warned = table, users
+            checked = table
+            warned = users
 
 
 def is_only_learner(server: KvServer) -> bool:

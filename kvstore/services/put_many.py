@@ -45,7 +45,9 @@ class PutManyService:
         method = self._rpc.local.calls("/etcdserverpb.KV/Put")
         puts: list[Call] = []
         for call, request in parsed(calls, PutManyRequest.FromString, self._check):
-            keys, values, idempotency_keys = request.keys[:], request.values[:], request.idempotency_keys[:]
+            keys = request.keys[:]
+            values = request.values[:]
+            idempotency_keys = request.idempotency_keys[:]
             batch = _Batch(self._server, call, len(keys), method.counts)
             for at, key in enumerate(keys):
                 # Omit an empty value, as protobuf does. A retry through KV.Put must have the same bytes.

@@ -21,7 +21,8 @@ class QuotaService(QuotasServicer):
     async def List(self, request: pb.ListQuotasRequest, context: Any) -> pb.ListQuotasResponse:
         server = self._server
         await server.linearizable()
-        table, who = server.auth.table, identify(server, context)
+        table = server.auth.table
+        who = identify(server, context)
         check(table.refuse_stale(who))
         users = server.user_quotas.usage()
         if table.refuse_root(who) is not None:

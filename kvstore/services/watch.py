@@ -107,7 +107,9 @@ class WatchHandler:
     async def _authorize_held(self) -> None:
         """Handle the held messages in order, each by the permissions that were acknowledged before it arrived."""
         while self._held:
-            messages, self._held, self._held_bytes = self._held, [], 0
+            messages = self._held
+            self._held = []
+            self._held_bytes = 0
             await self._server.auth.learn_permissions()
             self._handle_all(messages)
         self._waiting = None
@@ -135,7 +137,8 @@ class WatchHandler:
 
     def _refusal(self, request: WatchCreateRequest) -> str:
         """Return why the caller may not create this watch, as etcd's cancel reason, or "" if the watch is allowed."""
-        server, user = self._server, ""
+        server = self._server
+        user = ""
         try:
             if server.store.auth.enabled:
                 who = server.auth.identify(self.stream)

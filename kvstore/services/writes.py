@@ -98,7 +98,8 @@ class Writes:
 
         Apply accepts a subscriber's progress even in a full store, so this check is the only limit on such writes.
         """
-        store, quota = self._server.store, self._server.quota
+        store = self._server.store
+        quota = self._server.quota
         if not (txn_cost(txn) and only_progress(store.quotas, store.feature_level, txn)):
             return bool(quota.admit([(call, txn)], key_cost))
         if quota.can_drain:
@@ -129,16 +130,20 @@ class Writes:
 
     def propose(self, op: Op, calls: list[Call], arm: bytes = b"") -> None:
         """Propose valid calls, and respond with their results. `arm` is the KeysOp field that wraps each request."""
-        proposals, method = [], bytes([op]) + arm
+        proposals = []
+        method = bytes([op]) + arm
         auth = self._server.auth if self._server.store.auth.enabled else None
-        user, revision, done = NOBODY.user, NOBODY.revision, self.respond
+        user = NOBODY.user
+        revision = NOBODY.revision
+        done = self.respond
         for call in calls:
             try:
                 request_id = request_id_of(call)
                 tag = idempotency_tag_of(call, method, call.request)
                 if auth is not None:
                     who = auth.identify(call)
-                    user, revision = who.user, who.revision
+                    user = who.user
+                    revision = who.revision
             except KvError as error:
                 call.fail(error)
                 continue
@@ -166,7 +171,8 @@ class Writes:
         keys_max = self._server.config.max_delete_keys
         deletes = [op.request_delete_range for op in all_ops(txn) if op.request_delete_range.range_end]
         for delete in deletes if deletes and self._is_permitted(call, txn) else []:
-            scan, found = self._server.store.scan_latest(*range_bounds(delete.key, delete.range_end)), 0
+            scan = self._server.store.scan_latest(*range_bounds(delete.key, delete.range_end))
+            found = 0
             while found <= keys_max and not scan.done:
                 found += scan.count(CHUNK)
             if found > keys_max:
@@ -185,7 +191,8 @@ class Writes:
 
     async def _measure(self, txns: Sequence[AnyTxn]) -> None:
         """Raise KvError if the txns would cost too much in apply on the current state."""
-        store, cost = self._server.store, EntryCost()
+        store = self._server.store
+        cost = EntryCost()
         try:
             with store.view() as view, Meter(store.responses, cost.ranges) as meter:
                 for txn in txns:

@@ -140,7 +140,8 @@ class Applier:
 
     async def apply(self, entries: list[LogEntry]) -> None:
         """Apply entries in order. Every entry must come after `applied_index`."""
-        group, results = WriteGroup(self._store, emit_events=self._sinks.watched), []
+        group = WriteGroup(self._store, emit_events=self._sinks.watched)
+        results = []
         for entry in entries:
             assert entry.index > self._store.applied_index, f"entry {entry.index} is applied already"
             self.current_index = entry.index
@@ -154,7 +155,8 @@ class Applier:
             size = group.size_bytes + self.tasks.changed_bytes + self.receipts.rows.changed_bytes
             if size >= GROUP_BYTES or self.tasks.mark:
                 await self._commit(group, entry, results)
-                group, results = WriteGroup(self._store, emit_events=self._sinks.watched), []
+                group = WriteGroup(self._store, emit_events=self._sinks.watched)
+                results = []
         if entries and entries[-1].index > self._store.applied_index:
             await self._commit(group, entries[-1], results)
 
@@ -221,12 +223,14 @@ class Applier:
         for position, request in enumerate(requests):
             if not position % READ_AHEAD:
                 await self._prefetch(group, requests[position : position + READ_AHEAD])
-            member, sequence = request.member, request.sequence
+            member = request.member
+            sequence = request.sequence
             identity = (request.boot, sequence)
             if member != source:
                 if source != _NO_MEMBER:
                     group.see(source, seen)
-                source, seen = member, group.seen(member)
+                source = member
+                seen = group.seen(member)
             ours = member == self._own[0] and identity[0] == self._own[1]
             if identity <= seen:
                 # The request was forwarded twice, or a later request from the same member was applied first. Skip the
@@ -268,7 +272,9 @@ class Applier:
         self, group: WriteGroup, term: int, origins: list[bytes], request: Request, position: int, ours: bool
     ) -> Result:
         """Apply a request with an idempotency key, or return the outcome stored in its receipt if it is a repeat."""
-        receipts, tag, user = self.receipts, request.idempotency_tag, request.user
+        receipts = self.receipts
+        tag = request.idempotency_tag
+        user = request.user
         earlier = receipts.recall(tag, user)
         if earlier is not None:
             return (await self._refuse_repeat(group, request) if group.auth.table.enabled else None) or earlier

@@ -108,7 +108,8 @@ def refuse_at_once(table: AuthTable, who: Identity, request: Request, txn: AnyTx
 
 async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger: Ledger) -> KvError | None:
     """Return why the request is forbidden, or None. Call this only while authentication is on. Works in slices."""
-    table, who = group.auth.table, Identity(request.user, request.auth_revision)
+    table = group.auth.table
+    who = Identity(request.user, request.auth_revision)
     op = request.WhichOneof("op")
     if op is None:
         return None  # a request type from a newer version; applying it will stop this member
@@ -172,7 +173,8 @@ def apply_auth(group: WriteGroup, request: Request) -> AppliedResult | KvError:
 
 
 def _authenticate(group: WriteGroup, request: Request) -> KvError | None:
-    table, wanted = group.auth.table, request.authenticate
+    table = group.auth.table
+    wanted = request.authenticate
     if not table.enabled:
         return errors.AUTH_NOT_ENABLED
     user = table.users.get(wanted.user)

@@ -113,7 +113,8 @@ def _check_txn(request: AnyTxn, success: list[AnyOp], failure: list[AnyOp], max_
     The caller passes `success` and `failure`, since fetching them from the message again would be slow.
     """
     compares = request.compare
-    reads, left = len(compares), None
+    reads = len(compares)
+    left = None
     if max_ops is not None:
         left = max_ops - max(reads, len(success), len(failure))
         if left < 0:

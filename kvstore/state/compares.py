@@ -53,7 +53,9 @@ async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, 
             allowance.charge(0, len(kv))
         return compares(compare, KeyValue.FromString(kv))
     scan = reader.scan_latest(*range_bounds(compare.key, compare.range_end))
-    found, count, until = False, 1, reader.expired_until()
+    found = False
+    count = 1
+    until = reader.expired_until()
     while not scan.done:
         for row, kv in scan.rows(count):
             if allowance is not None:
@@ -75,7 +77,8 @@ def holds_for_none(compare: Compare) -> bool:
 
 def compares(compare: Compare, kv: KeyValue) -> bool:
     """Compare one key. An operand that is not given counts as 0 or empty."""
-    target, order = compare.target, 0
+    target = compare.target
+    order = 0
     if target == _VALUE:
         order = _order(kv.value, compare.value)
     elif target == _VERSION:

@@ -65,9 +65,11 @@ def increment(group: WriteGroup, request: IncrementRequest) -> bytes:
     prev = group.get_latest(key)
     number = _next_number(request, prev)
     if prev is None:
-        lease, deadline = 0, group.entry_time + request.ttl_ms * MILLISECOND if request.ttl_ms else NEVER
+        lease = 0
+        deadline = group.entry_time + request.ttl_ms * MILLISECOND if request.ttl_ms else NEVER
     else:
-        lease, deadline = KeyValue.FromString(prev).lease, group.deadline_of(key, prev)
+        lease = KeyValue.FromString(prev).lease
+        deadline = group.deadline_of(key, prev)
     group.put(key, b"%d" % number, lease, prev)
     if deadline != NEVER:
         group.set_ttl(key, deadline, kept=prev is not None)

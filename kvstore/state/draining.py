@@ -26,13 +26,17 @@ def is_progress(table: QuotaTable, level: int, put: AnyPut) -> bool:
     """Whether a put records the progress of an ordered subscriber."""
     if level < schema.LEVEL_TRANSACTIONS or not put.key.startswith(SUBSCRIPTION_KEYS):
         return False
-    name, size = put.key.removeprefix(SUBSCRIPTION_KEYS).decode(errors="surrogateescape"), len(put.value)
+    name = put.key.removeprefix(SUBSCRIPTION_KEYS).decode(errors="surrogateescape")
+    size = len(put.value)
     if put.lease:
-        suffix, fits = f"/{put.lease:x}", size <= LOCK_BYTES_MAX
+        suffix = f"/{put.lease:x}"
+        fits = size <= LOCK_BYTES_MAX
     elif "\t" in name:
-        suffix, fits = "\tattempts", size <= ATTEMPTS_BYTES_MAX
+        suffix = "\tattempts"
+        fits = size <= ATTEMPTS_BYTES_MAX
     else:
-        suffix, fits = "", size <= OFFSET_BYTES_MAX and decode_offset(put.value) is not None
+        suffix = ""
+        fits = size <= OFFSET_BYTES_MAX and decode_offset(put.value) is not None
     source = table.subscriptions().get(SUBSCRIPTION_QUEUE + name.removesuffix(suffix))
     return fits and name.endswith(suffix) and source is not None and source.is_ordered
 

@@ -25,7 +25,8 @@ def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
     kv = group.get_unexpired(key)
     if kv is None:
         return b""
-    revision, ttl_ms = KeyValue.FromString(kv).mod_revision, 0 if request.persist else request.ttl_ms
+    revision = KeyValue.FromString(kv).mod_revision
+    ttl_ms = 0 if request.persist else request.ttl_ms
     if group.feature_level >= schema.LEVEL_TRANSACTIONS and (ttl_ms or group.deadline_of(key, kv) != NEVER):
         change = TtlChange(ttl_ms=ttl_ms, user=group.user, time=group.entry_time, revision=group.latest_revision)
         group.ttl_records.add_change(key, revision, change, marks_gap=group.feature_level >= schema.LEVEL_TASK_INDEX)
@@ -49,7 +50,8 @@ def time_to_live(reader: Reader, key: bytes) -> bytes:
 
 async def first_with_ttl(reader: Reader, low: bytes, high: bytes | None) -> bytes:
     """Return the first live key of [low, high) that has a TTL, or b"" if there is none. Works in slices."""
-    budget, scan = reader.budget(), reader.scan(*ttl_rows(low, high))
+    budget = reader.budget()
+    scan = reader.scan(*ttl_rows(low, high))
     while rows := scan.rows(_CHUNK):
         for row, ttl in rows:
             kv = reader.get_latest(row[1:])
@@ -61,7 +63,8 @@ async def first_with_ttl(reader: Reader, low: bytes, high: bytes | None) -> byte
 
 def delete_expired(group: WriteGroup, request: KeysExpiry) -> None:
     """Delete expired keys, earliest deadline first, and remove the rows of cancelled TTLs."""
-    limit, bytes_left = min(request.limit, EXPIRED_KEYS_MAX), EXPIRED_BYTES_MAX
+    limit = min(request.limit, EXPIRED_KEYS_MAX)
+    bytes_left = EXPIRED_BYTES_MAX
     rows = group.ttls.due(group.entry_time, limit)
     keys = deadline_keys(rows)
     group.read_ahead(keys)
@@ -84,7 +87,8 @@ def delete_expired(group: WriteGroup, request: KeysExpiry) -> None:
     for key in request.cancelled[: limit - handled]:
         if bytes_left <= 0:
             break
-        kv, ttl = group.get_latest(key), group.ttls.get(key)
+        kv = group.get_latest(key)
+        ttl = group.ttls.get(key)
         if kv is None or deadline_in(ttl, kv) == NEVER:
             group.ttls.remove(key, ttl)
         bytes_left -= len(kv or key)

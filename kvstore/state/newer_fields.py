@@ -57,7 +57,8 @@ def _strip(raw: bytes, paths: dict[int, Any], depth: int) -> bytes:
         EncodedFields.FromString(raw)
     except DecodeError:  # a malformed request is left alone, since no member can read it
         return raw
-    parts, at = [], 0
+    parts = []
+    at = 0
     while at < len(raw):
         start = at
         tag, at = varint_at(raw, at)

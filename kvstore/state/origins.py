@@ -18,7 +18,8 @@ def encode_author(member: int, user: str) -> bytes:
 
 def encode_origin(revision: bytes, position: int, request: Request) -> bytes:
     """Encode one of EntryRecord.origins. `revision` is already a varint."""
-    author, request_id = encode_author(request.member, request.user), request.request_id
+    author = encode_author(request.member, request.user)
+    request_id = request.request_id
     if request_id:
         author += field(b"\x2a", request_id.encode())
     return encode_plain_origin(revision, position, author)

@@ -130,7 +130,8 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR091
     sequence, at = _number(data, at + len(run.head))
     if sequence <= (run.sequences[-1] if run.sequences else 0):
         return _NO
-    start, at = at, _after_identity(data, at)
+    start = at
+    at = _after_identity(data, at)
     if at == _NO:
         return _NO
     if (at > start or run.identity) and data[start:at] != run.identity:
@@ -240,7 +241,8 @@ def _content(data: bytes, at: int, tag: int) -> tuple[int, int]:
 
 def _number(data: bytes, at: int) -> tuple[int, int]:
     """Return the varint at `at` (_NO if it is too large) and the position where it ends."""
-    value, factor = 0, 1
+    value = 0
+    factor = 1
     while factor < 1 << 56:
         byte = data[at]
         at += 1

@@ -62,11 +62,13 @@ def is_backlog_full(quota: PrefixQuota) -> bool:
 
 def check_new_offset(group: WriteGroup, name: str) -> None:
     """Raise KvError if a new subscription's offset key exceeds a quota. Later updates of the key are exempt."""
-    quotas, key = group.quotas, offset_key(name)
+    quotas = group.quotas
+    key = offset_key(name)
     if quotas is not None:
         for prefix in quotas.covering(key):
             growth = _Growth(quotas, prefix)
-            growth.keys, growth.size = 1, len(key) + OFFSET_BYTES_MAX
+            growth.keys = 1
+            growth.size = len(key) + OFFSET_BYTES_MAX
             if limit := growth.exceeded():
                 raise refusal(quotas, _key_limit(prefix, limit))
 
@@ -113,7 +115,8 @@ def _net_writes(
     deleted: list[bytes] = []
     for op in reversed(ops):
         if op.HasField("request_delete_range"):
-            key, range_end = op.request_delete_range.key, op.request_delete_range.range_end
+            key = op.request_delete_range.key
+            range_end = op.request_delete_range.range_end
             # Deleting a single expired key does nothing, so it frees none of the quota.
             if range_end or not group.expired_until() or key in written or group.get_unexpired(key) is not None:
                 add_interval(deleted, *schema.latest_rows(*range_bounds(key, range_end)))
@@ -153,7 +156,8 @@ def _within(intervals: list[bytes], prefix: bytes) -> Iterable[tuple[bytes, byte
     """Yield the parts of the intervals that lie under a prefix, as bounds of keys."""
     first, end = schema.latest_rows(*prefix_bounds(prefix))
     for at in range(0, len(intervals), 2):
-        low, high = max(intervals[at], first), min(intervals[at + 1], end)
+        low = max(intervals[at], first)
+        high = min(intervals[at + 1], end)
         if low < high:
             yield low[1:], high[1:] if high.startswith(schema.LATEST) else None
 

@@ -125,7 +125,8 @@ class Tasks:
         head = self.lifecycle.journals.head(id_)
         if head is None or head.last:
             return None
-        now, offset = max(self._entry_time, self._store.last_entry_time), time_offset(self._rows)
+        now = max(self._entry_time, self._store.last_entry_time)
+        offset = time_offset(self._rows)
         return TaskJournalResponse(serial=head.serial, now_ms=now // MILLISECOND, offset_ms=offset // MILLISECOND)
 
     @property
@@ -158,7 +159,8 @@ class Tasks:
     def committed(self) -> None:
         """Notify the listeners. Call this once the write group is in the store."""
         if self.mark:
-            mark, self.mark = self.mark, 0
+            mark = self.mark
+            self.mark = 0
             for marked in self.on_mark:
                 marked(mark)
         while self._after_commit:
@@ -174,7 +176,9 @@ class Tasks:
         self._is_announced, assigned = False, self.ledger.assigned
         events = TaskEvents(assigned, self.lifecycle.cancelled, self.lifecycle.ended, self.ledger.flushed_queues)
         self.ledger.flushed_queues = set()
-        self.ledger.assigned, self.lifecycle.cancelled, self.lifecycle.ended = [], [], []
+        self.ledger.assigned = []
+        self.lifecycle.cancelled = []
+        self.lifecycle.ended = []
         for notify in self.on_events:
             notify(events)
 
@@ -183,7 +187,9 @@ class Tasks:
 
         `answer` is True if the client waits for the response on this member.
         """
-        tasks, command, now = self.lifecycle, request.task, group.entry_time
+        tasks = self.lifecycle
+        command = request.task
+        now = group.entry_time
         who = Identity(request.user, request.auth_revision)
         if request.HasField("ack"):
             return attempts.acknowledge(tasks, group, request.ack.attempts, who)
@@ -255,7 +261,8 @@ def _set_queue(tasks: Lifecycle, wanted: TaskSetQueueRequest, now: int) -> None:
     if wanted.HasField("concurrency"):
         row.concurrency = wanted.concurrency
     if wanted.HasField("rate"):
-        row.rate, row.next = wanted.rate, now
+        row.rate = wanted.rate
+        row.next = now
 
 
 def _set_schedule(tasks: Lifecycle, wanted: TaskSetScheduleRequest) -> bytes:

@@ -61,7 +61,8 @@ async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult
     """Apply a quota command. The result's body is the response without its header. A refusal changes nothing."""
     if group.feature_level < schema.LEVEL_WRITES:
         raise NO_LEVEL.fresh()
-    quotas, body = group.open_quotas(), b""
+    quotas = group.open_quotas()
+    body = b""
     if command.set.HasField("prefix"):
         body = SetQuotaResponse(prefix=await _set_prefix(group, quotas, command.set.prefix)).SerializeToString()
     elif command.set.HasField("user"):
@@ -158,8 +159,10 @@ async def _count_more(group: WriteGroup, quota: PrefixQuota) -> None:
     """Add the next batch of uncounted keys to the usage. The batch depends only on live keys, so all members agree."""
     if not quota.HasField("uncounted"):
         return
-    budget, scan = group.budget(), group.scan_latest(quota.uncounted, prefix_bounds(quota.prefix)[1])
-    keys_end, bytes_end = quota.used_keys + STEP_KEYS, quota.used_bytes + STEP_BYTES
+    budget = group.budget()
+    scan = group.scan_latest(quota.uncounted, prefix_bounds(quota.prefix)[1])
+    keys_end = quota.used_keys + STEP_KEYS
+    bytes_end = quota.used_bytes + STEP_BYTES
     while not scan.done:
         for row, kv in scan.rows(_CHUNK):
             if quota.used_keys >= keys_end or quota.used_bytes >= bytes_end:

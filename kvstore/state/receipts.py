@@ -81,7 +81,8 @@ class Receipts:
             tag += _suffix(user)
         if generation != OPAQUE:
             return [tag[DIGEST_BYTES:]] if generation in self._kept else []
-        previous, key = self._kept[0], tag[_KEY_AT:]
+        previous = self._kept[0]
+        key = tag[_KEY_AT:]
         return [self._kept[1] + key, previous + key] if self.rows.has_generation(previous) else [self._kept[1] + key]
 
     def recall(self, tag: bytes, user: str) -> AppliedResult | KvError | None:
@@ -160,7 +161,8 @@ class Receipts:
             each = [self._names(tag, "") for tag in tags]
             if not all(each):
                 return None
-            names, looked = [one[0] for one in each], [name for one in each for name in one]
+            names = [one[0] for one in each]
+            looked = [name for one in each for name in one]
         return None if len(set(looked)) < len(looked) or self.rows.has_any(looked) else names
 
     def remember_puts(self, names: list[bytes], tags: list[bytes], revisions: list[int]) -> None:

@@ -58,7 +58,9 @@ def _sizes_within(writes: list[tuple[bytes, int]], key: bytes, range_end: bytes)
 
 async def are_small(reader: Reader, reads: list[Read], bytes_max: int) -> bool:
     """Whether the reads cover at most SHARE_KEYS keys and `bytes_max` bytes. Works in slices."""
-    keys, size, budget = 0, 0, reader.budget()
+    keys = 0
+    size = 0
+    budget = reader.budget()
     for read in reads:
         if read.is_past:
             return False
@@ -78,7 +80,8 @@ def _stored(reader: Reader, read: Read) -> Iterator[list[bytes]]:
         kv = reader.get_latest(read.key)
         yield [] if kv is None else [kv]
         return
-    scan, count = reader.scan_latest(*range_bounds(read.key, read.range_end)), 1
+    scan = reader.scan_latest(*range_bounds(read.key, read.range_end))
+    count = 1
     while not scan.done:
         yield [kv for _, kv in scan.rows(count)]
         count = min(2 * count, _CHUNK_MAX)

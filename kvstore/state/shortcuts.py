@@ -61,7 +61,8 @@ _NO_RESULT: Final = AppliedResult(0, b"")  # for requests whose client is on ano
 
 def runs_to_apply(group: WriteGroup, batch: bytes) -> list[Run]:
     """Return the runs of an entry if all its requests are new, and no permission or quota can refuse its puts."""
-    runs, table = runs_of(batch), group.auth.table
+    runs = runs_of(batch)
+    table = group.auth.table
     seen: dict[int, tuple[int, int]] = {}
     for run in runs:
         if (
@@ -94,9 +95,12 @@ async def try_runs(  # noqa: PLR0912
         return None
     results: list[tuple[int, Result]] = []
     tagged: list[int] = []  # the revisions of the puts with a tag
-    position, budget, cold = 0, group.budget(), group.store.engine.cold
+    position = 0
+    budget = group.budget()
+    cold = group.store.engine.cold
     for run in runs:
-        author, ours = encode_author(run.member, run.who.user), run.member == own[0] and run.boot == own[1]
+        author = encode_author(run.member, run.who.user)
+        ours = run.member == own[0] and run.boot == own[1]
         group.user = run.who.user
         revisions: list[int] = []  # not always consecutive, since a put over an expired key first deletes that key
         for at, key in enumerate(run.keys):
@@ -165,7 +169,8 @@ def _has_quota(group: WriteGroup, key: bytes) -> bool:
 
 def _is_plain(group: WriteGroup, put: AnyPut) -> bool:
     """Whether a put has a key, but neither a quota nor any of etcd's options."""
-    key, has_option = put.key, put.lease or put.prev_kv or put.ignore_value or put.ignore_lease
+    key = put.key
+    has_option = put.lease or put.prev_kv or put.ignore_value or put.ignore_lease
     return bool(key) and not has_option and not _has_quota(group, key)
 
 
@@ -196,7 +201,8 @@ def _compare_and_set(
     group: WriteGroup, conditions: Sequence[Compare], key: bytes, value: bytes | None, answer: bool
 ) -> AppliedResult | None:
     """Put the key, or delete it if `value` is None, provided that all compares are of single keys and hold."""
-    size, compared = 0, b""
+    size = 0
+    compared = b""
     parsed: KeyValue | None = None  # the current KeyValue of `compared`
     for compare in conditions:
         compared = compare.key
@@ -211,12 +217,14 @@ def _compare_and_set(
     group.txn_succeeded = True
     if value is not None:
         group.put_plain(key, value, parsed if compared == key else None)
-        tag, count = txn.RESPONSE_PUT, b""
+        tag = txn.RESPONSE_PUT
+        count = b""
     else:
         group.deletes += 1
         if (prev := group.get_unexpired(key)) is not None:
             group.delete(key, prev)
-        tag, count = txn.RESPONSE_DELETE, b"\x10\x01" if group.end_request() else b""
+        tag = txn.RESPONSE_DELETE
+        count = b"\x10\x01" if group.end_request() else b""
     if not answer:
         return _NO_RESULT
     response = field(tag, txn.nested_header(group.current_revision) + count)
@@ -225,7 +233,8 @@ def _compare_and_set(
 
 def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
     """Take an increment, or a put whose only option is a TTL."""
-    key, is_put = written_key(op), op.HasField("request_put")
+    key = written_key(op)
+    is_put = op.HasField("request_put")
     if not (_is_plain(group, op.request_put) if is_put else key and not _has_quota(group, key)):
         return None
     if group.expired_until() and group.get_unexpired(key) != group.get_latest(key):
@@ -240,7 +249,8 @@ def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
 
 def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity | None) -> AppliedResult | None:
     """Take the submission or completion of one task, or a step, if it has no transaction and no idempotency key."""
-    command, lifecycle = request.task, tasks.lifecycle
+    command = request.task
+    lifecycle = tasks.lifecycle
     kind = command.WhichOneof("command")
     if kind not in ("submit", "complete") or request.idempotency_tag:
         return None

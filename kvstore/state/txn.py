@@ -104,7 +104,8 @@ def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
     """Put, and return the previous KeyValue."""
     key = request.key
     prev = group.get_latest(key)
-    value, lease = request.value, request.lease
+    value = request.value
+    lease = request.lease
     if request.ignore_value or request.ignore_lease:
         assert prev is not None, "refuse_put lets ignore_* pass only on a live key"
         before = KeyValue.FromString(prev)
@@ -413,7 +414,8 @@ class _Run:
         parts = [b"\x10\x01"] if succeeded else []
         for op in request.success if succeeded else request.failure:
             if op.HasField("request_txn"):
-                tag, body = _RESPONSE_TXN, await self.txn(group, op.request_txn, path, budget)
+                tag = _RESPONSE_TXN
+                body = await self.txn(group, op.request_txn, path, budget)
             else:
                 tag, response = await self.operation(group, op)
                 body = [response]

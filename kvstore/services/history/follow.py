@@ -27,7 +27,8 @@ async def follow(
 
     parts: as for `read_history`.
     """
-    caught_up, keys = False, (request.key, request.range_end)
+    caught_up = False
+    keys = (request.key, request.range_end)
     if parts is not None and parts != [range_bounds(*keys)]:
         # Progress reveals when a watched key has changed. For all keys together, that is no secret.
         keys = (parts[0][0], parts[0][1] or b"\0") if len(parts) == 1 else (b"\0", b"\0")
@@ -80,7 +81,8 @@ async def _changes(
                 yield waiting
             # More changes of the last revision may follow, so report progress only up to the revision before it.
             waiting = FollowResponse(changes=changes, revision=changes[-1].event.kv.mod_revision - 1, warning=warning)
-    waiting.revision, waiting.warning = last, warning
+    waiting.revision = last
+    waiting.warning = warning
     yield waiting
 
 
@@ -112,7 +114,8 @@ async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> A
             if revisions and revisions[-1] > done:
                 # Extend the span to the current revision. A reader that is slower than the writers would otherwise fall
                 # ever further behind.
-                begin, done = max(revisions[0], done + 1), hub.store.current_revision
+                begin = max(revisions[0], done + 1)
+                done = hub.store.current_revision
                 yield begin, done
             elif progress:
                 done = max(progress, done)

@@ -112,7 +112,8 @@ class HistoryService(HistoryServicer):
             request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
         request.to_revision = last
         first = max(request.from_revision, 0 if request.backwards else request.after.revision)
-        answer, changes = partial(pb.ReadHistoryResponse, header=header, last_revision=last), None
+        answer = partial(pb.ReadHistoryResponse, header=header, last_revision=last)
+        changes = None
         if restored:
             yield answer(warning=restored)
         async with aclosing(with_heartbeats(read_history(store, request, parts))) as lists:
@@ -187,7 +188,8 @@ class HistoryService(HistoryServicer):
                 yield response
 
     async def Budget(self, request: pb.HistoryBudgetRequest, context: Any) -> pb.HistoryBudgetResponse:
-        server, store = self._server, self._server.store
+        server = self._server
+        store = self._server.store
         if request.HasField("unread_bytes"):
             who = identify(server, context)
             await server.history.set_unread_bytes(request.unread_bytes, who.user, who.revision)
@@ -211,7 +213,8 @@ class HistoryService(HistoryServicer):
         )
 
     async def Digest(self, request: pb.HistoryDigestRequest, context: Any) -> pb.HistoryDigestResponse:
-        server, store = self._server, self._server.store
+        server = self._server
+        store = self._server.store
         if not 0 < request.from_revision <= request.to_revision:
             raise _bad(f"there are no revisions from {request.from_revision} to {request.to_revision}")
         if server.leader_id or request.to_revision > store.current_revision:
@@ -224,7 +227,8 @@ class HistoryService(HistoryServicer):
         return pb.HistoryDigestResponse(header=server.header_message(store.current_revision), sha256=found)
 
     async def Erase(self, request: pb.EraseRequest, context: Any) -> pb.EraseResponse:
-        server, store = self._server, self._server.store
+        server = self._server
+        store = self._server.store
         _check_erase(request)
         who = await check_root(server, context)
         if request.revision > store.current_revision:
@@ -241,7 +245,8 @@ class HistoryService(HistoryServicer):
         return response
 
     async def Erasures(self, request: pb.ErasuresRequest, context: Any) -> pb.ErasuresResponse:
-        server, store = self._server, self._server.store
+        server = self._server
+        store = self._server.store
         await check_root(server, context)
         newest = min(request.before - 1, store.erasures) if request.before else store.erasures
         return pb.ErasuresResponse(

@@ -56,7 +56,8 @@ class BackupJob:
         config = self._server.config
         assert config.backup_dir is not None, "only members with a backup directory take this job"
         await self._server.shipper.name_timeline()
-        local, destination = self._server.shipper.local, self._server.shipper.destination
+        local = self._server.shipper.local
+        destination = self._server.shipper.destination
         assert local is not None
         assert destination is not None
         await in_daemon_thread(local.list)  # fails if the folder has vanished and there is no URL
@@ -84,7 +85,8 @@ class BackupJob:
 
     async def _schedules(self) -> dict[str, int]:
         """Return the `keep` of each backup schedule, paused or not, by its name."""
-        found, after = dict[str, int](), ""
+        found = dict[str, int]()
+        after = ""
         while page := list_schedules(self._server.store, after, 100):
             for schedule in page:
                 if (schedule.task.queue, schedule.task.name) == (BACKUP_QUEUE, "backup"):
@@ -116,7 +118,8 @@ class BackupJob:
         try:
             key = await in_daemon_thread(server.backups.key)
             async with server.backups.frozen_copy(**self._labels) as frozen:
-                header, name = frozen.header, frozen.header.file_name
+                header = frozen.header
+                name = frozen.header.file_name
                 await in_daemon_thread(partial(disk.check_room, folder, header.store_bytes))
                 await in_daemon_thread(partial(Bucket(staging).put, name, frozen.encoded(key)))
             if try_restore:
@@ -141,7 +144,8 @@ async def _prune(
     bucket: Bucket, newest: Header, keep: int, schedules: dict[str, int], *, has_failed: bool
 ) -> dict[str, str]:
     """Delete old backups. A failure is only a warning, since retrying the job would add yet another backup."""
-    report, deleted = dict[str, str](), list[str]()
+    report = dict[str, str]()
+    deleted = list[str]()
     try:
         if keep:
             await in_daemon_thread(

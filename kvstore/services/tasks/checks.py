@@ -155,7 +155,8 @@ def fill_in(tasks: Sequence[Task]) -> None:
 
 
 def _fill_in_task(task: Task) -> None:
-    id_, queue = task.id, task.queue
+    id_ = task.id
+    queue = task.queue
     if not id_:
         id_ = task.id = new_id()
     check_name("a task's id", id_)
@@ -285,7 +286,8 @@ def check_complete(max_ops: int, request: TaskCompleteRequest) -> None:
 
 
 def _check_append(request: TaskCompleteRequest) -> None:
-    wanted, entry = request.checkpoint, request.checkpoint.entry
+    wanted = request.checkpoint
+    entry = request.checkpoint.entry
     if not wanted.HasField("entry"):
         if len(wanted.drop) > DROPPED_MAX or request.tasks or txns_of(request):
             raise bad_request(f"a checkpoint without an entry can only drop up to {DROPPED_MAX} entries")
@@ -301,7 +303,8 @@ def _check_append(request: TaskCompleteRequest) -> None:
     if not 0 <= entry.wait_ms <= DURATION_MS_MAX:
         raise bad_request(f"wait_ms is {entry.wait_ms}: it must be from 0 to 100 years")
     entry.DiscardUnknownFields()
-    entry.error, entry.user = shorten(entry.error, ERROR_LENGTH_MAX), ""
+    entry.error = shorten(entry.error, ERROR_LENGTH_MAX)
+    entry.user = ""
 
 
 def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:

@@ -134,7 +134,8 @@ class MemberJobs:
             log.warning("built-in job failed", task=task.id, job=task.name, reason=text)
             if task.name == "backup":  # take no more, so that the retry goes to another member
                 await self._task(work=pb.TaskWorkRequest(worker=self._lease, capacity=0))
-                self._has_failed, self._lease = True, 0
+                self._has_failed = True
+                self._lease = 0
             await self._task(fail=pb.TaskFailRequest(**end, error=text))
         else:
             self._has_failed &= task.name != "backup"

@@ -70,7 +70,8 @@ class Lists:
         if len(request.text) > TEXT_LENGTH_MAX:
             raise bad_request(f"the text to search for can have at most {TEXT_LENGTH_MAX} characters")
         await self._server.linearizable()
-        auth, who = self._store.auth, self._server.auth.identify(call)
+        auth = self._store.auth
+        who = self._server.auth.identify(call)
         check(refuse_queue(auth, who, request.queue) if request.queue else auth.refuse_stale(who))
         response = await (self._newest_first if is_newest_first else self._by_id)(call, request, who)
         check_unchanged(self._server, auth)
@@ -95,13 +96,17 @@ class Lists:
         raise _no_index("the cluster is still indexing the tasks from before its upgrade")
 
     async def _newest_first(self, call: Call, request: TaskListRequest, who: Identity) -> TaskListResponse:
-        may_read, wanted = await self._readable_queues(who), min(request.limit or 100, LISTED_MAX)
+        may_read = await self._readable_queues(who)
+        wanted = min(request.limit or 100, LISTED_MAX)
         offset = read_offset(self._store)
         low, high = _bounds(request, offset)
         if request.parent:
             request.parent = id_to_read(self._store, who, request.parent)
         parent = read_head(TaskRows(self._store), request.parent) if request.parent else None
-        response, looked, looked_bytes, size = TaskListResponse(is_newest_first=True), 0, 0, 0
+        response = TaskListResponse(is_newest_first=True)
+        looked = 0
+        looked_bytes = 0
+        size = 0
         async with search(self._server, request.queue, request.state) as found:
             async for position in found.newest_first(_selection(request), low, high, may_read):
                 has_looked = looked >= LOOKED_MAX or looked_bytes >= LOOKED_BYTES_MAX or call.cancelled
@@ -115,7 +120,8 @@ class Lists:
                 response.after = f"{position[: index.TIME.size].hex()}/{status.task.id}"
                 may_continue = request.text and status.task.is_workflow
                 continued = read_continued_payload(TaskRows(self._store), status.task.id) if may_continue else b""
-                looked, looked_bytes = looked + 1, looked_bytes + status.ByteSize() + len(continued)
+                looked = looked + 1
+                looked_bytes = looked_bytes + status.ByteSize() + len(continued)
                 is_own = parent is None or status.task.parent.serial == parent.serial  # not of an earlier run
                 if is_own and status.task.id.startswith(request.prefix) and _matches(request, status, continued):
                     if request.text:
@@ -126,12 +132,15 @@ class Lists:
 
     async def names(self, call: Call) -> TaskNamesResponse:
         await self._server.linearizable()
-        auth, budget, names = self._store.auth, self._store.budget(), set[str]()
+        auth = self._store.auth
+        budget = self._store.budget()
+        names = set[str]()
         may_read = await self._readable_queues(self._server.auth.identify(call))
         async with search(self._server) as found:
             for state in (DONE + index.PRUNABLE, DONE, FAILED):
                 for _, queue, position in found.stored_series(index.state_rows(state) + index.BY_NAME):
-                    rows, id_ = TaskRows(self._store), id_at(position)
+                    rows = TaskRows(self._store)
+                    id_ = id_at(position)
                     if may_read(queue) and not is_subscription(queue) and queue_of(rows, id_) == queue:
                         names.add(read_options(rows, id_).name)
                     if len(names) > LISTED_MAX or call.cancelled:
@@ -144,7 +153,8 @@ class Lists:
 
     async def _pages(self, request: TaskListRequest, who: Identity) -> Pages:
         """Return the cheapest way to read all tasks that the request may ask for."""
-        auth, ledger = self._store.auth, self._server.tasks.ledger
+        auth = self._store.auth
+        ledger = self._server.tasks.ledger
         ids: list[str] | None = None
         prefixes = [request.prefix]
         if is_subscription(request.queue) and not request.prefix:
@@ -170,7 +180,8 @@ class Lists:
         return scan
 
     def _read_ids(self, ids: list[str], after: str, count: int) -> list[TaskStatus]:
-        found, size = list[TaskStatus](), 0
+        found = list[TaskStatus]()
+        size = 0
         for at in range(bisect_right(ids, after), len(ids)):
             if (status := read_status(self._store, ids[at])) is not None:
                 found.append(status)
@@ -180,19 +191,25 @@ class Lists:
         return found
 
     async def _by_id(self, call: Call, request: TaskListRequest, who: Identity) -> TaskListResponse:
-        auth, wanted = self._store.auth, min(request.limit or 100, LISTED_MAX)
+        auth = self._store.auth
+        wanted = min(request.limit or 100, LISTED_MAX)
         found: list[TaskStatus] = []
         seen, after = self._cursors.read(request.after)
         # A hidden position is known only to the member that made the cursor. If that was another member (`after` is
         # None), end the page at a visible task. Otherwise, a client that switches members could get stuck at hidden
         # tasks.
         may_end_hidden = after is not None
-        after, looked, size = after or seen, 0, 0
-        budget, is_full, following = self._store.budget(), False, await self._pages(request, who)
+        after = after or seen
+        looked = 0
+        size = 0
+        budget = self._store.budget()
+        is_full = False
+        following = await self._pages(request, who)
         page = following(after, PAGE_TASKS)
         while page and not is_full and not call.cancelled:
             for status in page:
-                after, looked = status.task.id, looked + 1
+                after = status.task.id
+                looked = looked + 1
                 if self._may_see(who, status):
                     seen = after
                     # Clients that predate pruning would take the missing result for an empty one.
@@ -217,11 +234,14 @@ async def visible_schedules(
 ) -> tuple[list[TaskSchedule], bool]:
     """Return a page of schedules under the names that their users gave, and whether more follow."""
     found: list[TaskSchedule] = []
-    after, size, budget = request.after and stored_name(request.after, chr(sys.maxunicode)), 0, store.budget()
+    after = request.after and stored_name(request.after, chr(sys.maxunicode))
+    size = 0
+    budget = store.budget()
     while page := list_schedules(store, after, PAGE_TASKS):
         after = page[-1].name
         for one in page:
-            one.name, one.creator = given_name(one.name), ""
+            one.name = given_name(one.name)
+            one.creator = ""
             is_wanted = request.name in ("", one.name) and request.owner in ("", one.owner)
             if is_wanted and refuse_queue(store.auth, who, one.task.queue) is None:
                 if found and found[-1].name == one.name:  # a name is the cursor, so a page must have all namesakes

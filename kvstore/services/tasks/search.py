@@ -24,7 +24,8 @@ class Search:
 
     def __init__(self, replica: Replica, queue: str, state: int) -> None:
         ledger = replica.tasks.ledger
-        self._view, self._queue = replica.store.view(), queue
+        self._view = replica.store.view()
+        self._queue = queue
         self._budget = self._view.budget()
         self._states = [one for one in _STORED if state in (0, one % index.PRUNABLE)]
         self._running = list(ledger.held.values()) if state in (0, RUNNING) else []
@@ -49,7 +50,8 @@ class Search:
 
     def stored_series(self, head: bytes) -> Iterator[tuple[bytes, str, bytes]]:
         """Yield each series whose rows begin with `head`: its prefix, its queue, and its newest position."""
-        low, high = schema.TASK + head, schema.after(schema.TASK + head)
+        low = schema.TASK + head
+        high = schema.after(schema.TASK + head)
         while (row := self._first(low, high)) is not None:
             end = row.index(0, _QUEUE_AT)
             yield row[: end + 1], row[_QUEUE_AT:end].decode(), row[end + 1 :]

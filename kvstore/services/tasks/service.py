@@ -120,7 +120,8 @@ class TaskService:
         stored = read_schedule(rows, stored_name(wanted.name, wanted.task.queue)) or read_schedule(rows, wanted.name)
         if stored is not None and stored.task.queue != wanted.task.queue and self._server.store.auth.enabled:
             stored = None  # it may be another team's
-        now, offset = self._server.log_time(), read_offset(self._server.store)
+        now = self._server.log_time()
+        offset = read_offset(self._server.store)
         wanted.next_ms = first_time(wanted, stored, now // MILLISECOND, offset // MILLISECOND)
 
     def _change(
@@ -171,7 +172,8 @@ class TaskService:
             for command in commands:
                 check_early(server.store, server.tasks.ledger, command, who)
         if name != "complete_many":
-            raw, tag = commands[0].SerializeToString(), idempotency_tag_of(call, name.encode(), call.request)
+            raw = commands[0].SerializeToString()
+            tag = idempotency_tag_of(call, name.encode(), call.request)
             return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, tag)]
         # Each attempt is a separate command, and an idempotency tag can cover only one. No tag is needed here, because
         # the attempts' fencing tokens already make retries safe.
@@ -225,7 +227,8 @@ class TaskService:
     async def _journal(self, call: Call, request: pb.TaskJournalRequest) -> None:
         await self._server.linearizable()
         store = self._server.store
-        rows, request.id = TaskRows(store), id_to_read(store, self._server.auth.identify(call), request.id)
+        rows = TaskRows(store)
+        request.id = id_to_read(store, self._server.auth.identify(call), request.id)
         head = read_head(rows, request.id)
         if head is None or store.auth.enabled:
             queue = queue_of(rows, request.id)
@@ -251,7 +254,8 @@ class TaskService:
 
     async def _schedules(self, call: Call, request: pb.TaskSchedulesRequest) -> None:
         await self._server.linearizable()
-        store, who = self._server.store, self._server.auth.identify(call)
+        store = self._server.store
+        who = self._server.auth.identify(call)
         check((table := store.auth).refuse_stale(who))
         found, more = await visible_schedules(store, who, request)
         check_unchanged(self._server, table)
@@ -262,7 +266,8 @@ class TaskService:
 
     async def _queues(self, call: Call, request: pb.TaskQueuesRequest) -> None:
         await self._server.linearizable()
-        table, ledger = self._server.store.auth, self._server.tasks.ledger
+        table = self._server.store.auth
+        ledger = self._server.tasks.ledger
         if len(request.names) > QUEUES_MAX:
             raise bad_request(f"{len(request.names)} names of queues; at most {QUEUES_MAX} are allowed")
         check(table.refuse_stale(who := self._server.auth.identify(call)))
@@ -345,7 +350,8 @@ def _refuse(calls: list[Call], error: KvError) -> None:
 
 def queue_info(ledger: Ledger, name: str) -> pb.TaskQueue:
     """Return the settings and counts of a queue."""
-    queue, stored_bytes = ledger.queues.get(name), max(ledger.usage.stored.get(name, 0), 0)
+    queue = ledger.queues.get(name)
+    stored_bytes = max(ledger.usage.stored.get(name, 0), 0)
     if queue is None:
         return pb.TaskQueue(name=name, stored_bytes=stored_bytes)
     return pb.TaskQueue(

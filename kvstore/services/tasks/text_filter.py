@@ -50,7 +50,8 @@ def _plain_json(value: object) -> str:
 
 def _has_words(searched: str, text: str, whole: bool) -> bool:
     if _EMAIL.fullmatch(text):
-        searched, text = searched.lower(), text.lower()
+        searched = searched.lower()
+        text = text.lower()
     if text not in searched:
         return False
     if not _UUID.search(text):
@@ -64,11 +65,13 @@ def _pattern(text: str, whole: bool) -> re.Pattern[str]:
     after = "" if re.match(f"[{_UNSPACED}]", text[-1]) else f"(?!{_LETTER})"
     if not whole:
         return re.compile(before + re.escape(text) + after)
-    before, after = before or rf"(?<![^\W_]|[{_MARKED}])", after or rf"(?![^\W_]|[{_MARKED}])"
+    before = before or rf"(?<![^\W_]|[{_MARKED}])"
+    after = after or rf"(?![^\W_]|[{_MARKED}])"
     if text[0].isdigit():
         before += r"(?<!\d\.)(?<![\[,:]-)"  # a fraction, or a negative number in JSON
     if text[-1].isdigit():
         after += r"(?!\.\d)"
     if _EMAIL.fullmatch(text):
-        before, after = rf"{before}(?<![._+-])(?<!\w')", rf"{after}(?![.-]{_LETTER})"
+        before = rf"{before}(?<![._+-])(?<!\w')"
+        after = rf"{after}(?![.-]{_LETTER})"
     return re.compile(before + re.escape(text) + after)

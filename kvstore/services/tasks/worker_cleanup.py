@@ -51,8 +51,10 @@ class WorkerCleanup:
 
         Normally the worker's own member does this. This check covers the case that the member is down.
         """
-        table, ledger = self._server.store.auth, self._server.tasks.ledger
-        before, self._checked = self._checked, table if self._server.leads else None
+        table = self._server.store.auth
+        ledger = self._server.tasks.ledger
+        before = self._checked
+        self._checked = table if self._server.leads else None
         if self._checked is None or table is before or not table.enabled:
             return
         for holder in list(ledger.workers.values()):

@@ -173,7 +173,8 @@ class WorkerStream:
             propose_as_member(self._server, command, lambda _: self._proposing.difference_update(timed))
 
     def _beat(self, beats: Sequence[pb.TaskBeat]) -> None:
-        now, held = asyncio.get_running_loop().time(), self._held_by_token()
+        now = asyncio.get_running_loop().time()
+        held = self._held_by_token()
         for beat in beats:
             if beat.token not in held:
                 continue
@@ -204,7 +205,9 @@ class WorkerStream:
         request.ClearField("beats")
         request.ClearField("starting")
         request.ClearField("stalled")
-        request.stream, request.is_closed, request.is_gone = self._number, False, False
+        request.stream = self._number
+        request.is_closed = False
+        request.is_gone = False
         self._wanted = request
         self._server.features.when_enabled(TASKS, lambda: self._propose_registration(request), self._registered)
 
@@ -263,7 +266,8 @@ class WorkerStream:
 
     def check_again(self) -> None:
         """Close the stream if its user is gone, or may no longer work on its queues."""
-        table, ledger = self._server.store.auth, self._server.tasks.ledger
+        table = self._server.store.auth
+        ledger = self._server.tasks.ledger
         if not table.enabled:
             return
         try:
@@ -302,10 +306,12 @@ class WorkerStream:
             self.stream.close()
 
     def _send_some(self, encoder: AttemptEncoder) -> None:
-        store, holder = self._server.store, self._workers.cleanup.holder(self._worker, self._number)
+        store = self._server.store
+        holder = self._workers.cleanup.holder(self._worker, self._number)
         held = {} if holder is None else holder.held
         who = self._login.identity()  # this cannot fail, since `check_again` drops a stream without a valid login
-        queues, ledger = () if holder is None else holder.queues, self._server.tasks.ledger
+        queues = () if holder is None else holder.queues
+        ledger = self._server.tasks.ledger
         if store.auth.enabled and refuse_work_isolated(store.auth, queues, who, ledger) is not None:
             self._close(PERMISSION_DENIED, is_denied=True)  # a subscription's keys have changed since the last tick
             return
@@ -337,10 +343,12 @@ class WorkerStream:
 
         Older clients would mistake a NOT_FOUND error for an expired lease, so a normal response is sent instead.
         """
-        holder, sources = self._workers.cleanup.holder(self._worker, self._number), self._server.tasks.ledger.sources
+        holder = self._workers.cleanup.holder(self._worker, self._number)
+        sources = self._server.tasks.ledger.sources
         if not (sources or self._groups):
             return
-        before, self._groups = self._groups, set() if holder is None else sources.keys() & holder.queues
+        before = self._groups
+        self._groups = set() if holder is None else sources.keys() & holder.queues
         if any(queue not in sources for queue in before):
             self._send(pb.TaskWorkResponse(is_deleted=True))
 

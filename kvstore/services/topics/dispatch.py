@@ -120,7 +120,8 @@ class Dispatcher:
     async def _read(self, first: int, last: int) -> None:
         """Propose the changes of these revisions that the subscription wants."""
         # Starting at revision 1 means starting at the oldest retained event, which is requested with revision 0.
-        begin, end = schema.event_from(first if first > 1 else 0), schema.event_from(last + 1)
+        begin = schema.event_from(first if first > 1 else 0)
+        end = schema.event_from(last + 1)
         # With few dispatchers, read without yielding first, so that the messages make it into the next log entry.
         is_urgent = self._shared.count <= READS_MAX
         while begin < end:
@@ -153,7 +154,8 @@ class Dispatcher:
         return [], end
 
     def _wanted(self, events: list[StoredEvent]) -> list[Fed]:
-        pattern, kind = pattern_of(self._source), self._source.kind
+        pattern = pattern_of(self._source)
+        kind = self._source.kind
         keyed = [(row, event_key(event)) for row, event in events if is_of_kind(kind, event)]
         # The messages of a topic share few keys, so each key is matched and encoded once.
         common = {key: _fed(self._queue, key) for key in {key for _, key in keyed} if is_wanted(pattern, key)}
@@ -214,13 +216,15 @@ class Dispatcher:
 
     def _is_stopped_by_quota(self) -> bool:
         """Whether a quota keeps messages in their topic, for too many dead letters, or for lack of consumers."""
-        store, queue = self._server.store, self._ledger.queues.get(self._queue)
+        store = self._server.store
+        queue = self._ledger.queues.get(self._queue)
         if not store.quotas.prefixes or queue is None or store.feature_level < schema.LEVEL_TASK_INDEX:
             return False
         limits = limits_of(QuotaChanges(store.quotas), self._queue)
         if limits and not queue.listeners:
             return True
-        was_over, self._is_over_quota = self._is_over_quota, exceeded(self._ledger, limits) is not None
+        was_over = self._is_over_quota
+        self._is_over_quota = exceeded(self._ledger, limits) is not None
         if self._is_over_quota and not was_over:
             log.warning("dispatch waits because dead letters exceed their quota", subscription=self._source.name)
         return self._is_over_quota
@@ -253,7 +257,8 @@ class Dispatcher:
 
     def wake_if_stalled(self) -> None:
         """Wake the dispatcher if consumers are nearly idle although the window has been full since the last poll."""
-        queue, before = self._ledger.queues.get(self._queue), self._polled
+        queue = self._ledger.queues.get(self._queue)
+        before = self._polled
         self._polled = fed(self._ledger, self._queue)
         self._calm = max(self._calm - 1, 0)
         if queue is not None and queue.listeners:
@@ -289,7 +294,8 @@ class Dispatcher:
         async with self._proposing:
             source = self._source
             counts = Counter([one.order async for one in queued(store, source.name, store.budget()) if one.order])
-            known, least = {key.order for key in source.deferred}, max(self._drained, _busy_min())
+            known = {key.order for key in source.deferred}
+            least = max(self._drained, _busy_min())
             busy = [order for order, count in counts.most_common() if count >= least and order not in known]
             del busy[DEFERRED_MAX - len(known) :]
             if busy:
@@ -302,7 +308,8 @@ class Dispatcher:
 
     async def _follow_key(self, order: bytes) -> None:
         """Dispatch the messages of a deferred key, a batch at a time, until it has caught up with the group."""
-        source, bounds = self._source, self._bounds
+        source = self._source
+        bounds = self._bounds
         while True:
             await self._wait_until_finished(order)
             while self._is_held_back():  # noqa: ASYNC110
@@ -346,7 +353,8 @@ class Dispatcher:
         """
         head = Place(revision=self._source.place.revision, sub=self._source.place.sub)
         found: list[Fed] = []
-        begin, end = row_after(after), row_after(head)
+        begin = row_after(after)
+        end = row_after(head)
         while begin < end and len(found) < FED_MAX:
             changes, begin = await self._find(bounds, after, begin, end)
             found += [one for one in changes if one.order == order]

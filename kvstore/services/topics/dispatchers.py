@@ -42,8 +42,10 @@ class Dispatchers:
 
     def _update(self) -> None:
         """Start and stop dispatchers, if this member has begun or ceased to lead, or subscriptions have changed."""
-        ledger, leads = self._server.tasks.ledger, self._server.leads
-        changed, ledger.changed_sources = ledger.changed_sources, set()
+        ledger = self._server.tasks.ledger
+        leads = self._server.leads
+        changed = ledger.changed_sources
+        ledger.changed_sources = set()
         if leads != self._leads:
             self._leads = leads
             changed = {*ledger.sources, *self._dispatchers}
@@ -72,7 +74,8 @@ class Dispatchers:
 
     async def _dispatch(self, queue: str, id_: int) -> None:
         """Dispatch while the subscription exists. After a failure, start again from the offsets in the state."""
-        wait, retention = RETRY_SECONDS, self._server.history.subscriptions
+        wait = RETRY_SECONDS
+        retention = self._server.history.subscriptions
         while (source := self._server.tasks.ledger.sources.get(queue)) is not None and source.id == id_:
             before = _progress(source)
             try:

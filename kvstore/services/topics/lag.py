@@ -49,7 +49,8 @@ class LagMeter:
 
     async def measure(self, is_listed: Callable[[str], bool] = bool, limit: int | None = None) -> list[Subscription]:
         """Return the subscriptions of both kinds in order of their names, with their offset, backlog and consumers."""
-        store, ledger = self._server.store, self._server.tasks.ledger
+        store = self._server.store
+        ledger = self._server.tasks.ledger
         sources = {one.name: one for one in await unregistered(store, ledger)}
         sources.update({one.name: one for one in ledger.sources.values()})
         self._counts = {name: count for name, count in self._counts.items() if name in sources}
@@ -69,7 +70,9 @@ class LagMeter:
         return found
 
     def _copy(self, source: Subscription) -> Subscription:
-        one, ledger, queue = Subscription(), self._server.tasks.ledger, SUBSCRIPTION_QUEUE + source.name
+        one = Subscription()
+        ledger = self._server.tasks.ledger
+        queue = SUBSCRIPTION_QUEUE + source.name
         one.CopyFrom(source)
         one.place.CopyFrom(offset_of(self._server.store, source))
         if queue in ledger.queues:
@@ -108,12 +111,15 @@ class LagMeter:
 
     async def _count(self, source: Subscription, deadline: float) -> bool:
         """Continue the count, and return whether it is finished."""
-        store, now = self._server.store, asyncio.get_running_loop().time
-        bounds, head = range_bounds(source.key, source.range_end), row_after(source.place)
+        store = self._server.store
+        now = asyncio.get_running_loop().time
+        bounds = range_bounds(source.key, source.range_end)
+        head = row_after(source.place)
         deferred = {key.order: row_after(key.place) for key in source.deferred}
         start = min([max(head, schema.event_from(resume_revision(source, source.place))), *deferred.values()])
         first = max(start, schema.event_from(max(store.horizon.highest(*bounds), 1)))
-        count, of = self._counts.get(source.name), (source.id, source.deferrals, head, first)
+        count = self._counts.get(source.name)
+        of = (source.id, source.deferrals, head, first)
         if count is None or count.of != of:
             count = self._counts[source.name] = _Count(of, first)
         count.time, end = now(), schema.event_from(store.current_revision + 1)
@@ -138,7 +144,8 @@ def _unread_among(
 
     Events are unread from the row `head` on. For a deferred key, the row in `deferred` replaces `head`.
     """
-    pattern, queue = pattern_of(source), SUBSCRIPTION_QUEUE + source.name
+    pattern = pattern_of(source)
+    queue = SUBSCRIPTION_QUEUE + source.name
     if pattern is not None:
         events = [one for one in events if not is_reclaimed(records, *one)]
     keyed = [(row, event_key(event)) for row, event in events if is_of_kind(source.kind, event)]

@@ -100,7 +100,8 @@ class SubscriptionService:
         await self._set(call, request)
 
     async def _set(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
-        server, wanted = self._server, request.subscription
+        server = self._server
+        wanted = request.subscription
         request.DiscardUnknownFields()
         fill_in(wanted)
         if not (wanted.is_ordered and request.keep):
@@ -128,7 +129,8 @@ class SubscriptionService:
 
     def _warning(self, request: pb.TaskSetSubscriptionRequest) -> str:
         """Return how the effect of a request differs from what its caller may expect, or ""."""
-        wanted, known = request.subscription, self._known(request.subscription.name)
+        wanted = request.subscription
+        known = self._known(request.subscription.name)
         source = updated(known, wanted)
         if known is not None and request.keep:
             # An ordered subscription takes the options that it does not have yet.
@@ -146,7 +148,8 @@ class SubscriptionService:
             return undated
         if known is not None and has_start(request) and not self._has_level:
             return f"below feature level 2, the messages that {known.name} has queued stay, and may arrive twice"
-        store, keys = self._server.store, range_bounds(source.key, source.range_end)
+        store = self._server.store
+        keys = range_bounds(source.key, source.range_end)
         if known is None and not (source.pattern or request.from_revision or request.from_time or request.only_new):
             sample = [KeyValue.FromString(row) for _, row in store.scan(*schema.latest_rows(*keys)).rows(SAMPLE_KEYS)]
             if any(kv.mod_revision < store.pruned.highest(*range_bounds(kv.key, b"")) for kv in sample):
@@ -178,11 +181,14 @@ class SubscriptionService:
 
     def _check_against_store(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
         """Check the pattern and the start position, and convert a start time to a revision. Raises KvError."""
-        store, wanted, ledger = self._server.store, request.subscription, self._server.tasks.ledger
+        store = self._server.store
+        wanted = request.subscription
+        ledger = self._server.tasks.ledger
         if store.auth.enabled:  # check permissions first, because the errors below reveal something about the keys
             command = TaskCommand(set_subscription=request)
             check(refuse(store.auth, command, self._server.auth.identify(call), TaskRows(store), ledger))
-        known, has_offset = self._known(wanted.name), stored_offset(store, wanted.name) is not None
+        known = self._known(wanted.name)
+        has_offset = stored_offset(store, wanted.name) is not None
         is_new_pattern = not has_offset if known is None else known.pattern != wanted.pattern
         if is_new_pattern and (error := foreign_syntax(wanted.pattern)) and not self._has_topic(wanted):
             raise bad_request(error)
@@ -242,7 +248,8 @@ class SubscriptionService:
         # Cancelling the others could affect a new subscription with the same name.
         state = pb.FAILED if self._has_level else pb.UNKNOWN
         await self._propose(call, TaskCommand(delete_subscription=request))
-        store, queue = self._server.store, SUBSCRIPTION_QUEUE + request.name
+        store = self._server.store
+        queue = SUBSCRIPTION_QUEUE + request.name
         budget = store.budget()
         for prefix in message_prefixes(request.name):
             after = ""
@@ -271,7 +278,9 @@ class SubscriptionService:
         if not 0 <= request.after.revision < schema.REVISION_MAX:
             raise bad_request(f"there is no revision {request.after.revision}")
         await self._server.linearizable()
-        store, ledger, queue = self._server.store, self._server.tasks.ledger, SUBSCRIPTION_QUEUE + request.name
+        store = self._server.store
+        ledger = self._server.tasks.ledger
+        queue = SUBSCRIPTION_QUEUE + request.name
         if store.auth.enabled:
             check(refuse_work_isolated(store.auth, [queue], self._server.auth.identify(call), ledger))
         source = ledger.sources.get(queue)
@@ -286,7 +295,8 @@ class SubscriptionService:
 
     async def _list(self, call: Call, request: pb.TaskSubscriptionsRequest) -> None:
         await self._server.linearizable()
-        table, who = self._server.store.auth, self._server.auth.identify(call)
+        table = self._server.store.auth
+        who = self._server.auth.identify(call)
         check(table.refuse_stale(who))
         found = await self._lag.measure(
             lambda name: name > request.after and refuse_queue(table, who, SUBSCRIPTION_QUEUE + name) is None, PAGE + 1
@@ -294,7 +304,11 @@ class SubscriptionService:
         check_unchanged(self._server, table)
         for one in found:
             if table.refuse_read(who, one.key, one.range_end) is not None:
-                one.key, one.range_end, one.pattern, one.unread, one.has_more_unread = b"", b"", "", 0, False
+                one.key = b""
+                one.range_end = b""
+                one.pattern = ""
+                one.unread = 0
+                one.has_more_unread = False
                 one.ClearField("deferred")  # this field holds digests of keys, from which the keys could be guessed
         self._tasks.reply(call, pb.TaskSubscriptionsResponse(subscriptions=found[:PAGE], more=len(found) > PAGE))
 

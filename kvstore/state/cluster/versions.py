@@ -60,7 +60,8 @@ def check_downgrade(versions: Versions, request: DowngradeRequest) -> Minor | No
         return None
     if request.action not in (DowngradeRequest.VALIDATE, DowngradeRequest.ENABLE):
         raise errors.UNKNOWN_METHOD.fresh()
-    target, cluster = parse_minor(request.version), versions.cluster
+    target = parse_minor(request.version)
+    cluster = versions.cluster
     if target is None:
         raise errors.WRONG_DOWNGRADE_FORMAT.fresh()
     if cluster is None:

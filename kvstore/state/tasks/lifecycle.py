@@ -174,7 +174,8 @@ class Lifecycle:
             if other is not None:
                 return other.decode()
             self.rows.put(unique_row(task.queue, task.unique_key), id_.encode())
-        totals, queue = self.ledger.totals, task.queue
+        totals = self.ledger.totals
+        queue = task.queue
         is_indexed = self.has_index and not is_subscription(queue)
         if is_indexed:
             self.note_if_empty()
@@ -281,7 +282,10 @@ class Lifecycle:
         unread_signals: int = 0,
     ) -> "TaskState.ValueType":
         # Reading a field of a protobuf is slow, and most tasks have no `note`.
-        note, has_note, id_, queue = delivery.task, delivery.HasField("task"), delivery.item, delivery.queue
+        note = delivery.task
+        has_note = delivery.HasField("task")
+        id_ = delivery.item
+        queue = delivery.queue
         keep = KEEP_MESSAGE_MS if state != FAILED and is_subscription(queue) else keep_ms(note, state)
         if delivery.order:
             self.gone.append(delivery)
@@ -296,7 +300,8 @@ class Lifecycle:
         if unread_signals:
             end.unread_signals = unread_signals
         if result or error or delivery.error_bytes:
-            end.result, end.error = result, error
+            end.result = result
+            end.error = error
             end.error_size = len(error.encode()) if self.counts_errors else 0
             self.ledger.totals.bytes += len(result) + end.error_size - delivery.error_bytes
         if self.has_index:
@@ -345,7 +350,9 @@ class Lifecycle:
         listing = end.listing
         if not listing:
             return
-        state, size, prunable = end.state, _outcome_bytes(queue, end), 0
+        state = end.state
+        size = _outcome_bytes(queue, end)
+        prunable = 0
         if state != FAILED and not is_kept:
             head = self.journals.head(id_) if is_run(listing) else None
             prunable = size + prunable_definition_bytes(listing) + (0 if head is None else journal_bytes(head))
@@ -383,7 +390,8 @@ class Lifecycle:
         if not end.result or head.record_bytes + len(end.result) <= RECORD_BYTES_MAX:
             entry.data = end.result
         else:
-            entry.state, entry.error = FAILED, "the parent's journal has no room for the result of its child"
+            entry.state = FAILED
+            entry.error = "the parent's journal has no room for the result of its child"
         if end.state != DONE and (own := self.journals.head(id_)) is not None:
             head.has_compensated |= own.has_compensated  # resuming the parent may resume this child
         self.notify(parent.id, head, entry, end.time)
@@ -419,7 +427,8 @@ class Lifecycle:
             # could recurse without limit.
             self.set_timer(now, GROUP_FAILED, f"{then}\0{id_}")
         elif self.groups.one_done(then):
-            task, end = read_options(self.rows, then), read_end(self.rows, then)
+            task = read_options(self.rows, then)
+            end = read_end(self.rows, then)
             if end is None or end.state == FAILED:
                 if end is not None:
                     self.delete_end(task, end)
@@ -432,7 +441,8 @@ class Lifecycle:
         has_failed = end is not None and end.state != DONE
         if not has_failed or self.groups.left(then) is None or read_end(self.rows, then) is not None:
             return
-        failed, last = read_options(self.rows, id_), read_options(self.rows, then)
+        failed = read_options(self.rows, id_)
+        last = read_options(self.rows, then)
         if self.has_isolation and not (failed.then == then and self._is_same_group(id_, then)):
             return  # another task has reused one of the two ids since the timer was set
         if not self._cancel_if_no_room(last, now):

@@ -53,7 +53,8 @@ def read_options(rows: TaskRows, id_: str) -> Task:
     assert first is not None, f"task {id_} has no definition"
     if len(first) < PIECE_BYTES:
         return Task.FromString(first)
-    kept, at = b"", 0
+    kept = b""
+    at = 0
     while (head := rows.get_part(row, at, _FIELD_HEAD_BYTES)) and head[0] in (_ID, _QUEUE, _NAME, _PAYLOAD):
         size, start = varint_at(head, 1)
         if head[0] in (_ID, _QUEUE) or (head[0] == _NAME and size < PIECE_BYTES):
@@ -127,9 +128,11 @@ def list_tasks(
 
     `state` is a hint: the result skips no task in that state, but may include others.
     """
-    rows, kind = TaskRows(store), _LISTED.get(state, TASKS)
+    rows = TaskRows(store)
+    kind = _LISTED.get(state, TASKS)
     low = max(after.encode() + b"\0", prefix.encode())
-    found, offset = list[TaskStatus](), time_offset(rows)
+    found = list[TaskStatus]()
+    offset = time_offset(rows)
     for row, _ in rows.scan(kind + low, kind + prefix.encode() + b"\xff", count):
         id_ = row[1:].decode()
         found.append(_status(rows, id_, read_task(rows, id_), offset))

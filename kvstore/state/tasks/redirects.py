@@ -38,7 +38,8 @@ def _owner(rows: TaskRows, value: bytes) -> str:
 
 def add(tasks: Lifecycle, skipped: Sequence[Task], now: int) -> None:
     for task in skipped:
-        row, owner = REDIRECTS + task.id.encode(), tasks.unique_key_owner(task)
+        row = REDIRECTS + task.id.encode()
+        owner = tasks.unique_key_owner(task)
         if owner and GENERATED_ID.fullmatch(task.id) and not tasks.is_known(task.id) and tasks.rows.get(row) is None:
             submitted = read_options(tasks.rows, owner.decode()).submitted
             tasks.rows.put(row, value := b"%b\0%b\0%d" % (task.queue.encode(), owner, submitted))

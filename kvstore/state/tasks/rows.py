@@ -29,11 +29,13 @@ class TaskRows:
         """Begin the next write group. The changes must be in the store."""
         if self.committed_rows is not None:
             self.committed_rows.update(self.changes)
-        self.changes, self.size_bytes = {}, 0
+        self.changes = {}
+        self.size_bytes = 0
 
     def reload(self) -> None:
         """Stop collecting changed rows and empty the cache, because a snapshot has replaced the state."""
-        self.committed_rows, self._cached = None, {}
+        self.committed_rows = None
+        self._cached = {}
 
     def get(self, row: bytes) -> bytes | None:
         if row in self.changes:

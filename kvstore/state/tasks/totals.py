@@ -35,7 +35,8 @@ def count_totals(rows: TaskRows) -> LedgerTotals:
     size += sum(len(entry) + ENTRY_BYTES for entry in _values(rows, ENTRIES))
     size += sum(len(row + value) for row, value in all_rows(rows, REDIRECTS))
     totals = LedgerTotals.FromString(rows.get(TOTALS) or b"")
-    totals.bytes, totals.schedules = size, len(schedules)
+    totals.bytes = size
+    totals.schedules = len(schedules)
     return totals
 
 
@@ -53,7 +54,8 @@ def bump_tokens(store: MvccStore, bump: int) -> bool:
     stored = TaskRows(store).get(TOTALS)
     if not bump or store.feature_level < schema.LEVEL_TASK_INDEX:
         return not (bump and stored)
-    totals, batch = LedgerTotals.FromString(stored or b""), store.engine.batch()
+    totals = LedgerTotals.FromString(stored or b"")
+    batch = store.engine.batch()
     totals.number += bump
     batch.put(schema.TASK + TOTALS, totals.SerializeToString())
     store.write(batch)

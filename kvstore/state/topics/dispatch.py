@@ -22,14 +22,17 @@ def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
         del source.deferred[:]
         source.deferred.extend(found.deferred.keys)
         source.deferrals += 1
-    prefix, hold_ms = task.id, task.run_timeout_ms
+    prefix = task.id
+    hold_ms = task.run_timeout_ms
     task.id = ""
     # Cache of encoded tasks (without the id field), by key and ordering key
     encoded: dict[tuple[bytes, bytes], bytes] = {}
     unordered: list[str] = []  # consecutive messages without an ordering key, which are offered together
     count = size = 0
     for change in found.changes:
-        offset, key, order = change.place, change.key, change.order
+        offset = change.place
+        key = change.key
+        order = change.order
         id_ = f"{prefix}{offset.revision}.{offset.sub}"
         if tasks.is_known(id_):
             id_ = id_in_queue(tasks.rows, found.queue, id_) if tasks.has_isolation else id_
@@ -37,11 +40,13 @@ def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
                 continue
         rest = encoded.get((key, order))
         if rest is None:
-            task.payload, task.order = key, order
+            task.payload = key
+            task.order = order
             rest = encoded[key, order] = task.SerializeToString()
         definition = field(b"\x0a", id_.encode()) + rest  # Task.id is the first field
         tasks.rows.put_large(TASKS + id_.encode(), definition)
-        count, size = count + 1, size + len(definition)
+        count = count + 1
+        size = size + len(definition)
         if not order:
             unordered.append(id_)
             continue

@@ -89,7 +89,8 @@ def _advance(tasks: Lifecycle, source: Subscription, check: SubscriptionCheck, n
 
 def _move_past(offset: Place, revision: int) -> None:
     if revision >= offset.revision:
-        offset.revision, offset.sub = revision, END_OF_REVISION
+        offset.revision = revision
+        offset.sub = END_OF_REVISION
 
 
 def _withdraw_report(tasks: Lifecycle, queue: str, id_: str, now: int) -> bool:

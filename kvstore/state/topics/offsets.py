@@ -46,7 +46,8 @@ async def unregistered(reader: Reader, ledger: Ledger) -> list[Subscription]:
     """Return the ordered subscriptions that have an offset key but no definition. Older clients create these."""
     found: list[Subscription] = []
     for kv in await _read(reader, SUBSCRIPTION_KEYS, UNREGISTERED_MAX):
-        offset, suffix = _offset_in(kv), kv.key.removeprefix(SUBSCRIPTION_KEYS)
+        offset = _offset_in(kv)
+        suffix = kv.key.removeprefix(SUBSCRIPTION_KEYS)
         name = suffix.decode(errors="replace")
         if offset is not None and name and name.encode() == suffix and SUBSCRIPTION_QUEUE + name not in ledger.sources:
             found.append(Subscription(name=name, is_ordered=True, place=offset))
@@ -55,7 +56,8 @@ async def unregistered(reader: Reader, ledger: Ledger) -> list[Subscription]:
 
 async def _read(reader: Reader, prefix: bytes, count: int) -> list[KeyValue]:
     """Return the first keys with a prefix."""
-    scan, budget = reader.scan_latest(prefix, schema.after(prefix)), reader.budget()
+    scan = reader.scan_latest(prefix, schema.after(prefix))
+    budget = reader.budget()
     found: list[KeyValue] = []
     while not scan.done and len(found) < count:
         found += [KeyValue.FromString(kv) for _, kv in scan.rows(min(_CHUNK, count - len(found)))]

@@ -38,7 +38,8 @@ async def backlogs(ledger: Ledger, prefixes: frozenset[bytes], budget: Budget) -
     sizes = {prefix: dead_letter_bytes(ledger, prefix) for prefix in prefixes}
     lengths = {len(prefix) for prefix in prefixes}
     for queue in [ledger.queues[name] for name in ledger.sources] if prefixes else ():
-        key, row = permission_key(queue.name), queue.row
+        key = permission_key(queue.name)
+        row = queue.row
         for prefix in prefixes & {key[:length] for length in lengths}:
             sizes[prefix] += TASK_BYTES * (1 + row.waiting + row.behind + row.delayed + queue.running)
         await budget.pause_if_spent()

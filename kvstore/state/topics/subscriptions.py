@@ -144,7 +144,8 @@ def _store(ledger: Ledger, source: Subscription, request: TaskSetSubscriptionReq
 
 
 def _put_offset(group: WriteGroup, request: TaskSetSubscriptionRequest) -> None:
-    name, start = request.subscription.name, start_of(request, group.current_revision)
+    name = request.subscription.name
+    start = start_of(request, group.current_revision)
     key = offset_key(name)
     group.put(key, encode_offset((start.revision, END_OF_REVISION)), 0, group.get_latest(key))
     _delete_key(group, attempts_key(name))
@@ -164,7 +165,8 @@ def _delete_key(group: WriteGroup, key: bytes) -> None:
 
 async def delete_subscription(tasks: Lifecycle, group: WriteGroup, name: str) -> None:
     """Delete a subscription. The member that serves the request then discards the dead letters. Raises KvError."""
-    queue, ledger = SUBSCRIPTION_QUEUE + name, tasks.ledger
+    queue = SUBSCRIPTION_QUEUE + name
+    ledger = tasks.ledger
     known = ledger.sources.get(queue)
     if known is None and (not tasks.has_delivery or stored_offset(group, name) is None):
         raise NO_SUBSCRIPTION.fresh()

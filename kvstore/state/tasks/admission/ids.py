@@ -75,7 +75,8 @@ def resolve(rows: TaskRows, table: AuthTable, user: str, command: TaskCommand) -
     if kind in ("cancel", "retry") and not (request := getattr(command, kind)).is_exact:
         request.id = id_to_change(rows, table, user, request.id, request.HasField("is_exact"))
     elif kind == "delete_schedule":
-        name, owner = command.delete_schedule.name, command.delete_schedule.owner
+        name = command.delete_schedule.name
+        owner = command.delete_schedule.owner
         found = _schedules(rows, table, user, name)
         owned = {queue: one for queue, one in found.items() if owner and _schedule(rows, one).owner == owner}
         command.delete_schedule.name = _only("schedule", name, owned or _changeable(table, user, found) or found)
@@ -151,7 +152,8 @@ def _may_use(table: AuthTable, user: str, queue: str) -> bool:
 def _queues_under(rows: TaskRows, table: AuthTable, user: str, prefix: bytes, wants_all: bool = False) -> list[str]:
     """Return the first queues that the user may use, among those whose names follow `prefix` in a row's key."""
     found: list[str] = []
-    count, end = SCHEDULES_MAX if wants_all else MATCHES_MAX, QUEUE_KEYS + b"\xff"
+    count = SCHEDULES_MAX if wants_all else MATCHES_MAX
+    end = QUEUE_KEYS + b"\xff"
     for low, high in table.readable(user, QUEUE_KEYS, end, or_writable=True):
         bounds = [prefix + key.removeprefix(QUEUE_KEYS) for key in (low, high or end)]
         queues = [row.removeprefix(prefix).decode() for row, _ in rows.scan(bounds[0], bounds[1], count)]

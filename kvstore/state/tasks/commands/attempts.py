@@ -97,7 +97,8 @@ def _stop_run_timeouts(tasks: Lifecycle, tokens: Sequence[int]) -> None:
 async def worker_gone(tasks: Lifecycle, group: WriteGroup, lease: int) -> None:
     """End the attempts of a worker whose lease has expired or was revoked. Works in time slices."""
     if lease in tasks.ledger.workers:
-        budget, reports_starts = group.budget(), tasks.ledger.workers[lease].row.reports_starts
+        budget = group.budget()
+        reports_starts = tasks.ledger.workers[lease].row.reports_starts
         for delivery in tasks.ledger.leave(lease):
             attempt_lost(tasks, delivery, reports_starts, group.entry_time)
             await budget.pause_if_spent()
@@ -166,7 +167,8 @@ def acknowledge(
     tasks: Lifecycle, group: WriteGroup, attempts: Sequence[TaskCompleteRequest], who: Identity
 ) -> AppliedResult:
     """Complete attempts without a result. Acknowledged messages of a subscription are deleted at once."""
-    now, ledger = group.entry_time, tasks.ledger
+    now = group.entry_time
+    ledger = tasks.ledger
     held = {one.token: found for one in attempts if (found := held_attempt(tasks, one.id, one.token))}
     if group.auth.table.enabled:
         rule = refuse_work_isolated if tasks.has_isolation else refuse_work
@@ -176,7 +178,8 @@ def acknowledge(
     freed = 0
     for token, delivery in held.items():
         ledger.settle(token)
-        queue, id_ = delivery.queue, delivery.item
+        queue = delivery.queue
+        id_ = delivery.item
         ledger.queues[queue].completed += 1
         if not is_subscription(queue):
             tasks.end(delivery, DONE, now)

@@ -33,7 +33,8 @@ def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
     queue = ledger.queues.get(name)
     if queue is None or not queue.row.clearing:
         return
-    row, left = ledger.touch(name), STEP_MAX
+    row = ledger.touch(name)
+    left = STEP_MAX
     for token in sorted([token for token, held in ledger.held.items() if held.queue == name])[:left]:
         tasks.cancelled.append((ledger.held[token].holder, token))
         _remove(tasks, ledger.settle(token), now)
@@ -47,7 +48,8 @@ def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
             left -= 1
         else:
             examined = _remove_delayed(tasks, queue, left, now)
-            left, is_searched = left - examined, not examined
+            left = left - examined
+            is_searched = not examined
     tasks.rows.large_bytes += STEP_BYTES * (STEP_MAX - left)
     if queue.running or row.waiting or (row.delayed and not is_searched):
         tasks.set_timer(now, CLEAR, name)
@@ -66,7 +68,8 @@ def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int
     A scan is needed because delayed messages are indexed only by their timers.
     """
     for prefix in sorted([one.encode() for one in message_prefixes(queue.name.removeprefix(SUBSCRIPTION_QUEUE))]):
-        low, high = max(queue.row.clearing.encode(), prefix), prefix + b"\xff"
+        low = max(queue.row.clearing.encode(), prefix)
+        high = prefix + b"\xff"
         rows = tasks.rows.scan(DELIVERIES + low, DELIVERIES + high, count) if low < high else []
         for _, value in rows:
             delivery = Delivery.FromString(value)

@@ -29,7 +29,8 @@ def _refusal(reason: str) -> KvError:
 
 def dismiss(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> "TaskState.ValueType":
     """Delete a finished task, and return the state to report. Raises KvError."""
-    id_, end = wanted.id, read_end(tasks.rows, wanted.id)
+    id_ = wanted.id
+    end = read_end(tasks.rows, wanted.id)
     if not tasks.is_known(id_):
         raise NO_TASK.fresh()
     # Programs that dismiss dead letters rely on this refusal if one has been retried meanwhile.
@@ -93,6 +94,8 @@ def _keep_only_id(tasks: Lifecycle, task: Task, end: TaskEnd) -> None:
     tasks.rows.put_large(TASKS + row, task.SerializeToString())
     tasks.ledger.totals.bytes += task.ByteSize() - before
     tasks.ledger.usage.add(task.queue, task.ByteSize() - before)
-    end.result, end.prunable_bytes, end.is_pruned = b"", 0, True
+    end.result = b""
+    end.prunable_bytes = 0
+    end.is_pruned = True
     tasks.index_end(task.queue, task.id, end, is_kept=True)
     tasks.rows.put_large(ENDS + row, end.SerializeToString())

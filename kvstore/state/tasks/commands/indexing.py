@@ -84,7 +84,8 @@ def _index_rows(tasks: Lifecycle, now: int) -> None:
         if tasks.rows.large_bytes >= enough:
             break
     if len(found) < STEP_ROWS and tasks.rows.large_bytes < enough:  # new tasks may keep arriving behind the last one
-        totals.is_indexed, totals.indexed_until = kind == SCHEDULES, SCHEDULES
+        totals.is_indexed = kind == SCHEDULES
+        totals.indexed_until = SCHEDULES
     tasks.ledger.write_totals()
 
 
@@ -92,7 +93,9 @@ def _index_task(tasks: Lifecycle, id_: str, now: int) -> None:
     options = read_options(tasks.rows, id_)
     if options.submitted:
         return
-    queue, end, delivery = options.queue, read_end(tasks.rows, id_), tasks.ledger.find(id_)
+    queue = options.queue
+    end = read_end(tasks.rows, id_)
+    delivery = tasks.ledger.find(id_)
     if is_subscription(queue):
         if end is not None and end.state == FAILED and not end.listing:
             end.listing = listing_of(options, 0, end.time)

@@ -38,7 +38,8 @@ def attempt_lost(tasks: Lifecycle, delivery: Delivery, reports_starts: bool, now
     if not reports_starts or delivery.task.is_cancelled:
         tasks.attempt_failed(delivery, WORKER_GONE, now)
         return
-    task, was_suspect = read_options(tasks.rows, delivery.item), is_suspect(delivery)
+    task = read_options(tasks.rows, delivery.item)
+    was_suspect = is_suspect(delivery)
     if delivery.awaits_start and needs_start(task, was_suspect):
         delivery.attempt -= 1  # the attempt has certainly not run
     elif was_suspect or runs_at_most_once(task):

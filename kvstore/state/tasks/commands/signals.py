@@ -43,7 +43,8 @@ def check(tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task], succeeded
 
 def _open_journal(tasks: Lifecycle, group: WriteGroup, id_: str) -> JournalHead:
     """Return the head of a journal to which the request's user may add a signal. Raises KvError."""
-    queue, table = queue_of(tasks.rows, id_), group.auth.table
+    queue = queue_of(tasks.rows, id_)
+    table = group.auth.table
     if queue is None:
         raise KvError(Code.NOT_FOUND, f"kvstore: there is no such task: {id_[:256]}")
     # The applier has already checked that the user's identity is current.

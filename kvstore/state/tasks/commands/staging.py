@@ -47,7 +47,8 @@ def submit_part(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, 
     """
     # The key includes the user, so that no user can add to another user's group.
     key = blake2b(f"{user}\0{wanted.part.group}".encode(), digest_size=16).hexdigest()
-    offset, staged = wanted.part.offset, _read(tasks, key)
+    offset = wanted.part.offset
+    staged = _read(tasks, key)
     if staged is None:
         if not wanted.tasks:
             return b""  # timers have already created the remaining tasks
@@ -58,7 +59,9 @@ def submit_part(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, 
         )
     if offset > staged.stored or offset + len(wanted.tasks) > staged.size or (staged.is_discarded and not staged.id):
         raise PART_LOST.fresh()
-    is_repeated, isolates, now = offset < staged.stored, tasks.isolates(group), group.entry_time
+    is_repeated = offset < staged.stored
+    isolates = tasks.isolates(group)
+    now = group.entry_time
     if wanted.tasks and not is_repeated:
         check_new(tasks, group, wanted.tasks, staged.stored_bytes)
         _check_ids(tasks, key, wanted, isolates)

@@ -221,10 +221,12 @@ def _cancel_unfinished(tasks: Lifecycle, delivery: Delivery, now: int) -> "TaskS
 
 
 def retry(tasks: Lifecycle, wanted: TaskRetryRequest, now: int, user: str) -> bytes:
-    id_, rerun = wanted.id, [wanted.from_entry] if wanted.from_entry and tasks.has_run_status else []
+    id_ = wanted.id
+    rerun = [wanted.from_entry] if wanted.from_entry and tasks.has_run_status else []
     if not tasks.is_known(id_):
         raise NO_TASK.fresh()
-    task, end = read_options(tasks.rows, id_), read_end(tasks.rows, id_)
+    task = read_options(tasks.rows, id_)
+    end = read_end(tasks.rows, id_)
     head = tasks.journals.head(id_) if task.is_workflow else None
     if rerun:
         _check_rerun(tasks, task, end, head, wanted.from_entry)

@@ -62,7 +62,8 @@ def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> Ap
 
 
 def fire(tasks: Lifecycle, group: WriteGroup, found: TasksDue) -> None:
-    now, enough = group.entry_time, tasks.rows.large_bytes + DUE_BYTES_MAX
+    now = group.entry_time
+    enough = tasks.rows.large_bytes + DUE_BYTES_MAX
     for timer in found.timers:
         if tasks.has_isolation and tasks.rows.large_bytes >= enough:
             break
@@ -70,7 +71,8 @@ def fire(tasks: Lifecycle, group: WriteGroup, found: TasksDue) -> None:
         if value is None or timer_time(timer) > now:
             continue
         tasks.rows.drop(timer)
-        kind, id_ = value[:1], value[1:].decode()
+        kind = value[:1]
+        id_ = value[1:].decode()
         if kind == DELIVERY:
             tasks.ledger.due(timer, id_, now)
         elif kind == DELETE:

@@ -64,7 +64,8 @@ def _deadline(delivery: Delivery, now: int) -> int:
 def _set_holder(delivery: Delivery, worker: Worker, now: int) -> None:
     delivery.holder = worker.id
     if worker.row.reports_starts:
-        delivery.awaits_start, delivery.at = True, 0
+        delivery.awaits_start = True
+        delivery.at = 0
     else:
         delivery.at = _deadline(delivery, now)
 
@@ -78,7 +79,8 @@ class Ledger:
 
     def limit(self, starts: int, held: int) -> None:
         """Allow at most `starts` more assignments. Once `held` tasks are running, cap each queue at SHARE tasks."""
-        self._starts_left, self._held_max = starts, held
+        self._starts_left = starts
+        self._held_max = held
 
     def _has_share(self, queue: Queue) -> bool:
         return len(self.held) < self._held_max or queue.running < SHARE
@@ -168,7 +170,8 @@ class Ledger:
         if delivery.is_behind:
             queue.row.behind -= 1
             delivery.is_behind = False
-        delivery.holder, delivery.awaits_start = 0, False
+        delivery.holder = 0
+        delivery.awaits_start = False
         number = delivery.number = self.next_number()
         if delivery.at > now:
             queue.row.delayed += 1
@@ -176,9 +179,11 @@ class Ledger:
             self._index(delivery, DELAYED, b"")
             self.write(delivery)
             return
-        delivery.at, delivery.since = 0, now
+        delivery.at = 0
+        delivery.since = now
         if delivery.HasField("task") and delivery.task.is_suspended:
-            delivery.task.is_suspended, delivery.task.progress = False, ""
+            delivery.task.is_suspended = False
+            delivery.task.progress = ""
         worker = None if queue.row.waiting else self._next_worker(queue)
         if worker is not None and self._may_start(queue, now):
             self._assign(delivery, queue, worker, now)
@@ -199,7 +204,9 @@ class Ledger:
 
         Each Delivery is encoded by hand and then parsed, which is much faster than setting its fields one by one.
         """
-        head, token, count = Delivery(queue=queue.name).SerializeToString(), self.totals.number, 0
+        head = Delivery(queue=queue.name).SerializeToString()
+        token = self.totals.number
+        count = 0
         tails: dict[int, bytes] = {}  # by worker: the encoded fields after `number`
         for item in items:
             worker = self._next_worker(queue)
@@ -300,7 +307,8 @@ class Ledger:
             user=before.user or user,
             reports_starts=before.reports_starts,
         )
-        worker.queues, worker.capacity = tuple(worker.row.queues), capacity
+        worker.queues = tuple(worker.row.queues)
+        worker.capacity = capacity
         for name in worker.queues:
             self._touch(name).listeners += 1
         self._free(worker)
@@ -410,7 +418,8 @@ class Ledger:
             if not queue.listeners and queue.is_unused:
                 del self.queues[name]
             self._dirty_queues.add(name)
-        self._touched, self._freed = {}, {}
+        self._touched = {}
+        self._freed = {}
 
     def remove_unused(self) -> None:
         """Remove the rows of unused queues. Earlier versions left such rows behind, on some members only."""
@@ -484,7 +493,8 @@ class Ledger:
         self.finished.flush()
         self.schedule_counts.flush()
         self.write_totals()
-        self._dirty_queues, self._dirty_workers = set(), set()
+        self._dirty_queues = set()
+        self._dirty_workers = set()
 
     def write_totals(self) -> None:
         self._rows.put(TOTALS, self.totals.SerializeToString())

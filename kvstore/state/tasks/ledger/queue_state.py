@@ -46,7 +46,8 @@ class Queue:
         self.listed: set[int] = set()  # the workers in `free`
 
     def add_waiting(self, rows: Rows, delivery: Delivery) -> None:
-        row, item = self.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number), delivery.item.encode()
+        row = self.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
+        item = delivery.item.encode()
         rows.put(row, item)
         self.row.waiting += 1
         if self.bound is None or row < self.bound:

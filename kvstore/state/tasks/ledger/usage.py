@@ -69,7 +69,8 @@ class Usage:
 
     def flush(self) -> None:
         for queue in self.changed:
-            stored, prunable = self.stored[queue], self.prunable[queue]
+            stored = self.stored[queue]
+            prunable = self.prunable[queue]
             self._rows.put(self._kind + queue.encode(), _SIZES.pack(stored, prunable) if stored or prunable else None)
             if not (stored or prunable):
                 del self.stored[queue], self.prunable[queue]

@@ -78,7 +78,8 @@ def replace_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, re
 
     `revision` is the current revision.
     """
-    wanted, known = request.subscription, ledger.sources.get(SUBSCRIPTION_QUEUE + request.subscription.name)
+    wanted = request.subscription
+    known = ledger.sources.get(SUBSCRIPTION_QUEUE + request.subscription.name)
     if known is not None and request.keep:
         if keys_of(wanted) != keys_of(known):
             raise OTHER_KEYS.fresh()

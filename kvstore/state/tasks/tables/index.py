@@ -55,7 +55,8 @@ def inverted(time: int) -> bytes:
 
 def listing_of(task: Task, size: int, submitted: int) -> bytes:
     """Return the listing of a task whose definition has `size` bytes."""
-    id_, name = task.id, task.name
+    id_ = task.id
+    name = task.name
     prunable = size + TASK_BYTES if is_generated_at(id_, submitted) else max(size - len(id_) - len(name), 0)
     listing = _HEAD.pack(NEVER - submitted, prunable) + ALL + selection(BY_NAME, name)
     if task.HasField("parent"):

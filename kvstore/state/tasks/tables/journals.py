@@ -129,7 +129,8 @@ class Journals:
 
     def delete_some(self, serial: int) -> bool:
         """Delete the first entries of a closed journal. Returns True if there may be more."""
-        entries, size = read_entries(self._rows, serial, 0, DROPPED_BYTES_MAX), 0
+        entries = read_entries(self._rows, serial, 0, DROPPED_BYTES_MAX)
+        size = 0
         for entry in entries:
             size += entry.ByteSize()
             self._delete(serial, entry)
@@ -143,7 +144,8 @@ class Journals:
             self._rows.put(_last_row(serial, entry.key), None)
 
     def _count(self, head: JournalHead, entry: JournalEntry, sign: int) -> None:
-        size, count = sign * entry.ByteSize(), sign
+        size = sign * entry.ByteSize()
+        count = sign
         if entry.kind == JournalEntry.SIGNAL:
             head.signals += count
             head.signal_bytes += size

@@ -109,7 +109,8 @@ class Schedules:
         if schedule is None or timer != timer_row(schedule.next_ms * MILLISECOND, schedule.timer):
             return None
         at = datetime.fromtimestamp((timer_time(timer) - time_offset(self._rows)) // 1_000_000_000, UTC)
-        task, name = Task(), given_name(name)
+        task = Task()
+        name = given_name(name)
         task.CopyFrom(schedule.task)
         task.id = f"{name}@{at:%Y-%m-%dT%H:%M:%SZ}"
         if not schedule.may_overlap:
