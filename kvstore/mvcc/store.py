@@ -389,7 +389,6 @@ class MvccStore(EngineReader):
         self.estimate_time: Callable[[], int] = lambda: 0  # estimates the log time; the member sets it
         self.task_bytes = 0  # total size of the client-supplied data in tasks (kvstore/state/tasks/)
         self.receipt_bytes = 0  # total size of the data stored for idempotency keys (receipts.py)
-        self.warn_of_keep_ttl_at = 0  # the entry time from which that warning may be logged again; it is not stored
         self.page_counts = PageCounts()
         self._counts: list[KeyCounts] = []  # the cached key counts, newest first
         self._counting: KeyCounts | None = None  # the key counts that a running scan is filling

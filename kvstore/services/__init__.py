@@ -24,7 +24,7 @@ from kvstore.services.lock import LockService
 from kvstore.services.lock_queue import Waiters
 from kvstore.services.maintenance import MaintenanceService
 from kvstore.services.peers import PeersService
-from kvstore.services.permissions import is_only_learner, warn_of_queue_readers
+from kvstore.services.permissions import is_only_learner
 from kvstore.services.put_many import PutManyService
 from kvstore.services.quotas import QuotaService
 from kvstore.services.range_stream import RangeStreamService
@@ -41,7 +41,8 @@ class Services:
     """The services that have state or background tasks."""
 
     def __init__(self, server: KvServer) -> None:
-        self._background = background = Background()
+        background = Background()
+        self._background = background
         writes = Writes(server, background)
         self.kv = KvService(server, writes, background)
         self.keys = KeysService(server, writes, background)
@@ -56,7 +57,6 @@ class Services:
 
     def start(self) -> None:
         self._background.start(self.watch.catch_up())
-        self._background.start(warn_of_queue_readers(self._server))
         for service in (self.watch, self.tasks, self._dispatchers, self._jobs, self.auditor):
             self._background.start(service.run())
 
@@ -73,6 +73,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     rpc.declares = METHODS.__contains__
     rpc.guard = server.auth
     server.user_quotas.guard(rpc)
+
     services = Services(server)
     rpc.audit = services.auditor.method
     subscriptions = SubscriptionService(server, services.tasks)
@@ -80,6 +81,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
         service.register(rpc)
     PutManyService(server, rpc).register()
     RangeStreamService(server).register(rpc)
+
     for_locks = (rpc.local, server.auth, services.waiters)
     rpc.add_servicer(rpc_pb2_grpc.add_ClusterServicer_to_server, _make(ClusterService, server))
     rpc.add_servicer(rpc_pb2_grpc.add_MaintenanceServicer_to_server, _make(MaintenanceService, server))
@@ -89,6 +91,7 @@ def register(rpc: RpcServer, server: KvServer) -> Services:
     rpc.add_servicer(add_QuotasServicer_to_server, _make(QuotaService, server))
     rpc.add_servicer(v3lock_pb2_grpc.add_LockServicer_to_server, _make(LockService, *for_locks))
     rpc.add_servicer(v3election_pb2_grpc.add_ElectionServicer_to_server, _make(ElectionService, *for_locks))
+
     health.register(rpc)
     if server.config.enable_grpc_reflection:
         from kvstore.services import reflection
@@ -111,7 +114,9 @@ NOT_CAUGHT_UP = KvError(Code.UNAVAILABLE, NOT_APPLIED + "this member is new and 
 def _refusal(server: KvServer, method: str) -> KvError | None:
     if method not in LEARNER_METHODS and is_only_learner(server):
         return NOT_SUPPORTED_FOR_LEARNER
-    return NOT_CAUGHT_UP if server.is_new and method not in STATUS_METHODS else None
+    if server.is_new and method not in STATUS_METHODS:
+        return NOT_CAUGHT_UP
+    return None
 
 
 def _make(servicer: Any, *arguments: object) -> Any:

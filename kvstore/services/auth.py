@@ -37,14 +37,18 @@ _GROWING: Final = (Op.AUTH_USER_ADD, Op.AUTH_USER_GRANT_ROLE, Op.AUTH_ROLE_ADD, 
 
 def _check_room(table: AuthTable, request: Message) -> None:
     """Raises KvError if the request would make the users and roles too large."""
-    role = table.roles.get(request.name) if isinstance(request, pb.AuthRoleGrantPermissionRequest) else None
-    if role is not None and len(role.keyPermission) >= PERMISSIONS_MAX:
-        reason = f"a role can have at most {PERMISSIONS_MAX} permissions; use prefixes, or another role"
-    elif sum([one.ByteSize() for one in (request, *table.users.values(), *table.roles.values())]) > TABLE_BYTES_MAX:
-        reason = f"users and roles may take {TABLE_BYTES_MAX >> 20} MiB together; delete some first"
-    else:
-        return
-    raise errors.KvError(errors.Code.RESOURCE_EXHAUSTED, f"kvstore: {reason}")
+    if isinstance(request, pb.AuthRoleGrantPermissionRequest):
+        role = table.roles.get(request.name)
+        if role is not None and len(role.keyPermission) >= PERMISSIONS_MAX:
+            raise _no_room(f"a role can have at most {PERMISSIONS_MAX} permissions; use prefixes, or another role")
+
+    messages = (request, *table.users.values(), *table.roles.values())
+    if sum([message.ByteSize() for message in messages]) > TABLE_BYTES_MAX:
+        raise _no_room(f"users and roles may take {TABLE_BYTES_MAX >> 20} MiB together; delete some first")
+
+
+def _no_room(reason: str) -> errors.KvError:
+    return errors.KvError(errors.Code.RESOURCE_EXHAUSTED, f"kvstore: {reason}")
 
 
 class AuthService(AuthServicer):
@@ -66,9 +70,11 @@ class AuthService(AuthServicer):
             request.hashedPassword = hashed
         if op in _GROWING:
             _check_room(self._server.auth.table, request)
+
         result = await self._server.propose_one(op, request.SerializeToString(), who.user, who.revision, tag=tag)
         if result.body and not await self._server.auth.passwords.fits(password, b64decode(result.body)):
             raise KEY_REUSED.fresh()
+
         if not self._server.leads:
             # A follower may commit before the leader does. Calls that need no quorum are authorized by each member's
             # own state, so wait for a round trip, in which the leader learns of the commit and passes it on.
@@ -142,7 +148,7 @@ class AuthService(AuthServicer):
         header = await self._change(Op.AUTH_USER_CHANGE_PASSWORD, request, context, password, hashed, who)
         return pb.AuthUserChangePasswordResponse(header=header)
 
-    async def _check_current_password(self, name: str, new: str, context: Any) -> Identity:
+    async def _check_current_password(self, name: str, new_password: str, context: Any) -> Identity:
         """Demand the current password of all but root, so that a stolen token cannot take over an account.
 
         Returns the caller at the auth revision of this check, so that apply notices a later change.
@@ -154,12 +160,16 @@ class AuthService(AuthServicer):
         table = auth.table
         who = identify(self._server, context)
         refused = table.refuse_root(who)
-        if not current or not table.enabled or (refused is not None and who.user != name):
+        is_root = refused is None
+        if not current or not table.enabled:
             check(refused)
             return who
+        if who.user != name:
+            check(refused)
+
         await auth.check_password(table, name, current)
-        if refused is not None:
-            if not new:
+        if not is_root:
+            if not new_password:
                 raise errors.KvError(errors.Code.INVALID_ARGUMENT, "kvstore: the new password is empty")
             await self._server.features.require_level("changing one's own password", LEVEL_TASK_INDEX, who.user)
         return who

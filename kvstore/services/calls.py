@@ -19,7 +19,7 @@ def parsed(
     calls: list[Call], parse: Callable[[bytes], Message], check: Callable[[Message], None] | None = None
 ) -> list[tuple[Call, Message]]:
     """Return the valid calls with their parsed requests, and fail the other calls."""
-    good = []
+    valid = []
     for call in calls:
         try:
             request = parse(call.request)
@@ -30,8 +30,8 @@ def parsed(
         except KvError as error:
             call.fail(error)
         else:
-            good.append((call, request))
-    return good
+            valid.append((call, request))
+    return valid
 
 
 @contextmanager

@@ -30,13 +30,13 @@ class ClusterService(ClusterServicer):
         urls = self._peer_urls(request.peerURLs)
         self._server.membership.check_quorum(request.isLearner)
         await check_root(self._server, context)
-        done = await self._change(MemberChange.ADD, pb.Member(peerURLs=urls, isLearner=request.isLearner))
-        return pb.MemberAddResponse(header=self._server.header_message(0), member=done.member, members=done.members)
+        result = await self._change(MemberChange.ADD, pb.Member(peerURLs=urls, isLearner=request.isLearner))
+        return pb.MemberAddResponse(header=self._server.header_message(0), member=result.member, members=result.members)
 
     async def MemberRemove(self, request: pb.MemberRemoveRequest, context: Any) -> pb.MemberRemoveResponse:
         await check_root(self._server, context)
-        done = await self._change(MemberChange.REMOVE, pb.Member(ID=request.ID))
-        return pb.MemberRemoveResponse(header=self._server.header_message(0), members=done.members)
+        result = await self._change(MemberChange.REMOVE, pb.Member(ID=request.ID))
+        return pb.MemberRemoveResponse(header=self._server.header_message(0), members=result.members)
 
     async def MemberUpdate(self, request: pb.MemberUpdateRequest, context: Any) -> pb.MemberUpdateResponse:
         await check_root(self._server, context)
@@ -47,13 +47,13 @@ class ClusterService(ClusterServicer):
             if request.ID not in {member.id for member in self._server.cluster.members()}:
                 raise MEMBER_NOT_FOUND.fresh() from None  # etcd reports an unknown member before a bad URL
             raise
-        done = await self._change(MemberChange.UPDATE, pb.Member(ID=request.ID, peerURLs=urls))
-        return pb.MemberUpdateResponse(header=self._server.header_message(0), members=done.members)
+        result = await self._change(MemberChange.UPDATE, pb.Member(ID=request.ID, peerURLs=urls))
+        return pb.MemberUpdateResponse(header=self._server.header_message(0), members=result.members)
 
     async def MemberPromote(self, request: pb.MemberPromoteRequest, context: Any) -> pb.MemberPromoteResponse:
         await check_root(self._server, context)
-        done = await self._change(MemberChange.PROMOTE, pb.Member(ID=request.ID))
-        return pb.MemberPromoteResponse(header=self._server.header_message(0), members=done.members)
+        result = await self._change(MemberChange.PROMOTE, pb.Member(ID=request.ID))
+        return pb.MemberPromoteResponse(header=self._server.header_message(0), members=result.members)
 
     def _peer_urls(self, urls: Iterable[str]) -> list[str]:
         """Validate peer URLs. Unix sockets are accepted only if the cluster already uses them.
@@ -61,8 +61,8 @@ class ClusterService(ClusterServicer):
         Any other cluster may span several machines. It may also have members of an earlier release, which exit when
         they apply a Unix socket URL.
         """
-        known = [url for member in self._server.cluster.members() for url in member.peer_urls]
-        return good_peer_urls(urls, allow_unix=any(map(unix_path, known)))
+        existing_urls = [url for member in self._server.cluster.members() for url in member.peer_urls]
+        return good_peer_urls(urls, allow_unix=any(map(unix_path, existing_urls)))
 
     async def _change(self, op: MemberChange.Op.ValueType, member: pb.Member) -> ChangeMembersResponse:
         return await self._server.membership.change(MemberChange(op=op, member=member))

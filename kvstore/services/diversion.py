@@ -65,6 +65,7 @@ class FitnessDiversion:
         return not (self._is_fit and self._server.has_leader)
 
     def refusal(self, method: str, caller: Caller, request: bytes) -> KvError | None:
+        """Return the error that sends this caller to another member, or None if the call is served here."""
         if not self.is_on:
             return None
         server = self._server
@@ -74,14 +75,19 @@ class FitnessDiversion:
                 return GO_DIVERTED
             # Not "no leader", at which etcd's clients give a watch up instead of resuming it elsewhere.
             return KvError(Code.UNAVAILABLE, f"{DIVERTED}{server.config.name} is {fitness.problem}")
+
         is_leaderless = fitness.condition is Condition.LEADERLESS or not server.has_leader
-        return NO_LEADER if is_leaderless and caller.text(LEADER_WANTED) == "true" else None
+        if is_leaderless and caller.text(LEADER_WANTED) == "true":
+            return NO_LEADER
+        return None
 
     def ends(self, method: str) -> bool:
+        """Whether streams of this method are closed when the member becomes unfit."""
         return method in ENDLESS_STREAMS
 
     @contextmanager
     def watching(self, method: str, caller: Caller, close: Close) -> Iterator[None]:
+        """Keep track of an open stream, to close it if the member becomes unfit."""
         key = object()
         if self.ends(method):
             self._streams[key] = (method, caller, close)
@@ -118,7 +124,9 @@ class FitnessDiversion:
         """Return whether a member serves this call in every condition."""
         if method.startswith(OPERATOR_METHODS) or caller.text(STAYS):
             return True
-        return _is_serializable(method, request) or (method == RANGE and self._is_fresh_enough(caller))
+        if _is_serializable(method, request):
+            return True
+        return method == RANGE and self._is_fresh_enough(caller)
 
     def _is_fresh_enough(self, caller: Caller) -> bool:
         try:

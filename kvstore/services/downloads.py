@@ -35,10 +35,7 @@ async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> Asy
         nonlocal reason
         while not reason:
             await asyncio.sleep(CHECK_SECONDS)
-            if now() - unread_since >= STALL_SECONDS:
-                reason = f"nothing was read for {STALL_SECONDS:.0f} s"
-            elif now() - unread_since >= ERASURE_STALL_SECONDS and server.eraser.finished < server.store.erasures:
-                reason = f"nothing was read for {ERASURE_STALL_SECONDS:.0f} s, and an erasure was waiting"
+            reason = _reason_to_abandon(server, now() - unread_since)
         log.warning("abandoned the download of a snapshot or backup", reason=reason)
         await parts.aclose()
 
@@ -56,3 +53,12 @@ async def until_stalled(server: KvServer, parts: AsyncGenerator[T, None]) -> Asy
         else:
             closing.cancel()
             await parts.aclose()
+
+
+def _reason_to_abandon(server: KvServer, stalled_seconds: float) -> str:
+    """Return why a download that has stalled for this long is given up, or "" if it may go on."""
+    if stalled_seconds >= STALL_SECONDS:
+        return f"nothing was read for {STALL_SECONDS:.0f} s"
+    if stalled_seconds >= ERASURE_STALL_SECONDS and server.eraser.finished < server.store.erasures:
+        return f"nothing was read for {ERASURE_STALL_SECONDS:.0f} s, and an erasure was waiting"
+    return ""

@@ -38,15 +38,18 @@ class ElectionService(ElectionServicer):
         queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
             contender, joined = await queue.join(request.lease, request.value)
-            if not joined.succeeded and joined.responses[0].response_range.kvs[0].value != request.value:
+            existing = joined.responses[0].response_range.kvs
+            if not joined.succeeded and existing[0].value != request.value:
                 try:
                     await self._proclaim(contender, request.value)
                 except KvError:
                     await contender.delete()  # etcd also resigns here, so the next contender can lead
                     raise
+
             # Check that the key still exists, since its lease may have expired during the wait. etcd omits this check,
             # and tells the caller that it leads.
-            if not (await queue.wait_first(contender)).kvs:
+            own_key = await queue.wait_first(contender)
+            if not own_key.kvs:
                 raise NOT_LEADER.fresh()
         leader = pb.LeaderKey(name=request.name, key=contender.key, rev=contender.revision, lease=contender.lease)
         return pb.CampaignResponse(header=joined.header, leader=leader)
@@ -64,10 +67,10 @@ class ElectionService(ElectionServicer):
         return pb.ProclaimResponse(header=put.header)
 
     async def Leader(self, request: pb.LeaderRequest, context: Any) -> pb.LeaderResponse:
-        found = await Queue(self._waiters, self._inner(context), request.name).first()
-        if not found.kvs:
+        oldest = await Queue(self._waiters, self._inner(context), request.name).first()
+        if not oldest.kvs:
             raise NO_LEADER.fresh()
-        return pb.LeaderResponse(header=found.header, kv=found.kvs[0])
+        return pb.LeaderResponse(header=oldest.header, kv=oldest.kvs[0])
 
     async def Observe(self, request: pb.LeaderRequest, context: Any) -> AsyncIterator[pb.LeaderResponse]:
         """Stream the leader's value whenever the leader changes or proclaims a new value."""
@@ -79,7 +82,9 @@ class ElectionService(ElectionServicer):
 
     async def Resign(self, request: pb.ResignRequest, context: Any) -> pb.ResignResponse:
         """Give up leadership. As in etcd, this also succeeds for a contender that no longer leads."""
-        return pb.ResignResponse(header=(await _contender(self._inner(context), request).delete()).header)
+        contender = _contender(self._inner(context), request)
+        deleted = await contender.delete()
+        return pb.ResignResponse(header=deleted.header)
 
 
 def _contender(inner: InnerClient, request: pb.ProclaimRequest | pb.ResignRequest) -> Contender:

@@ -55,11 +55,12 @@ class _Watch:
             return
         self._is_answered = True
         try:
-            asked = HealthCheckRequest.FromString(messages[0])
+            request = HealthCheckRequest.FromString(messages[0])
         except DecodeError:
             self._stream.close(MALFORMED)
             return
-        self._stream.send([(UNKNOWN_SERVICE if asked.service else SERVING).SerializeToString()])
+        response = UNKNOWN_SERVICE if request.service else SERVING
+        self._stream.send([response.SerializeToString()])
 
     def drained(self) -> None:
         pass

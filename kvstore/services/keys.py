@@ -51,7 +51,8 @@ LongRead = Callable[[ReadView, Identity, Meter], Awaitable[bytes]]  # returns th
 
 
 def _check_key(request: FindTtlRequest | TimeToLiveRequest) -> None:
-    check(None if request.key else KEY_NOT_PROVIDED)
+    if not request.key:
+        raise KEY_NOT_PROVIDED.fresh()
 
 
 def _check_put(request: KeysPutRequest) -> None:
@@ -80,7 +81,8 @@ class KeysService:
     # Writes
 
     def _put(self, calls: list[Call]) -> None:
-        self._write(_PUT, [call for call, _ in parsed(calls, KeysPutRequest.FromString, _check_put)])
+        valid = parsed(calls, KeysPutRequest.FromString, _check_put)
+        self._write(_PUT, [call for call, _ in valid])
 
     def _write(self, arm: bytes, calls: list[Call]) -> None:
         for call, txn in self._writes.write(Op.KEYS, calls, arm):
@@ -99,7 +101,8 @@ class KeysService:
         for call, request in reads:
             key = request.key
             try:
-                check(failed or store.auth.refuse_read(server.auth.identify(call), key))
+                check(failed)
+                check(store.auth.refuse_read(server.auth.identify(call), key))
             except KvError as error:
                 call.fail(error)
             else:
@@ -128,7 +131,8 @@ class KeysService:
 
 async def _read_txn(request: KeysTxnRequest, view: ReadView, who: Identity, meter: Meter) -> bytes:
     check(refuse_txn(view.auth, who, request))
-    return (await read_txn(view, request, meter)).body
+    result = await read_txn(view, request, meter)
+    return result.body
 
 
 async def _find_ttl(request: FindTtlRequest, view: ReadView, who: Identity, _: Meter) -> bytes:
@@ -143,14 +147,22 @@ async def _list_topics(request: TopicsRequest, view: ReadView, who: Identity, me
     names = list[bytes]()
     check(view.auth.refuse_stale(who))
     start = schema.after(TOPIC_KEYS + request.after + b"/") if request.after else TOPIC_KEYS
+
     for low, end in view.auth.readable(who.user, start, schema.after(TOPIC_KEYS)):
-        while len(names) <= TOPICS_MAX and (rows := view.scan(*schema.latest_rows(max(start, low), end)).keys(1)):
-            key = rows[0][1:]
+        while len(names) <= TOPICS_MAX:
+            bounds = schema.latest_rows(max(start, low), end)
+            rows = view.scan(*bounds).keys(1)
+            if not rows:
+                break
+            key = rows[0].removeprefix(schema.LATEST)
             meter.examine(1, len(key))
+
             name, slash, _ = key.removeprefix(TOPIC_KEYS).partition(b"/")
             is_live = view.get_unexpired(key) is not None
             if is_live and name and topic_prefix(key):
                 names.append(name)
-            start = schema.after(TOPIC_KEYS + name + slash) if is_live and slash else key + b"\0"
+            start = key + b"\0"
+            if is_live and slash:
+                start = schema.after(TOPIC_KEYS + name + slash)
             await budget.pause_if_spent()
     return TopicsResponse(names=names[:TOPICS_MAX], more=len(names) > TOPICS_MAX).SerializeToString()

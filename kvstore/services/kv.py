@@ -66,6 +66,7 @@ TOO_STALE: Final = KvError(
 
 Query = RangeRequest | TxnRequest
 Read = Query | bytes  # `bytes` is the key of a plain get, the most common read
+Reads = list[tuple[Call, Read]]
 
 _KEY_TAG: Final = 0x0A
 _SERIALIZABLE: Final = RangeRequest(serializable=True).SerializeToString()
@@ -138,56 +139,69 @@ class KvService:
             call.reply(self._server.header(result.revision) + result.body)
 
     def txn(self, calls: list[Call]) -> None:
-        max_ops = self._server.config.max_txn_ops
-        if max_ops > 0 and not self._server.quota.tight and all(is_compare_and_set(call.request) for call in calls):
+        may_skip_checks = self._server.config.max_txn_ops > 0 and not self._server.quota.tight
+        if may_skip_checks and all(is_compare_and_set(call.request) for call in calls):
             self._writes.propose(Op.TXN, calls)
             return
-        local: list[tuple[Call, Read]] = []
-        newest: list[tuple[Call, Read]] = []
+
+        local: Reads = []
+        linearizable: Reads = []
         for call, request in self._writes.write(Op.TXN, calls):
-            (local if is_serializable(request) else newest).append((call, request))
-        if local or newest:
-            self._read(local, newest)
+            if is_serializable(request):
+                local.append((call, request))
+            else:
+                linearizable.append((call, request))
+        if local or linearizable:
+            self._read(local, linearizable)
 
     # Reads
 
     def range(self, calls: list[Call]) -> None:
-        local: list[tuple[Call, Read]] = []
-        newest: list[tuple[Call, Read]] = []
+        local: Reads = []
+        linearizable: Reads = []
         others: list[Call] = []
         for call in calls:
             raw = call.request
             # Recognise a plain get from its raw bytes. Parsing the request would take longer than reading the key.
-            end = 2 + raw[1] if len(raw) > 2 and raw[0] == _KEY_TAG and 0 < raw[1] < 128 else -1
-            if end == len(raw):
-                newest.append((call, raw[2:]))
-            elif end > 0 and raw[end:] == _SERIALIZABLE:
-                local.append((call, raw[2:end]))
+            # A short key is encoded as its tag, one byte for its length, and its bytes.
+            begins_with_key = len(raw) > 2 and raw[0] == _KEY_TAG
+            if not begins_with_key or not 0 < raw[1] < 128:
+                others.append(call)
+                continue
+            key_end = 2 + raw[1]
+            if key_end == len(raw):
+                linearizable.append((call, raw[2:]))
+            elif raw[key_end:] == _SERIALIZABLE:
+                local.append((call, raw[2:key_end]))
             else:
                 others.append(call)
-        for call, request in parsed(others, RangeRequest.FromString, check_range):
-            (local if request.serializable else newest).append((call, request))
-        self._read(local, newest)
 
-    def _read(self, local: list[tuple[Call, Read]], newest: list[tuple[Call, Read]]) -> None:
-        """Serve reads. `local` has the serializable reads, and `newest` the linearizable ones."""
+        for call, request in parsed(others, RangeRequest.FromString, check_range):
+            if request.serializable:
+                local.append((call, request))
+            else:
+                linearizable.append((call, request))
+        self._read(local, linearizable)
+
+    def _read(self, local: Reads, linearizable: Reads) -> None:
+        """Serve reads. `local` has those that need no read barrier."""
         began = Histogram.now()
-        barred = self._sort_out(newest, local)
-        if barred:
-            self._server.when_linearizable(partial(self._read_after, barred, began), len(barred))
+        waiting = self._sort_out(linearizable, local)
+        if waiting:
+            self._server.when_linearizable(partial(self._read_after, waiting, began), len(waiting))
         if local:
             self._read_now(local, began)
 
-    def _sort_out(self, reads: list[tuple[Call, Read]], local: list[tuple[Call, Read]]) -> list[tuple[Call, Read]]:
+    def _sort_out(self, reads: Reads, local: Reads) -> Reads:
         """Return the reads that must wait for the read barrier.
 
         The other reads are refused, or are moved to `local` because they accept this member's staleness.
         """
         server = self._server
-        left = []
+        waiting = []
         only_learner = is_only_learner(server)
         for read in reads:
-            call = read[0]
+            call, _ = read
             bound = call.text(MAX_STALENESS)
             refused = None
             if not bound:
@@ -200,75 +214,78 @@ class KvService:
             elif not server.leads and server.peers.connected_since(server.leader_id) is None:
                 refused = TOO_STALE
             if refused is None:
-                left.append(read)
+                waiting.append(read)
             else:
                 call.fail(refused)
-        return left
+        return waiting
 
-    def _read_after(self, reads: list[tuple[Call, Read]], began: float, error: KvError | None) -> None:
+    def _read_after(self, reads: Reads, began: float, error: KvError | None) -> None:
         if error is None:
             self._read_now(reads, began)
             return
         for call, _ in reads:
             call.fail(error)
-        ranges = sum([not isinstance(request, TxnRequest) for _, request in reads])
-        REQUESTS["RANGE", False].observe(Histogram.now() - began, ranges)
+        ranges = [request for _, request in reads if not isinstance(request, TxnRequest)]
+        REQUESTS["RANGE", False].observe(Histogram.now() - began, len(ranges))
 
-    def _read_now(self, reads: list[tuple[Call, Read]], began: float, may_wait: bool = True) -> None:
+    def _read_now(self, reads: Reads, began: float, may_wait: bool = True) -> None:
         """Serve reads that arrived at `began` from the current state. With `may_wait`, threads load uncached rows."""
         store = self._server.store
         header = self._server.header(store.current_revision)
         has_auth = store.auth.enabled
         since = Histogram.now()
-        together = len(reads)  # the number of reads answered in this call, whose latency is recorded in one step
-        ahead: dict[bytes, bytes | None] = {}
-        upto = large_bytes = 0
-        later: list[tuple[Call, Read]] = []
-        for at, (call, request) in enumerate(reads):
-            if at == upto:
+        answered = 0  # the latency of the reads that succeed in this call is recorded in one step
+        prefetched: dict[bytes, bytes | None] = {}
+        prefetched_until = 0
+        large_bytes = 0
+        postponed: Reads = []
+
+        for position, (call, request) in enumerate(reads):
+            if position == prefetched_until:
                 if may_wait and store.engine.cold.is_active():
-                    together -= len(reads) - at
-                    self._read_cold(reads[at:], began)
+                    self._read_cold(reads[position:], began)
                     break
-                upto += READ_AHEAD if at else FIRST_READS
-                ahead = store.read_unexpired([key for _, key in reads[at:upto] if isinstance(key, bytes)])
+                prefetched_until += READ_AHEAD if position else FIRST_READS
+                keys = [key for _, key in reads[position:prefetched_until] if isinstance(key, bytes)]
+                prefetched = store.read_unexpired(keys)
             if call.cancelled:
-                together -= 1
                 continue
+
             try:
                 if has_auth:
                     self._check_read(call, request, store.auth)
-                if isinstance(request, bytes) and request in ahead:
-                    call.reply(point_response(header, ahead[request]))
+                if isinstance(request, bytes) and request in prefetched:
+                    call.reply(point_response(header, prefetched[request]))
+                    answered += 1
                     continue
                 if large_bytes > TURN_BYTES_MAX:
-                    together -= 1
-                    later.append((call, request))
+                    postponed.append((call, request))
                     continue
                 response = _small_response(store, header, request)
             except KvError as error:
-                together -= 1
                 call.fail(error)
-                _measure(request, began, since, False)
+                _measure(request, began, since, succeeded=False)
                 continue
+
             if response is not None and len(response) > SMALL_BYTES:
                 large_bytes += len(response)
                 response = response if store.responses.has_room(len(response)) else None
             if response is None:
-                together -= 1
                 query = RangeRequest(key=request) if isinstance(request, bytes) else request
                 self._background.start(self._read_long(call, query, began))
             else:
                 call.reply(response)
-        if later:
-            self._background.start(self._read_paced(later, began))
-        _measure_together(together, len(reads), began, since)
+                answered += 1
 
-    def _read_cold(self, reads: list[tuple[Call, Read]], began: float) -> None:
+        if postponed:
+            self._background.start(self._read_paced(postponed, began))
+        _measure_together(answered, len(reads), began, since)
+
+    def _read_cold(self, reads: Reads, began: float) -> None:
         """Serve the reads whose rows are in memory, and start tasks for the other reads."""
         store = self._server.store
-        at_once: list[tuple[Call, Read]] = []
-        waiting: list[tuple[Call, Read]] = []
+        at_once: Reads = []
+        waiting: Reads = []
         rows: list[bytes] = []
         for call, request in reads:
             key = _single_key(request)
@@ -281,7 +298,7 @@ class KvService:
                 rows.append(schema.LATEST + key)
         if waiting:
             self._background.start(self._read_warmed(waiting, rows, began))
-        self._read_now(at_once, began, False)
+        self._read_now(at_once, began, may_wait=False)
 
     def _may_read(self, call: Call, request: Read) -> bool:
         """Whether the caller may read the keys.
@@ -295,21 +312,21 @@ class KvService:
             return False
         return True
 
-    async def _read_warmed(self, reads: list[tuple[Call, Read]], rows: list[bytes], began: float) -> None:
+    async def _read_warmed(self, reads: Reads, rows: list[bytes], began: float) -> None:
         try:
             await self._server.store.engine.cold.warm(rows)
-            self._read_now(reads, began, False)
+            self._read_now(reads, began, may_wait=False)
         except Exception:  # in a background task, nothing else would fail the calls
             log.exception("read failed")
             for call, _ in reads:
                 call.fail(UNEXPECTED)
 
-    async def _read_paced(self, reads: list[tuple[Call, Read]], began: float) -> None:
+    async def _read_paced(self, reads: Reads, began: float) -> None:
         """Serve one read per turn of the loop, since thousands of large values would block the loop for seconds."""
-        for read in reads:
+        for call, request in reads:
             async with self._paced_reads:
-                with fail_on_error(read[0], "read failed"):
-                    self._read_now([read], began, False)
+                with fail_on_error(call, "read failed"):
+                    self._read_now([(call, request)], began, may_wait=False)
                 await asyncio.sleep(0)
 
     def _check_read(self, call: Call, request: Read, table: AuthTable) -> None:
@@ -318,12 +335,12 @@ class KvService:
 
     async def _read_long(self, call: Call, request: Query, began: float) -> None:
         since = Histogram.now()
-        good = False
+        succeeded = False
         with fail_on_error(call, "read failed"):
             if not await self._read_view(call, request):
                 await self._read_when_there_is_room(call, request)
-            good = True
-        _measure(request, began, since, good)
+            succeeded = True
+        _measure(request, began, since, succeeded)
 
     async def _read_when_there_is_room(self, call: Call, request: Query) -> None:
         """Retry a read until there is memory for its response. Raises KvError.
@@ -364,8 +381,8 @@ class KvService:
             if view.auth.enabled:
                 self._check_read(call, request, view.auth)
             if isinstance(request, RangeRequest):
-                found = await range_(view, request, meter)
-                return await response_parts(self._server.header(view.current_revision), found, view.budget())
+                ranged = await range_(view, request, meter)
+                return await response_parts(self._server.header(view.current_revision), ranged, view.budget())
             result = await read_txn(view, request, meter)
             return [self._server.header(result.revision) + result.body]
 
@@ -374,25 +391,33 @@ def _single_key(request: Read) -> bytes:
     """Return the key if the request reads only that key's newest value, and otherwise b""."""
     if isinstance(request, bytes):
         return request
-    return request.key if isinstance(request, RangeRequest) and not request.range_end and request.revision <= 0 else b""
+    if not isinstance(request, RangeRequest):
+        return b""
+    if request.range_end or request.revision > 0:
+        return b""
+    return request.key
 
 
 def _small_response(store: MvccStore, header: bytes, request: Read) -> bytes | None:
     """Return the response, or None if the read is too large for one step."""
     if isinstance(request, bytes):
         return point_response(header, store.get_unexpired(request))
-    found = range_small(store, request) if isinstance(request, RangeRequest) else None
-    return None if found is None else range_response(header, found.kvs, found.count, found.more)
+    if not isinstance(request, RangeRequest):
+        return None
+    result = range_small(store, request)
+    if result is None:
+        return None
+    return range_response(header, result.kvs, result.count, result.more)
 
 
-def _measure(request: Read, began: float, since: float, good: bool) -> None:
+def _measure(request: Read, began: float, since: float, succeeded: bool) -> None:
     """Record the latency of a read that arrived at `began` and waited for the barrier until `since`."""
     now = Histogram.now()
     if not isinstance(request, TxnRequest):
-        RANGES[good].observe(now - since)
-        REQUESTS["RANGE", good].observe(now - began)
+        RANGES[succeeded].observe(now - since)
+        REQUESTS["RANGE", succeeded].observe(now - began)
     else:
-        REQUESTS["READONLY_TXN", good].observe(now - since)  # as in etcd, this excludes the wait for the barrier
+        REQUESTS["READONLY_TXN", succeeded].observe(now - since)  # as in etcd, this excludes the wait for the barrier
 
 
 def _measure_together(answered: int, reads: int, began: float, since: float) -> None:

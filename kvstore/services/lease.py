@@ -1,8 +1,6 @@
 """etcdserverpb.Lease: grants and revocations go through the log, the other requests to the leader's lessor.
 
-Keep-alives that arrive together are renewed together, even from different streams. A response's header dates from
-before the renewal. As in etcd, a missing lease is not an error: a keep-alive then gets TTL 0, and a time-to-live
-request gets -1.
+As in etcd, a time-to-live request for a missing lease is not an error, and gets -1. Renewals are in keep_alive.py.
 """
 
 import asyncio
@@ -10,8 +8,6 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, final
-
-from google.protobuf.message import DecodeError
 
 from kvstore.auth.table import NOBODY, Identity
 from kvstore.common.reserved import WORKER_LEASE
@@ -23,8 +19,6 @@ from kvstore.mvcc.store import ReadView
 from kvstore.pb.command_pb2 import LeaseRevoke
 from kvstore.pb.rpc_pb2 import (
     LeaseGrantRequest,
-    LeaseKeepAliveRequest,
-    LeaseKeepAliveResponse,
     LeaseLeasesRequest,
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
@@ -39,8 +33,8 @@ from kvstore.server.requests.idempotency_tags import idempotency_tag_of
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.calls import fail_on_error, parsed
+from kvstore.services.keep_alive import KeepAliveHandler
 from kvstore.services.permissions import check, check_leases
-from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.services.writes import REQUEST_ID, Writes
 from kvstore.state.command import Op
 from kvstore.state.space_cost import LEASE_BYTES
@@ -49,11 +43,10 @@ from raft.varint import varint
 
 LEASES_MAX: Final = 1_000_000  # maximum number of leases (about 190 MB of memory); further grants are refused
 STORE_PARTS: Final = 4  # where prefixes have quotas, leases may take 1/STORE_PARTS of the store
-QUEUED_BYTES_MAX: Final = 4 << 20  # the limit on a stream's unread responses
-CHECKING_MAX: Final = 1000  # maximum number of keep-alive batches per stream that await a permission check
 LISTED_MAX: Final = 4000  # leases encoded in one step
-_ID_BYTES: Final = 11  # maximum size of a keep-alive request that contains only an id
 UNSIGNED: Final = 1 << 64  # protobuf encodes a negative id as the id plus this number
+_LEASE_TAG: Final = b"\x12"  # of LeaseLeasesResponse.leases
+_ID_TAG: Final = b"\x08"  # of LeaseStatus.ID
 
 
 @final
@@ -77,7 +70,8 @@ class LeaseService:
 
     def grant(self, calls: list[Call]) -> None:
         server = self._server
-        if (server.quota.tight or server.alarms.active) and server.store.feature_level >= LEVEL_DELIVERY:
+        may_be_full = server.quota.tight or bool(server.alarms.active)
+        if may_be_full and server.store.feature_level >= LEVEL_DELIVERY:
             # Grant workers their leases even when the store is full. Workers free space by completing tasks, and cannot
             # start without a lease.
             self._grant([call for call in calls if call.text(REQUEST_ID) == WORKER_LEASE], WORKER_LEASE)
@@ -89,10 +83,11 @@ class LeaseService:
         # With authentication, `_propose` applies the limit to each user.
         room = len(calls) if self._server.store.auth.enabled else LEASES_MAX - len(self._leases.lessor)
         # Do not validate the requests here. Apply does so, after it has checked the alarms.
-        good = parsed(calls, LeaseGrantRequest.FromString)
+        valid = parsed(calls, LeaseGrantRequest.FromString)
         if self._server.quota.tight and not request_id:
-            good = self._server.quota.admit(good, lambda _: LEASE_BYTES)
-        for call, request in good:
+            valid = self._server.quota.admit(valid, lambda _: LEASE_BYTES)
+
+        for call, request in valid:
             if len(granted) >= room:
                 call.fail(TOO_MANY_REQUESTS)
                 continue
@@ -109,15 +104,16 @@ class LeaseService:
     @property
     def _limit(self) -> int:
         """The number of leases from which each user gets only a share. No prefix quota counts leases."""
-        store_bytes = self._server.quota.flag if self._server.store.quotas.prefixes else 0
-        return min(LEASES_MAX, store_bytes // STORE_PARTS // LEASE_BYTES) if store_bytes > 0 else LEASES_MAX
+        store_bytes = self._server.quota.flag
+        if not self._server.store.quotas.prefixes or store_bytes <= 0:
+            return LEASES_MAX
+        return min(LEASES_MAX, store_bytes // STORE_PARTS // LEASE_BYTES)
 
     def revoke(self, calls: list[Call]) -> None:
         """Revoke leases. Requests are re-encoded, so that a client cannot set fields reserved for the leader."""
-        good = parsed(calls, LeaseRevokeRequest.FromString)
-        self._propose(
-            Op.LEASE_REVOKE, [(call, LeaseRevoke(ids=[request.ID]).SerializeToString()) for call, request in good]
-        )
+        valid = parsed(calls, LeaseRevokeRequest.FromString)
+        revocations = [(call, LeaseRevoke(ids=[request.ID]).SerializeToString()) for call, request in valid]
+        self._propose(Op.LEASE_REVOKE, revocations)
 
     def _propose(self, op: Op, calls: list[tuple[Call, bytes]], request_id: str = "") -> None:
         proposals = []
@@ -177,17 +173,23 @@ class LeaseService:
         if self._server.auth.is_on:
             with self._server.store.view() as view:
                 who = self._server.auth.identify(call)
-                ids = await self._visible(view, who, ids) if only_visible else ids
-                await check_leases(view, who, [] if only_visible else ids, write=False)
+                if only_visible:
+                    ids = await self._visible(view, who, ids)
+                    check(view.auth.refuse_user(who))
+                else:
+                    await check_leases(view, who, ids, write=False)
+
         parts: list[bytes] = []
         for at in range(0, len(ids), LISTED_MAX):
-            parts += [field(b"\x12", b"\x08" + varint(id_ % UNSIGNED)) for id_ in ids[at : at + LISTED_MAX]]
+            for id_ in ids[at : at + LISTED_MAX]:
+                parts.append(field(_LEASE_TAG, _ID_TAG + varint(id_ % UNSIGNED)))
             await asyncio.sleep(0)
         return b"".join(parts)
 
     async def _visible(self, view: ReadView, who: Identity, ids: list[int]) -> list[int]:
+        """Return the leases whose keys the user may read, except those of other users' workers."""
         check(view.auth.refuse_stale(who))  # otherwise all leases with keys would seem to be hidden
-        found = []
+        visible = []
         budget = view.budget()
         readable = 0
         for id_ in ids:
@@ -195,117 +197,19 @@ class LeaseService:
                 await check_leases(view, who, [id_], write=False)
                 readable += 1
                 if refuse_worker(view.auth, who, id_, self._server.tasks.ledger) is None:
-                    found.append(id_)
+                    visible.append(id_)
             await budget.pause_if_spent()
         if readable == len(ids):
-            return found  # LeaseLeases would show them too
+            return visible  # LeaseLeases would show them too
+
         # A lease without keys may be anybody's, and any user who knows its id can revoke it.
         workers = self._server.tasks.ledger.workers
         used = []
-        for id_ in found:
+        for id_ in visible:
             if id_ in workers or view.scan(*schema.leased_rows(id_)).first() is not None:
                 used.append(id_)
             await budget.pause_if_spent()
         return used
 
-    def open(self, stream: Stream) -> "KeepAliveHandler":
+    def open(self, stream: Stream) -> KeepAliveHandler:
         return KeepAliveHandler(stream, self._server, self._background)
-
-
-@final
-class KeepAliveHandler:
-    """One stream of keep-alives."""
-
-    def __init__(self, stream: Stream, server: KvServer, background: Background) -> None:
-        self._stream = stream
-        self._server = server
-        self._store = server.store
-        self._leases = server.leases
-        self._headers = server.headers
-        self._background = background
-        self._waiting = 0  # lists of keep-alives that have no response yet
-        self._half_closed = False
-        # Most streams repeat the same request and get the same response, so the last of each is cached.
-        self._request = (b"", 0)  # the encoded request and its lease id
-        self._answer = (0, 0, b"")  # the lease id, the TTL and the encoded response
-
-    def received(self, messages: list[bytes]) -> None:
-        try:
-            ids = [self._id_in(message) for message in messages]
-        except DecodeError:
-            self._stream.close(MALFORMED_MESSAGE)
-            return
-        if self._stream.queued_bytes > QUEUED_BYTES_MAX:
-            self._stream.close(TOO_MANY_REQUESTS)
-            return
-        self._waiting += 1
-        if self._store.auth.enabled:
-            self._check_first(ids)
-        else:
-            self._keep_alive(ids)
-
-    def _id_in(self, message: bytes) -> int:
-        if message == self._request[0]:
-            return self._request[1]
-        id_ = LeaseKeepAliveRequest.FromString(message).ID
-        if len(message) <= _ID_BYTES:
-            self._request = (message, id_)
-        return id_
-
-    def _encoded(self, id_: int, ttl: int) -> bytes:
-        if id_ != self._answer[0] or ttl != self._answer[1]:
-            self._answer = (id_, ttl, LeaseKeepAliveResponse(ID=id_, TTL=ttl).SerializeToString())
-        return self._answer[2]
-
-    def _keep_alive(self, ids: list[int]) -> None:
-        head = self._headers.encode(self._store.current_revision)
-        self._leases.keep_alive(ids, partial(self._renewed, head, ids))
-
-    def _check_first(self, ids: list[int]) -> None:
-        """Check permissions, then renew. A renewal keeps a lease's keys alive, so it needs write access to them."""
-        auth = self._server.auth
-        try:
-            who = auth.identify(self._stream)
-            check(auth.table.refuse_user(who))
-        except KvError as error:
-            self._stream.close(error)
-            return
-        if auth.table.may_write_everything(who.user):
-            self._keep_alive(ids)
-        elif self._waiting > CHECKING_MAX:
-            self._stream.close(TOO_MANY_REQUESTS)
-        else:
-            self._background.start(self._checked(who, ids))
-
-    async def _checked(self, who: Identity, ids: list[int]) -> None:
-        try:
-            with self._server.store.view() as view:
-                await check_leases(view, who, ids, write=True)
-        except KvError as error:
-            self._stream.close(error.with_traceback(None))
-        else:
-            self._keep_alive(ids)
-
-    def _renewed(self, head: bytes, ids: list[int], ttls: list[int] | KvError) -> None:
-        self._waiting -= 1
-        if isinstance(ttls, KvError):
-            self._stream.close(ttls)
-            return
-        self._stream.send([head + self._encoded(id_, ttls[at]) for at, id_ in enumerate(ids)])
-        if self._waiting:
-            return
-        self._stream.hurry()
-        if self._half_closed:
-            self._stream.close()
-
-    def drained(self) -> None:
-        pass
-
-    def half_closed(self) -> None:
-        """As in etcd, close the stream after the last response, since the client sends no more requests."""
-        self._half_closed = True
-        if not self._waiting:
-            self._stream.close()
-
-    def closed(self) -> None:
-        pass

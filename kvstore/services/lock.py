@@ -29,13 +29,13 @@ class LockService(LockServicer):
         queue = Queue(self._waiters, self._inner(context), request.name)
         with self._waiters.slots.take(client_of(self._auth, ContextCaller(context))):
             contender, joined = await queue.join(request.lease, b"")
-            holder = joined.responses[1].response_range.kvs
-            if not holder or holder[0].create_revision == contender.revision:
+            oldest = joined.responses[1].response_range.kvs
+            if not oldest or oldest[0].create_revision == contender.revision:
                 return LockResponse(header=joined.header, key=contender.key)
-            own = await queue.wait_first(contender)
-        if not own.kvs:
+            own_key = await queue.wait_first(contender)
+        if not own_key.kvs:
             raise SESSION_EXPIRED.fresh()
-        return LockResponse(header=own.header, key=contender.key)
+        return LockResponse(header=own_key.header, key=contender.key)
 
     async def Unlock(self, request: UnlockRequest, context: Any) -> UnlockResponse:
         deleted = await self._inner(context).delete_range(DeleteRangeRequest(key=request.key))

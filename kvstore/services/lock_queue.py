@@ -121,12 +121,14 @@ class Queue:
             success=[RequestOp(request_put=PutRequest(key=contender.key, value=value, lease=lease)), first],
             failure=[RequestOp(request_range=RangeRequest(key=contender.key)), first],
         )
-        answer = asyncio.ensure_future(self._inner.txn(request))
+
+        joining = asyncio.ensure_future(self._inner.txn(request))
         try:
-            response = await asyncio.shield(answer)
+            response = await asyncio.shield(joining)
         except asyncio.CancelledError:
-            self._waiters.tidy(_abandon(contender, answer))
+            self._waiters.tidy(_abandon(contender, joining))
             raise
+
         existing = response.responses[0].response_range.kvs
         contender.revision = response.header.revision if response.succeeded else existing[0].create_revision
         return contender, response
@@ -149,8 +151,11 @@ class Queue:
 
     async def _wait_first(self, revision: int) -> None:
         predecessor = self._range(sort_order=RangeRequest.DESCEND, max_create_revision=revision - 1)
-        while (found := await self._inner.range(predecessor)).kvs:
-            await self._wait_deleted(found.kvs[0].key, found.header.revision)
+        while True:
+            older = await self._inner.range(predecessor)
+            if not older.kvs:
+                return
+            await self._wait_deleted(older.kvs[0].key, older.header.revision)
 
     async def _wait_deleted(self, key: bytes, revision: int) -> None:
         """Wait until a key that existed at `revision` is deleted, or until a compaction cancels the watch."""
@@ -162,22 +167,29 @@ class Queue:
     async def observe(self) -> AsyncGenerator[Value, None]:
         """Yield each value of the current leader's key, then of the next leader's. Compacted values are skipped."""
         while True:
-            found = await self.first()
-            value = (found.header, found.kvs[0]) if found.kvs else await self._next_put(found.header.revision + 1)
-            if value is None:
-                continue
-            yield value
-            header, kv = value
-            request = WatchCreateRequest(key=kv.key, start_revision=header.revision + 1)
-            async with aclosing(self._inner.watch(request)) as responses:
-                async for response in responses:
-                    for event in response.events:
-                        if event.type == Event.DELETE:
-                            break
-                        yield response.header, event.kv
-                    else:
-                        continue
-                    break
+            header, kv = await self._wait_for_leader()
+            yield header, kv
+            async with aclosing(self._values_until_deleted(kv.key, header.revision + 1)) as values:
+                async for value in values:
+                    yield value
+
+    async def _wait_for_leader(self) -> Value:
+        while True:
+            oldest = await self.first()
+            if oldest.kvs:
+                return oldest.header, oldest.kvs[0]
+            value = await self._next_put(oldest.header.revision + 1)
+            if value is not None:
+                return value
+
+    async def _values_until_deleted(self, key: bytes, revision: int) -> AsyncGenerator[Value, None]:
+        request = WatchCreateRequest(key=key, start_revision=revision)
+        async with aclosing(self._inner.watch(request)) as responses:
+            async for response in responses:
+                for event in response.events:
+                    if event.type == Event.DELETE:
+                        return
+                    yield response.header, event.kv
 
     async def _next_put(self, revision: int) -> Value | None:
         """Wait for the queue's first put from `revision` on. Returns None if that revision is compacted."""
@@ -202,12 +214,13 @@ class Queue:
 
 
 async def new_lease(inner: InnerClient) -> int:
-    return (await inner.lease_grant(LeaseGrantRequest(TTL=SESSION_TTL))).ID
+    granted = await inner.lease_grant(LeaseGrantRequest(TTL=SESSION_TTL))
+    return granted.ID
 
 
-async def _abandon(contender: Contender, answer: "asyncio.Future[TxnResponse]") -> None:
+async def _abandon(contender: Contender, joining: "asyncio.Future[TxnResponse]") -> None:
     """Delete the key that `join` was creating when its call was cancelled. A key that existed before is kept."""
-    response = await answer
+    response = await joining
     if response.succeeded:
         contender.revision = response.header.revision
         await contender.delete()

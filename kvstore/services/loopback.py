@@ -64,7 +64,8 @@ class InnerClient:
         # Inner requests use a delegated token, since a call may wait for longer than the client's token is valid.
         self._delegated = None if auth is None else auth.delegate(LocalCall(b"", self._origin))
         if self._delegated is not None:
-            self._origin = replace(self._origin, metadata={**self._origin.metadata, "token": self._delegated[0]})
+            token, _ = self._delegated
+            self._origin = replace(self._origin, metadata={**self._origin.metadata, "token": token})
 
     async def txn(self, request: TxnRequest) -> TxnResponse:
         return TxnResponse.FromString(await self._call("/etcdserverpb.KV/Txn", request))
@@ -88,23 +89,27 @@ class InnerClient:
         """Yield the responses with events until a compaction cancels the watch. Close the generator after use."""
         create = WatchRequest(create_request=request).SerializeToString()
         try:
-            async with aclosing(
-                self._methods.stream("/etcdserverpb.Watch/Watch", _once(create), self._origin)
-            ) as answers:
-                async for answer in answers:
-                    response = WatchResponse.FromString(answer)
+            stream = self._methods.stream("/etcdserverpb.Watch/Watch", _once(create), self._origin)
+            async with aclosing(stream) as messages:
+                async for message in messages:
+                    response = WatchResponse.FromString(message)
                     if response.compact_revision or response.cancel_reason == COMPACTED.message:
                         return
                     if response.canceled:
-                        if not response.created and response.cancel_reason.endswith(PERMISSION_DENIED.message):
-                            raise PERMISSION_DENIED.fresh()
-                        raise KvError(Code.UNKNOWN, response.cancel_reason or "etcdserver: watch canceled")
+                        raise _cancellation_error(response)
                     if response.events:
                         yield response
         except KvError as error:
             if error in (PERMISSION_DENIED, LOGGED_OUT):
                 raise
             raise unknown(error) from None
+
+
+def _cancellation_error(response: WatchResponse) -> KvError:
+    has_lost_access = not response.created and response.cancel_reason.endswith(PERMISSION_DENIED.message)
+    if has_lost_access:
+        return PERMISSION_DENIED.fresh()
+    return KvError(Code.UNKNOWN, response.cancel_reason or "etcdserver: watch canceled")
 
 
 async def _once(request: bytes) -> AsyncIterator[bytes]:

@@ -55,12 +55,13 @@ class PeersService(PeersServicer):
         await clocks.measure()
         time = clocks.cluster_time()
         skews = clocks.skews()
+        members = self._server.peers.table()
         return pb.TimeResponse(
             header=self._server.header_message(0),
             time=time,
             ahead=time - clocks.agreed_time(),
             is_agreed=clocks.is_agreed,
-            clocks=[pb.MemberClock(member=one.message(), skew=skews.get(one.id)) for one in self._server.peers.table()],
+            clocks=[pb.MemberClock(member=member.message(), skew=skews.get(member.id)) for member in members],
         )
 
     async def Features(self, request: pb.FeaturesRequest, context: Any) -> pb.FeaturesResponse:
@@ -68,16 +69,19 @@ class PeersService(PeersServicer):
         await server.features.catch_up()
         if request.linearizable:
             await server.linearizable()
+
         needed = request.needed_level
         usable = 0
         if server.store.feature_level < needed <= schema.LEVEL_NEWEST:
             check(server.store.auth.refuse_user(identify(server, context)))
             await server.features.check_raising(f"feature level {needed}")
             usable = schema.LEVEL_NEWEST
+
         level = server.store.feature_level
+        is_old_client = not request.only_check and needed <= CHECKED_IN_LEVEL_MAX
         return pb.FeaturesResponse(
             header=server.header_message(0),
-            level=level if request.only_check or needed > CHECKED_IN_LEVEL_MAX else max(level, needed),
+            level=max(level, needed) if is_old_client else level,
             usable_level=max(level, usable),
             log_time_ms=server.log_time() // 1_000_000,
             retention_ms=RETENTION_MS if level >= schema.LEVEL_WRITES else 0,
@@ -122,7 +126,8 @@ class PeersService(PeersServicer):
         await self._server.shipper.name_timeline()
         async with aclosing(until_stalled(self._server, self._server.backups.stream())) as parts:
             blob, remaining = await anext(parts)  # the file's header
-            is_current = Header.from_json(Decoder(BytesIO(blob), "the backup", KIND, ()).header).is_current
+            decoder = Decoder(BytesIO(blob), "the backup", KIND, ())
+            is_current = Header.from_json(decoder.header).is_current
             # As in Maintenance.Snapshot, an empty response header says that this member could not reach a majority.
             header = None if is_current else ResponseHeader()
             yield SnapshotResponse(header=header, blob=blob, remaining_bytes=remaining)
@@ -138,20 +143,20 @@ class PeersService(PeersServicer):
 
     async def Check(self, request: pb.CheckRequest, context: Any) -> pb.CheckResponse:
         await check_root(self._server, context)
-        found = await self._server.corruption.comparison.part(request.key, request.revision)
+        result = await self._server.corruption.comparison.part(request.key, request.revision)
         return pb.CheckResponse(
             header=self._server.header_message(self._server.store.current_revision),
-            revision=found.revision,
-            compact_revision=found.compact_revision,
-            next_key=found.next_key,
+            revision=result.revision,
+            compact_revision=result.compact_revision,
+            next_key=result.next_key,
             members=[
                 pb.CheckedMember(
                     member=member.message(),
-                    hash=found.hashes.get(member.id, 0),
-                    wrong=found.wrong.get(member.id, []),
-                    error=found.errors[member.id].message if member.id in found.errors else "",
+                    hash=result.hashes.get(member.id, 0),
+                    wrong=result.wrong.get(member.id, []),
+                    error=result.errors[member.id].message if member.id in result.errors else "",
                 )
                 for member in self._server.peers.table()
             ],
-            disputed=found.wrong.get(NOBODY, []),
+            disputed=result.wrong.get(NOBODY, []),
         )

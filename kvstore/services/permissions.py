@@ -1,12 +1,9 @@
 """The permission checks of services, in addition to those of the RPC server (kvstore/auth/methods.py)."""
 
-import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import wraps
 from typing import Any, Final, TypeVar
-
-import structlog
 
 from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.reserved import QUEUE_KEYS
@@ -18,10 +15,7 @@ from kvstore.rpc.server.generated import ContextCaller
 from kvstore.server.auth import Auth, Login
 from kvstore.server.server import KvServer
 
-log = structlog.get_logger(__name__)
-
-WARNING_POLL_SECONDS: Final = 5.0
-READERS_MAX: Final = 100  # user names in one response or warning
+READERS_MAX: Final = 100  # user names in one response
 
 StreamMethod = TypeVar("StreamMethod", bound=Callable[..., Any])
 
@@ -70,26 +64,12 @@ async def queue_readers(server: KvServer) -> list[str]:
     """Return the first users who may read a task queue without being allowed to write it."""
     table = server.auth.table
     budget = server.store.budget()
-    found = list[str]()
+    readers = list[str]()
     for name in sorted(table.users):
-        if len(found) < READERS_MAX and table.may_only_read_some(name, QUEUE_KEYS, schema.after(QUEUE_KEYS)):
-            found.append(name)
+        if len(readers) < READERS_MAX and table.may_only_read_some(name, QUEUE_KEYS, schema.after(QUEUE_KEYS)):
+            readers.append(name)
         await budget.pause_if_spent()
-    return found
-
-
-async def warn_of_queue_readers(server: KvServer) -> None:
-    """Log a warning whenever the set of users changes who can destroy work with only read permission."""
-    checked = None
-    warned = list[str]()
-    while True:
-        await asyncio.sleep(WARNING_POLL_SECONDS)
-        if (table := server.auth.table) is not checked:
-            users = await queue_readers(server) if table.enabled and not table.workers_need_write else []
-            if users and users != warned:
-                log.warning("read-only users can take and complete tasks; see `kvctl auth workers`", users=users)
-            checked = table
-            warned = users
+    return readers
 
 
 def is_only_learner(server: KvServer) -> bool:
@@ -98,7 +78,10 @@ def is_only_learner(server: KvServer) -> bool:
     A former voter, or a learner with --learner-forwards, is not restricted once it has caught up. It then serves
     clients as a follower does: it forwards requests to the leader, and responds after applying them.
     """
-    return server.is_learner and not (server.peers.forwards_as_learner and server.published.is_set())
+    if not server.is_learner:
+        return False
+    serves_clients = server.peers.forwards_as_learner and server.published.is_set()
+    return not serves_clients
 
 
 async def check_root(server: KvServer, context: Any) -> Identity:
@@ -107,14 +90,16 @@ async def check_root(server: KvServer, context: Any) -> Identity:
     A read barrier comes first, because a lagging member might not even know that authentication is enabled.
     """
     await server.linearizable()
-    check(server.auth.table.refuse_root(who := identify(server, context)))
+    who = identify(server, context)
+    check(server.auth.table.refuse_root(who))
     return who
 
 
 async def check_user(server: KvServer, context: Any) -> Identity:
     """Pass the read barrier, and return the caller. Raises KvError unless the caller is a user."""
     await server.linearizable()
-    check(server.auth.table.refuse_user(who := identify(server, context)))
+    who = identify(server, context)
+    check(server.auth.table.refuse_user(who))
     return who
 
 
@@ -124,6 +109,8 @@ async def check_leases(view: ReadView, who: Identity, leases: list[int], *, writ
     check(table.refuse_user(who))
     if not table.enabled or table.is_root(who.user):
         return
+
+    refuse = table.refuse_write if write else table.refuse_read
     for lease in leases:
         for key in await keys_of(view, lease):
-            check(table.refuse_write(who, key) if write else table.refuse_read(who, key))
+            check(refuse(who, key))

@@ -19,6 +19,9 @@ from kvstore.rpc.server.interface import RpcServer
 from kvstore.server.server import KvServer
 from kvstore.services.calls import parsed
 
+_KEY_TAG: Final = b"\x0a"  # of the fields of PutRequest
+_VALUE_TAG: Final = b"\x12"
+
 BAD_LISTS: Final = KvError(
     Code.INVALID_ARGUMENT, f"kvstore: keys, values and idempotency_keys must have the same length, of 1 to {PUTS_MAX}"
 )
@@ -38,7 +41,9 @@ class PutManyService:
     def _check(self, request: PutManyRequest) -> None:
         if self._rpc.limiter is not None:
             raise HAS_RATE_LIMITS.fresh()
-        if not 0 < len(request.keys) == len(request.values) == len(request.idempotency_keys) <= PUTS_MAX:
+        count = len(request.keys)
+        have_same_length = count == len(request.values) == len(request.idempotency_keys)
+        if not have_same_length or not 0 < count <= PUTS_MAX:
             raise BAD_LISTS.fresh()
 
     def _put_many(self, calls: list[Call]) -> None:
@@ -49,10 +54,12 @@ class PutManyService:
             values = request.values[:]
             idempotency_keys = request.idempotency_keys[:]
             batch = _Batch(self._server, call, len(keys), method.counts)
-            for at, key in enumerate(keys):
+            for position, key in enumerate(keys):
+                put = field(_KEY_TAG, key)
                 # Omit an empty value, as protobuf does. A retry through KV.Put must have the same bytes.
-                put = field(b"\x0a", key) + (field(b"\x12", values[at]) if values[at] else b"")
-                puts.append(_Put(batch, at, put, idempotency_keys[at]))
+                if values[position]:
+                    put += field(_VALUE_TAG, values[position])
+                puts.append(_Put(batch, position, put, idempotency_keys[position]))
         if puts:
             method.deliver(puts)
 
@@ -69,10 +76,10 @@ class _Batch:
         self._failures: list[PutFailure] = []
         self._left = count
 
-    def end(self, at: int, revision: int, error: KvError | None) -> None:
-        self._revisions[at] = revision
+    def end(self, position: int, revision: int, error: KvError | None) -> None:
+        self._revisions[position] = revision
         if error is not None:
-            self._failures.append(PutFailure(position=at, code=error.code, error=error.message))
+            self._failures.append(PutFailure(position=position, code=error.code, error=error.message))
             self._counts.ended(error.code)
         self._left -= 1
         if not self._left:
@@ -87,10 +94,10 @@ class _Batch:
 class _Put:
     """One put of a batch. Implements `Call`."""
 
-    def __init__(self, batch: _Batch, at: int, request: bytes, idempotency_key: str) -> None:
+    def __init__(self, batch: _Batch, position: int, request: bytes, idempotency_key: str) -> None:
         self.request = request
         self._batch = batch
-        self._at = at
+        self._position = position
         self._idempotency_key = idempotency_key
         self._has_ended = False
 
@@ -132,4 +139,4 @@ class _Put:
     def _end(self, revision: int, error: KvError | None) -> None:
         if not self._has_ended:
             self._has_ended = True
-            self._batch.end(self._at, revision, error)
+            self._batch.end(self._position, revision, error)

@@ -24,16 +24,18 @@ class QuotaService(QuotasServicer):
         table = server.auth.table
         who = identify(server, context)
         check(table.refuse_stale(who))
+
         users = server.user_quotas.usage()
         if table.refuse_root(who) is not None:
             own = server.user_quotas.quota_of(who.user)
             users = [quota for quota in users if own is not None and quota.user == own.user]
+
         prefixes = sorted(server.store.quotas.prefixes.items())
         return pb.ListQuotasResponse(
             header=server.header_message(server.store.current_revision),
             prefixes=[quota for prefix, quota in prefixes if _may_see(table, who, prefix)],
             users=users,
-            topics=[one for one in server.store.history.topics if _may_see(table, who, topic_key(one.topic))],
+            topics=[limits for limits in server.store.history.topics if _may_see(table, who, topic_key(limits.topic))],
         )
 
     async def Set(self, request: pb.SetQuotaRequest, context: Any) -> pb.SetQuotaResponse:

@@ -17,6 +17,7 @@ from kvstore.state.checks import check_range
 
 # Maximum number of chunks read concurrently. The memory budget does not count a chunk while it is being read.
 READS_MAX: Final = 8
+_RANGE_RESPONSE_TAG: Final = b"\x0a"  # of RangeStreamResponse.range_response
 
 
 @final
@@ -37,6 +38,7 @@ class RangeStreamService:
             await self._server.linearizable()
         table = self._server.auth.table
         check(table.refuse_read(identify(self._server, context), request.key, request.range_end))
+
         skips_expired = ContextCaller(context).text(SKIP_EXPIRED) == "true"
         chunks = range_stream(self._server.store, request, self._server.config.max_request_bytes, skips_expired)
         async with aclosing(chunks):
@@ -45,7 +47,7 @@ class RangeStreamService:
                     await asyncio.sleep(0)  # yield, so that many short reads cannot all run in one turn of the loop
                     chunk = await anext(chunks)
                 header = self._server.header(chunk.revision) if chunk.last else b""
-                response = field(b"\x0a", range_response(header, chunk.kvs, chunk.count, chunk.more))
+                response = field(_RANGE_RESPONSE_TAG, range_response(header, chunk.kvs, chunk.count, chunk.more))
                 # The response has a copy of the keys. No budget counts the originals, so free them before yielding.
                 chunk.kvs.clear()
                 yield response

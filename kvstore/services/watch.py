@@ -89,14 +89,16 @@ class WatchHandler:
         # Close the stream if it has more unread bytes than this. The hub's limit covers only events, so control
         # responses to a client that never reads would otherwise pile up.
         self._queued_bytes_max = 4 * watches.hub.limits.stream_bytes_max
-        self._held: list[bytes] = []
+        self._held: list[bytes] = []  # the messages that wait for `_authorize_held`
         self._held_bytes = 0
         self._waiting: asyncio.Task[None] | None = None  # runs while a new watch waits for the current permissions
 
     def received(self, messages: list[bytes]) -> None:
-        if self._waiting is None and not (self._server.auth.is_on and any(map(_may_create, messages))):
+        needs_permissions = self._server.auth.is_on and any(map(_may_create, messages))
+        if self._waiting is None and not needs_permissions:
             self._handle_all(messages)
             return
+
         self._held += messages
         self._held_bytes += sum(map(sys.getsizeof, messages))
         if self._held_bytes > HELD_BYTES_MAX:

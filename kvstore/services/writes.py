@@ -66,14 +66,16 @@ class Writes:
     def write(self, op: Op, calls: list[Call], arm: bytes = b"") -> list[tuple[Call, Any]]:
         """Handle calls of the KV and Keys services. Returns the valid read-only txns, which need no log entry."""
         reads: list[tuple[Call, Any]] = []
-        writes: list[tuple[Call, tuple[AnyTxn, bool]]] = []
+        writes: list[tuple[Call, AnyTxn, bool]] = []  # the flag says whether the txn is costly
         for call in calls:
             try:
-                request = _MESSAGES[op].FromString(field(arm, call.request) if arm else call.request)
+                raw = field(arm, call.request) if arm else call.request
+                request = _MESSAGES[op].FromString(raw)
                 txn = txn_of(request)
                 assert txn is not None
-                is_txn = op is Op.TXN or (op is Op.KEYS and request.HasField("request_txn"))
-                is_costly = check_txn(txn, self._server.config.max_txn_ops if is_txn else None)
+                is_txn = request.HasField("request_txn") if op is Op.KEYS else op is Op.TXN
+                max_ops = self._server.config.max_txn_ops if is_txn else None
+                is_costly = check_txn(txn, max_ops)
             except DecodeError:
                 call.fail(errors.MALFORMED)
             except KvError as error:
@@ -82,14 +84,15 @@ class Writes:
                 if is_txn and is_read_only(txn):
                     reads.append((call, txn))
                 else:
-                    writes.append((call, (txn, is_costly)))
+                    writes.append((call, txn, is_costly))
+
         if self._server.quota.tight:
-            writes = [(call, one) for call, one in writes if self._has_space(call, one[0])]
-        admitted = [
-            call
-            for call, (txn, is_costly) in writes
-            if self.admit(call, [txn], is_costly, partial(self.propose, op, [call], arm))
-        ]
+            writes = [(call, txn, is_costly) for call, txn, is_costly in writes if self._has_space(call, txn)]
+        admitted = []
+        for call, txn, is_costly in writes:
+            propose_later = partial(self.propose, op, [call], arm)
+            if self.admit(call, [txn], is_costly, propose_later):
+                admitted.append(call)
         self.propose(op, admitted, arm)
         return reads
 
@@ -100,7 +103,8 @@ class Writes:
         """
         store = self._server.store
         quota = self._server.quota
-        if not (txn_cost(txn) and only_progress(store.quotas, store.feature_level, txn)):
+        is_progress = txn_cost(txn) > 0 and only_progress(store.quotas, store.feature_level, txn)
+        if not is_progress:
             return bool(quota.admit([(call, txn)], key_cost))
         if quota.can_drain:
             return True
@@ -170,12 +174,14 @@ class Writes:
         """Enforce --max-delete-keys. Apply cannot enforce it, because settings may differ between members."""
         keys_max = self._server.config.max_delete_keys
         deletes = [op.request_delete_range for op in all_ops(txn) if op.request_delete_range.range_end]
-        for delete in deletes if deletes and self._is_permitted(call, txn) else []:
+        if not deletes or not self._is_permitted(call, txn):
+            return
+        for delete in deletes:
             scan = self._server.store.scan_latest(*range_bounds(delete.key, delete.range_end))
-            found = 0
-            while found <= keys_max and not scan.done:
-                found += scan.count(CHUNK)
-            if found > keys_max:
+            count = 0
+            while count <= keys_max and not scan.done:
+                count += scan.count(CHUNK)
+            if count > keys_max:
                 raise KvError(
                     Code.FAILED_PRECONDITION,
                     f"{errors.DELETE_TOO_LARGE}{keys_max} keys (--max-delete-keys), because it blocks other "
@@ -185,7 +191,8 @@ class Writes:
     async def _admit_slowly(self, call: Call, costly: Sequence[AnyTxn], later: Callable[[], None]) -> None:
         with fail_on_error(call, "could not measure a transaction"):
             async with self._slots:
-                await self._measure([txn for txn in costly if not call.cancelled and self._is_permitted(call, txn)])
+                permitted = [txn for txn in costly if not call.cancelled and self._is_permitted(call, txn)]
+                await self._measure(permitted)
             if not call.cancelled:
                 later()
 
@@ -208,7 +215,8 @@ def _check_kept_ttls(txn: AnyTxn) -> None:
 
     This check cannot be in apply: older members accept such a put, and all members must get the same result.
     """
-    if any(isinstance(op, KeysOp) and op.request_put.keep_ttl and op.request_put.ttl_ms for op in all_ops(txn)):
+    puts = [op.request_put for op in all_ops(txn) if isinstance(op, KeysOp)]
+    if any(put.keep_ttl and put.ttl_ms for put in puts):
         raise TTL_AND_KEEP.fresh()
 
 

@@ -59,6 +59,7 @@ GROUP_BYTES: Final = 256 << 10
 
 _WARMED_KEYS_MAX: Final = 4096  # maximum number of keys prefetched at once (about 10 ms of cache lookups)
 _NO_MEMBER: Final = -1  # no member has this id
+_COMMANDS_BY_NAME: Final = ("cancel", "retry", "set_schedule", "delete_schedule")
 
 
 class LogEntry(Protocol):
@@ -152,6 +153,7 @@ class Applier:
                 joint, context = self._read_configuration(entry.data)
                 await fail_async("memberBeforeApply")
                 members.apply_configuration(group, entry.data, context, joint)
+
             size = group.size_bytes + self.tasks.changed_bytes + self.receipts.rows.changed_bytes
             if size >= GROUP_BYTES or self.tasks.mark:
                 await self._commit(group, entry, results)
@@ -167,9 +169,11 @@ class Applier:
         group.has_subscriptions = bool(self.tasks.ledger.sources)
         await fail_async("applyBeforeCommit")
         await group.settle()
+
         # A delivery reads the message and the consumer's permissions from the store. If this commit may change either,
         # assignments must wait for it.
-        must_wait = self.tasks.ledger.assigned and (has_changes or group.auth.table.enabled)
+        affects_deliveries = has_changes or group.auth.table.enabled
+        must_wait = affects_deliveries and len(self.tasks.ledger.assigned) > 0
         if group.has_data_only and not must_wait:
             # Send assignments and responses before the commit, which takes as long as all the preceding work. That is
             # safe: the entry is durable on a quorum, and no read can run on this member before the commit below.
@@ -177,9 +181,12 @@ class Applier:
             if results:
                 self._sinks.results(results)
                 results = []
+
         group.commit(entry.index, entry.term)
         await fail_async("applyAfterCommit")
-        if (group.auth.tokens or group.auth.rows) and self._token_sink is not None:
+
+        has_auth_changes = bool(group.auth.tokens or group.auth.rows)
+        if has_auth_changes and self._token_sink is not None:
             # Report auth changes first, so that nothing is delivered to a user who has lost access.
             self._token_sink(group.auth.tokens)
         self.tasks.committed()
@@ -197,7 +204,8 @@ class Applier:
     async def _apply_command(self, group: WriteGroup, entry: LogEntry) -> list[tuple[int, Result]]:
         origins: list[bytes] = []
         results: list[tuple[int, Result]] | None = None
-        if not self._alarms and (runs := shortcuts.runs_to_apply(group, entry.data)):
+        runs = [] if self._alarms else shortcuts.runs_to_apply(group, entry.data)
+        if runs:
             self._begin_entry(group, time_of(entry.data))
             general = partial(self._apply_request, group, entry.term, origins)
             results = await shortcuts.try_runs(group, runs, self._own, self.receipts, general, origins)
@@ -213,39 +221,49 @@ class Applier:
         self.tasks.begin_entry(group)
 
     async def _apply_batch(self, group: WriteGroup, entry: LogEntry, origins: list[bytes]) -> list[tuple[int, Result]]:
-        is_current = group.feature_level >= ALL_FIELDS_LEVEL
-        batch = parse_batch(entry.data if is_current else without_newer_fields(entry.data, group.feature_level))
+        """Apply the requests of an entry one by one, except those that have been applied before."""
+        has_all_fields = group.feature_level >= ALL_FIELDS_LEVEL
+        data = entry.data if has_all_fields else without_newer_fields(entry.data, group.feature_level)
+        batch = parse_batch(data)
         self._begin_entry(group, batch.time)
+
         results: list[tuple[int, Result]] = []
         budget = group.budget()
-        source, seen = _NO_MEMBER, (0, 0)  # the previous request's member, and its newest (boot, sequence)
+        own_member, own_boot = self._own
+        source = _NO_MEMBER  # the member of the previous request
+        seen = (0, 0)  # the newest (boot, sequence) of that member
         requests = batch.requests[:]
         for position, request in enumerate(requests):
-            if not position % READ_AHEAD:
+            if position % READ_AHEAD == 0:
                 await self._prefetch(group, requests[position : position + READ_AHEAD])
+
             member = request.member
+            boot = request.boot
             sequence = request.sequence
-            identity = (request.boot, sequence)
+            identity = (boot, sequence)
             if member != source:
                 if source != _NO_MEMBER:
                     group.see(source, seen)
                 source = member
                 seen = group.seen(member)
-            ours = member == self._own[0] and identity[0] == self._own[1]
+            is_ours = member == own_member and boot == own_boot
             if identity <= seen:
                 # The request was forwarded twice, or a later request from the same member was applied first. Skip the
                 # request, and report its outcome as unknown.
-                if ours:
+                if is_ours:
                     results.append((sequence, errors.TIMEOUT))
                 continue
+
             seen = identity
             group.user = request.user
             result: Result | None
             if request.idempotency_tag and group.feature_level >= schema.LEVEL_WRITES:
-                result = await self._apply_once(group, entry.term, origins, request, position, ours)
-            elif (result := self._try_shortcut(group, origins, request, position, ours)) is None:
-                result = await self._apply_request(group, entry.term, origins, request, position, ours)
-            if ours:
+                result = await self._apply_once(group, entry.term, origins, request, position, is_ours)
+            else:
+                result = self._try_shortcut(group, origins, request, position, is_ours)
+                if result is None:
+                    result = await self._apply_request(group, entry.term, origins, request, position, is_ours)
+            if is_ours:
                 results.append((sequence, result))
             if budget.spent():
                 await budget.pause()
@@ -260,16 +278,18 @@ class Applier:
             _read_ahead(group, requests)
 
     def _try_shortcut(
-        self, group: WriteGroup, origins: list[bytes], request: Request, position: int, answer: bool
+        self, group: WriteGroup, origins: list[bytes], request: Request, position: int, responds: bool
     ) -> Result | None:
+        if self._alarms:
+            return None
         revision = group.current_revision
-        result = None if self._alarms else shortcuts.try_request(group, self.tasks, request, answer)
+        result = shortcuts.try_request(group, self.tasks, request, responds)
         if group.current_revision > revision:
             origins.append(encode_origin(group.revision_varint, position, request))
         return result
 
     async def _apply_once(
-        self, group: WriteGroup, term: int, origins: list[bytes], request: Request, position: int, ours: bool
+        self, group: WriteGroup, term: int, origins: list[bytes], request: Request, position: int, is_ours: bool
     ) -> Result:
         """Apply a request with an idempotency key, or return the outcome stored in its receipt if it is a repeat."""
         receipts = self.receipts
@@ -277,19 +297,30 @@ class Applier:
         user = request.user
         earlier = receipts.recall(tag, user)
         if earlier is not None:
-            return (await self._refuse_repeat(group, request) if group.auth.table.enabled else None) or earlier
-        reads = [] if request.HasField("put") and not request.put.prev_kv else reads_of(txn_in(request))
-        is_small = not reads or await are_small(group, reads, receipts.response_bytes_max(tag))
+            if group.auth.table.enabled:
+                denied = await self._refuse_repeat(group, request)
+                if denied is not None:
+                    return denied
+            return earlier
+
+        is_plain_put = request.HasField("put") and not request.put.prev_kv
+        reads = [] if is_plain_put else reads_of(txn_in(request))
+        is_small = True
+        if reads:
+            is_small = await are_small(group, reads, receipts.response_bytes_max(tag))
+        responds = is_ours or is_small  # every member builds a small response, to store it in the receipt
+
         group.begin_keyed_request(is_metered=not is_small)
-        result = self._try_shortcut(group, origins, request, position, ours or is_small)
+        result = self._try_shortcut(group, origins, request, position, responds)
         if result is None:
-            result = await self._apply_request(group, term, origins, request, position, ours or is_small)
+            result = await self._apply_request(group, term, origins, request, position, responds)
         group.is_metered = True
+
         if isinstance(result, AppliedResult) and is_small:
             body = result.body or _password_hash(request)
-            receipts.remember(tag, user, result.revision, body, bool(reads), group.txn_succeeded)
+            receipts.remember(tag, user, result.revision, body, has_values=bool(reads), succeeded=group.txn_succeeded)
         elif isinstance(result, AppliedResult) or result.message.startswith(errors.APPLIED):
-            receipts.remember(tag, user, group.current_revision, None, True, group.txn_succeeded)
+            receipts.remember(tag, user, group.current_revision, None, has_values=True, succeeded=group.txn_succeeded)
         else:
             receipts.remember_refusal(tag, user, result)
         return result
@@ -297,17 +328,17 @@ class Applier:
     async def _refuse_repeat(self, group: WriteGroup, request: Request) -> KvError | None:
         """Check permissions again for a repeated request, since its stored response may hold values."""
         refused = await auth.refuse(group, request, txn_in(request), self.tasks.ledger)
-        if refused is None and request.HasField("task"):
-            who = Identity(request.user, request.auth_revision)
-            # These responses hold no values, and the name that they were for may now be another team's.
-            is_by_name = request.task.WhichOneof("command") in ("cancel", "retry", "set_schedule", "delete_schedule")
-            if is_by_name and self.tasks.lifecycle.has_index:
-                return group.auth.table.refuse_stale(who)
-            return refuse_isolated(group.auth.table, request.task, who, self.tasks.lifecycle.rows, self.tasks.ledger)
-        return refused
+        if refused is not None or not request.HasField("task"):
+            return refused
+
+        who = Identity(request.user, request.auth_revision)
+        # These responses hold no values, and the name that they were for may now be another team's.
+        if request.task.WhichOneof("command") in _COMMANDS_BY_NAME and self.tasks.lifecycle.has_index:
+            return group.auth.table.refuse_stale(who)
+        return refuse_isolated(group.auth.table, request.task, who, self.tasks.lifecycle.rows, self.tasks.ledger)
 
     async def _apply_request(
-        self, group: WriteGroup, term: int, origins: list[bytes], request: Request, position: int, answer: bool
+        self, group: WriteGroup, term: int, origins: list[bytes], request: Request, position: int, responds: bool
     ) -> Result:
         """The general path: apply any request with all checks, and make its changes one revision."""
         txn = txn_in(request)
@@ -315,14 +346,17 @@ class Applier:
             denied = await auth.refuse(group, request, txn, self.tasks.ledger)
             if denied is not None:
                 return denied
-        refused = alarms.refusal(self._alarms, request, txn) if self._alarms else None
-        if refused is not None and not (refused == errors.NO_SPACE and self._needs_no_space(group, request, txn)):
-            return refused
+        if self._alarms:
+            refused = self._refuse_for_alarms(group, request, txn)
+            if refused is not None:
+                return refused
+
         if request.HasField("lease_revoke"):
             return await self._revoke(group, request, term, position, origins)
-        result = await apply_operation(group, self.tasks, request, txn, term, answer)
+        result = await apply_operation(group, self.tasks, request, txn, term, responds)
         if group.end_request():
             origins.append(encode_origin(group.revision_varint, position, request))
+
         if request.HasField("alarm"):
             self._alarms = alarms.raised(group)
         elif request.HasField("feature_level"):
@@ -331,11 +365,17 @@ class Applier:
             self.receipts.rows.drop_responses()
         return result
 
-    def _needs_no_space(self, group: WriteGroup, request: Request, txn: AnyTxn | None) -> bool:
+    def _refuse_for_alarms(self, group: WriteGroup, request: Request, txn: AnyTxn | None) -> KvError | None:
+        """Return the error of an active alarm. A full store still takes what drains it, and repeated completions."""
+        refused = alarms.refusal(self._alarms, request, txn)
+        if refused is None or refused != errors.NO_SPACE:
+            return refused
         if is_draining(group, request, txn):
-            return True
+            return None
         is_completion = group.feature_level >= schema.LEVEL_WRITES and request.task.HasField("complete")
-        return is_completion and attempts.is_completed(self.tasks.lifecycle.rows, request.task.complete)
+        if is_completion and attempts.is_completed(self.tasks.lifecycle.rows, request.task.complete):
+            return None
+        return refused
 
     async def _revoke(
         self, group: WriteGroup, request: Request, term: int, position: int, origins: list[bytes]
@@ -355,9 +395,9 @@ class Applier:
 def _read_ahead(group: WriteGroup, requests: list[Request]) -> None:
     """Prefetch the key of each put, or the first compared key of each txn, depending on the first request's type."""
     if requests[0].HasField("put"):
-        group.read_ahead([one.put.key for one in requests])
+        group.read_ahead([request.put.key for request in requests])
     elif requests[0].HasField("txn"):
-        compared = [one.txn.compare for one in requests]
+        compared = [request.txn.compare for request in requests]
         group.read_ahead([compares[0].key for compares in compared if compares])
 
 

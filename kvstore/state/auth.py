@@ -39,33 +39,38 @@ def _members(_: AuthTable, __: Identity, ___: Request) -> None:
 
 
 def _history(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    is_operators = request.history.WhichOneof("op") in ("budget", "unread_bytes", "erase")
-    return table.refuse_root(who) if is_operators else None  # the leader's own pruning needs no user
+    if request.history.WhichOneof("op") in ("budget", "unread_bytes", "erase"):
+        return table.refuse_root(who)
+    return None  # the leader's own pruning has no user
 
 
 def _time(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    # Only correcting the time needs root. Moving a schedule is the leader's own request, which has no user.
-    return table.refuse_root(who) if request.time.HasField("correct_to") else None
+    if request.time.HasField("correct_to"):
+        return table.refuse_root(who)
+    return None  # moving a schedule is the leader's own request, which has no user
 
 
 def _quota(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    # Counting a prefix's usage is the leader's own request, which has no user.
-    return None if request.quota.HasField("count") else table.refuse_root(who)
+    if request.quota.HasField("count"):
+        return None  # counting a prefix's usage is the leader's own request, which has no user
+    return table.refuse_root(who)
 
 
 def _lease_revoke(table: AuthTable, who: Identity, request: Request) -> KvError | None:
-    return None if request.lease_revoke.term else table.refuse_user(who)
+    if request.lease_revoke.term:
+        return None  # an expiry is the leader's own request, which has no user
+    return table.refuse_user(who)
 
 
 def _txn(_: AuthTable, __: Identity, ___: Request) -> None:
-    """Require nothing here: `refuse` checks the request's txn, and state/tasks/admission/permissions.py checks its queues."""
+    """Require nothing here: `refuse` checks the request's txn, and tasks/admission/permissions.py checks its queues."""
 
 
 # Handlers for the requests that change users and roles, keyed by the name of the Request field that they receive.
 _MANAGE: Final[dict[str, Callable[[AuthChanges, Any], KvError | None]]] = {
     "auth_enable": lambda changes, _: manage.enable(changes),
     "auth_disable": lambda changes, _: manage.disable(changes),
-    "access": lambda changes, wanted: changes.set_workers_need_write(wanted.workers_need_write),
+    "access": lambda changes, request: changes.set_workers_need_write(request.workers_need_write),
     "auth_user_add": manage.user_add,
     "auth_user_delete": manage.user_delete,
     "auth_user_change_password": manage.user_change_password,
@@ -103,7 +108,10 @@ def refuse_at_once(table: AuthTable, who: Identity, request: Request, txn: AnyTx
     rule = _RULES.get(request.WhichOneof("op") or "")
     if rule is None:
         return errors.PERMISSION_DENIED
-    return rule(table, who, request) or (None if txn is None else requests.refuse_txn(table, who, txn))
+    refused = rule(table, who, request)
+    if refused is None and txn is not None:
+        return requests.refuse_txn(table, who, txn)
+    return refused
 
 
 async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger: Ledger) -> KvError | None:
@@ -116,18 +124,16 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
     if op == "auth_user_change_password" and _is_own_password(group, request):
         # The member has checked the current password at this auth revision. If root has reset it since, that stands.
         return table.refuse_stale(who)
+
     refused = refuse_at_once(table, who, request, txn)
     if refused is not None or table.is_root(who.user):
         return refused
-    has_isolation = group.feature_level >= schema.LEVEL_ISOLATION
+
     # To attach a key to a lease or to revoke a lease, the user must be allowed to write all keys of that lease.
-    leases = list(dict.fromkeys([one.request_put.lease for one in all_ops(txn) if one.request_put.lease]))
-    if op == "lease_revoke" and not request.lease_revoke.term:
-        leases += request.lease_revoke.ids
-    if has_isolation and request.task.HasField("work"):
-        leases.append(request.task.work.worker)  # a worker's lease must not hold other users' keys
-    for lease in leases:
-        refused = refuse_worker(table, who, lease, ledger) if has_isolation else None
+    has_isolation = group.feature_level >= schema.LEVEL_ISOLATION
+    for lease in _leases_used(request, txn, has_isolation):
+        if has_isolation:
+            refused = refuse_worker(table, who, lease, ledger)
         if refused is None and not table.may_write_everything(who.user):
             refused = await _refuse_lease(group, table, who, lease)
         if refused is not None:
@@ -135,9 +141,21 @@ async def refuse(group: WriteGroup, request: Request, txn: AnyTxn | None, ledger
     return None
 
 
+def _leases_used(request: Request, txn: AnyTxn | None, has_isolation: bool) -> list[int]:
+    attached = [op.request_put.lease for op in all_ops(txn) if op.request_put.lease]
+    leases = list(dict.fromkeys(attached))
+    if request.HasField("lease_revoke") and not request.lease_revoke.term:
+        leases += request.lease_revoke.ids
+    if has_isolation and request.task.HasField("work"):
+        leases.append(request.task.work.worker)  # a worker's lease must not hold other users' keys
+    return leases
+
+
 def _is_own_password(group: WriteGroup, request: Request) -> bool:
-    is_own = request.user == request.auth_user_change_password.name and not group.auth.table.is_root(request.user)
-    return is_own and group.feature_level >= schema.LEVEL_TASK_INDEX
+    """Whether a user other than root changes their own password, at a feature level that allows it."""
+    if group.feature_level < schema.LEVEL_TASK_INDEX:
+        return False
+    return request.user == request.auth_user_change_password.name and not group.auth.table.is_root(request.user)
 
 
 async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, lease: int) -> KvError | None:
@@ -147,7 +165,9 @@ async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, leas
     not writable causes a refusal, unless its index entry is stale and it no longer belongs to the lease.
     """
     budget = group.budget()
-    keys = group.leases.keys(lease) if group.has_lease(lease) else iter(())
+    if not group.has_lease(lease):
+        return None
+    keys = group.leases.keys(lease)
     while (key := next(keys, None)) is not None:
         refused = table.refuse_write(who, key)
         if refused is None:
@@ -155,8 +175,10 @@ async def _refuse_lease(group: WriteGroup, table: AuthTable, who: Identity, leas
             if end is None:
                 return None
             keys = group.leases.keys(lease, end)
-        elif (kv := group.get_latest(key)) is not None and lease_of(kv) == lease:
-            return refused
+        else:
+            kv = group.get_latest(key)
+            if kv is not None and lease_of(kv) == lease:
+                return refused
         await budget.pause_if_spent()
     return None
 
@@ -168,21 +190,27 @@ AUTH_OPS: Final = frozenset((*_MANAGE, "authenticate"))
 
 def apply_auth(group: WriteGroup, request: Request) -> AppliedResult | KvError:
     op = request.WhichOneof("op") or ""
-    refused = _authenticate(group, request) if op == "authenticate" else _MANAGE[op](group.auth, getattr(request, op))
-    return AppliedResult(group.current_revision, b"") if refused is None else refused
+    if op == "authenticate":
+        refused = _authenticate(group, request)
+    else:
+        handler = _MANAGE[op]
+        refused = handler(group.auth, getattr(request, op))
+    if refused is not None:
+        return refused
+    return AppliedResult(group.current_revision, b"")
 
 
 def _authenticate(group: WriteGroup, request: Request) -> KvError | None:
     table = group.auth.table
-    wanted = request.authenticate
+    login = request.authenticate
     if not table.enabled:
         return errors.AUTH_NOT_ENABLED
-    user = table.users.get(wanted.user)
+    user = table.users.get(login.user)
     if user is None or user.options.no_password:
         return errors.AUTH_FAILED
     if request.auth_revision != table.revision:
         # The password may have changed since it was checked. This error makes the member check it again.
         return errors.AUTH_OLD_REVISION
-    if wanted.token:
-        group.auth.tokens.append(TokenChange(wanted.user, wanted.token, group.entry_time))
+    if login.token:
+        group.auth.tokens.append(TokenChange(login.user, login.token, group.entry_time))
     return None

@@ -44,13 +44,14 @@ _SORT_TARGETS: Final = frozenset(RangeRequest.SortTarget.values())
 
 def good_peer_urls(urls: Iterable[str], *, allow_unix: bool = False) -> list[str]:
     """Validate and sort peer URLs. As in etcd, there must be at least one, each like http://host:port."""
-    found = sorted([url.strip() for url in urls])
-    problem = peer_url_problem if allow_unix else url_problem
-    if not 0 < len(found) <= PEER_URLS_MAX or any(
-        len(url) > URL_LENGTH_MAX or problem(url) or url.endswith("/") for url in found
-    ):
+    peer_urls = sorted([url.strip() for url in urls])
+    if not 0 < len(peer_urls) <= PEER_URLS_MAX:
         raise errors.MEMBER_BAD_URLS.fresh()
-    return found
+    problem = peer_url_problem if allow_unix else url_problem
+    for url in peer_urls:
+        if len(url) > URL_LENGTH_MAX or problem(url) or url.endswith("/"):
+            raise errors.MEMBER_BAD_URLS.fresh()
+    return peer_urls
 
 
 def check_range(request: RangeRequest) -> None:
@@ -82,13 +83,19 @@ def check_txn(request: AnyTxn, max_ops: int | None) -> bool:
     success: list[AnyOp] = list(request.success)
     failure: list[AnyOp] = list(request.failure)
     # Most branches have only one operation, which cannot conflict with another one.
-    compound = [ops for ops in (success, failure) if len(ops) > 1 or (ops and ops[0].HasField("request_txn"))]
+    compound = [branch for branch in (success, failure) if _is_compound(branch)]
     if compound and max_ops is not None:
         check_all_ops([request], max_ops)
     reads = _check_txn(request, success, failure, max_ops)
     for branch in compound:
         _check_branch(branch)
     return reads >= _MANY_READS
+
+
+def _is_compound(branch: list[AnyOp]) -> bool:
+    if len(branch) == 1:
+        return branch[0].HasField("request_txn")
+    return len(branch) > 1
 
 
 def check_all_ops(txns: Sequence[AnyTxn], max_ops: int) -> None:
@@ -104,7 +111,8 @@ def check_all_ops(txns: Sequence[AnyTxn], max_ops: int) -> None:
         left -= len(txn.compare) + len(txn.success) + len(txn.failure)
         if left < 0:
             raise errors.TOO_MANY_OPS.fresh()
-        unseen += [op.request_txn for ops in (txn.success, txn.failure) for op in ops if op.HasField("request_txn")]
+        for branch in (txn.success, txn.failure):
+            unseen += [op.request_txn for op in branch if op.HasField("request_txn")]
 
 
 def _check_txn(request: AnyTxn, success: list[AnyOp], failure: list[AnyOp], max_ops: int | None) -> int:
@@ -119,6 +127,7 @@ def _check_txn(request: AnyTxn, success: list[AnyOp], failure: list[AnyOp], max_
         left = max_ops - max(reads, len(success), len(failure))
         if left < 0:
             raise errors.TOO_MANY_OPS.fresh()
+
     for compare in compares:
         if not compare.key:
             raise errors.KEY_NOT_PROVIDED.fresh()
@@ -131,7 +140,7 @@ def _check_txn(request: AnyTxn, success: list[AnyOp], failure: list[AnyOp], max_
     return reads
 
 
-def check_op(op: AnyOp, left: int | None) -> int:
+def check_op(op: AnyOp, left: int | None) -> int:  # noqa: PLR0911
     """Check one operation of a txn. Returns how many stored values it reads; _MANY_READS if that is unknown.
 
     left: how many operations a nested txn may have; None for no limit.
@@ -141,20 +150,27 @@ def check_op(op: AnyOp, left: int | None) -> int:
         put = op.request_put
         if isinstance(put, KeysPutRequest) and put.ttl_ms:
             check_ttl(put.ttl_ms)
-        if put.key and not (put.ignore_value or put.ignore_lease):
+        keeps_something = put.ignore_value or put.ignore_lease
+        if put.key and not keeps_something:
             return 1 if put.prev_kv else 0
         check_put(put)
         return _MANY_READS if put.ignore_value else 1
+
     if kind == "request_range":
         check_range(op.request_range)
         return _MANY_READS if op.request_range.range_end else 1
+
     if kind == "request_delete_range":
         delete = op.request_delete_range
         check_delete_range(delete)
-        return 0 if not delete.prev_kv else _MANY_READS if delete.range_end else 1
+        if not delete.prev_kv:
+            return 0
+        return _MANY_READS if delete.range_end else 1
+
     if kind == "request_txn":
         nested = op.request_txn
         return _check_txn(nested, list(nested.success), list(nested.failure), left)
+
     if kind is not None and isinstance(op, KeysOp):
         _check_keys_op(op, kind)
         return 1
@@ -175,7 +191,10 @@ def single_key(op: AnyOp) -> bytes:
 
 def written_key(op: AnyOp) -> bytes:
     """Return the key that an operation puts or increments, or b"" for any other operation."""
-    return op.request_put.key or (op.request_increment.key if isinstance(op, KeysOp) else b"")
+    key = op.request_put.key
+    if not key and isinstance(op, KeysOp):
+        return op.request_increment.key
+    return key
 
 
 def _check_keys_op(op: KeysOp, kind: str) -> None:
@@ -197,7 +216,8 @@ def _check_keys_op(op: KeysOp, kind: str) -> None:
 def _check_increment(request: IncrementRequest) -> None:
     if request.ttl_ms:
         check_ttl(request.ttl_ms)
-    if request.HasField("minimum") and request.HasField("maximum") and request.minimum > request.maximum:
+    has_both_bounds = request.HasField("minimum") and request.HasField("maximum")
+    if has_both_bounds and request.minimum > request.maximum:
         raise BAD_BOUNDS.fresh()
 
 
@@ -210,9 +230,11 @@ def _check_branch(ops: list[AnyOp]) -> tuple[set[bytes], list[bytes]]:
     that range.
     """
     deleted = [op.request_delete_range for op in ops if op.HasField("request_delete_range")]
+    intervals = [(delete.key, delete.range_end or delete.key + b"\0") for delete in deleted]
     deletes: list[bytes] = []
-    for low, high in sorted([(delete.key, delete.range_end or delete.key + b"\0") for delete in deleted]):
+    for low, high in sorted(intervals):
         add_interval(deletes, low, high)
+
     puts: set[bytes] = set()
     for op in ops:
         if not op.HasField("request_txn"):
@@ -227,6 +249,7 @@ def _check_branch(ops: list[AnyOp]) -> tuple[set[bytes], list[bytes]]:
         nested = then_deletes + else_deletes
         for at in range(0, len(nested), 2):
             add_interval(deletes, nested[at], nested[at + 1])
+
     for op in ops:
         key = written_key(op)
         if not key:

@@ -1,4 +1,4 @@
-"""Applies the requests about the cluster's time: a correction, and new times for schedules.
+"""Reads and corrects the cluster's time, which is the log time minus an offset.
 
 z   -> TimeCorrections (kvstore/mvcc/history/time_corrections.py)
 """
@@ -27,5 +27,6 @@ def correct(rows: TaskRows, revision: int, now: int, time: int) -> None:
         return
     if len(corrections) >= CORRECTIONS_MAX:
         raise KvError(Code.FAILED_PRECONDITION, f"kvstore: the time can be corrected {CORRECTIONS_MAX} times at most")
+
     added = TimeCorrection(revision=revision, time=now - offset, offset=offset)
     rows.put(ROW, TimeCorrections(corrections=[*corrections, added]).SerializeToString())

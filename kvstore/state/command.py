@@ -19,7 +19,19 @@ log = structlog.get_logger(__name__)
 
 FORMAT: Final = 1
 
-_FORMAT_HEAD: Final = b"\x08" + varint(FORMAT)
+# The tags of the fields of RequestBatch and Request, which are encoded by hand for speed.
+_FORMAT_TAG: Final = b"\x08"
+_TIME_TAG: Final = b"\x11"
+_REQUEST_TAG: Final = b"\x1a"
+_MEMBER_TAG: Final = b"\x09"
+_BOOT_TAG: Final = b"\x10"
+_SEQUENCE_TAG: Final = b"\x18"
+_USER_TAG: Final = b"\x22"
+_AUTH_REVISION_TAG: Final = b"\x28"
+_REQUEST_ID_TAG: Final = b"\x32"
+_IDEMPOTENCY_TAG: Final = b"\x3a"
+
+_FORMAT_HEAD: Final = _FORMAT_TAG + varint(FORMAT)
 _FIXED64: Final = Struct("<Q")
 _SFIXED64: Final = Struct("<q")
 
@@ -89,7 +101,7 @@ class MalformedBatch(CommandError):
 
 def encode_head(member: int, boot: int) -> bytes:
     """Encode the prefix that all of a member's requests share until its next restart."""
-    return b"\x09%b\x10%b\x18" % (_FIXED64.pack(member), varint(boot))
+    return b"".join((_MEMBER_TAG, _FIXED64.pack(member), _BOOT_TAG, varint(boot), _SEQUENCE_TAG))
 
 
 def encode_request(
@@ -114,17 +126,18 @@ def encode_tail(
     if not (user or auth_revision or request_id):
         if tag:
             size = varint(len(tag))
-            return b"".join((head, varint(sequence), b"\x3a", size, tag, _OP_TAGS[op], varint(len(raw)), raw))
+            return b"".join((head, varint(sequence), _IDEMPOTENCY_TAG, size, tag, _OP_TAGS[op], varint(len(raw)), raw))
         return b"".join((head, varint(sequence), _OP_TAGS[op], varint(len(raw)), raw))
+
     parts = [head, varint(sequence)]
     if user:
-        parts.append(field(b"\x22", user.encode()))
+        parts.append(field(_USER_TAG, user.encode()))
     if auth_revision:
-        parts += (b"\x28", varint(auth_revision))
+        parts += (_AUTH_REVISION_TAG, varint(auth_revision))
     if request_id:
-        parts.append(field(b"\x32", request_id.encode()))
+        parts.append(field(_REQUEST_ID_TAG, request_id.encode()))
     if tag:
-        parts += (b"\x3a", varint(len(tag)), tag)
+        parts += (_IDEMPOTENCY_TAG, varint(len(tag)), tag)
     parts += (_OP_TAGS[op], varint(len(raw)), raw)
     return b"".join(parts)
 
@@ -133,9 +146,9 @@ def encode_batch(time_ns: int, requests: list[bytes]) -> bytes:
     """Encode the data of an entry. `time_ns` is 0 for a forwarded batch, which has no time yet."""
     parts = [_FORMAT_HEAD]
     if time_ns:
-        parts += (b"\x11", _SFIXED64.pack(time_ns))
+        parts += (_TIME_TAG, _SFIXED64.pack(time_ns))
     for request in requests:
-        parts += (b"\x1a", varint(len(request)), request)
+        parts += (_REQUEST_TAG, varint(len(request)), request)
     return b"".join(parts)
 
 
@@ -167,7 +180,7 @@ def _readable_part(data: bytes) -> RequestBatch:
     try:
         encoded = EncodedBatch.FromString(data)
     except DecodeError as error:
-        if data[:1] == b"\x08" and not data.startswith(_FORMAT_HEAD):
+        if data.startswith(_FORMAT_TAG) and not data.startswith(_FORMAT_HEAD):
             raise UnknownFormat("an entry of a newer format: upgrade this member") from error
         raise MalformedBatch(f"not a request batch: {len(data)} bytes") from error
     readable = [request for request in encoded.requests if is_readable(encode_batch(0, [request]))]

@@ -30,12 +30,15 @@ async def choose_path(reader: Reader, request: AnyTxn, allowance: Allowance | No
 
     Raises KvError if the allowance is exceeded.
     """
-    path = [True]
+    succeeded = True
     for compare in request.compare:
         if not await _holds(reader, compare, allowance, budget):
-            path[0] = False
+            succeeded = False
             break
-    for op in request.success if path[0] else request.failure:
+
+    path = [succeeded]
+    branch = request.success if succeeded else request.failure
+    for op in branch:
         if op.HasField("request_txn"):
             path += await choose_path(reader, op.request_txn, allowance, budget)
     return path
@@ -52,8 +55,9 @@ async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, 
             # Count only bytes. The number of single-key compares is already limited by the size of a log entry.
             allowance.charge(0, len(kv))
         return compares(compare, KeyValue.FromString(kv))
+
     scan = reader.scan_latest(*range_bounds(compare.key, compare.range_end))
-    found = False
+    has_keys = False
     count = 1
     until = reader.expired_until()
     while not scan.done:
@@ -62,12 +66,12 @@ async def _holds(reader: Reader, compare: Compare, allowance: Allowance | None, 
                 allowance.charge(1, len(kv))  # charge key by key, since chunk sizes may differ between members
             if until and reader.deadline_of(row[1:], kv) <= until:
                 continue
-            found = True
+            has_keys = True
             if not compares(compare, KeyValue.FromString(kv)):
                 return False
         count = min(2 * count, _CHUNK)  # start small, since the first key that fails ends the scan
         await budget.pause_if_spent()
-    return found or holds_for_none(compare)
+    return has_keys or holds_for_none(compare)
 
 
 def holds_for_none(compare: Compare) -> bool:
@@ -89,6 +93,7 @@ def compares(compare: Compare, kv: KeyValue) -> bool:
         order = _order(kv.mod_revision, compare.mod_revision)
     elif target == _LEASE:
         order = _order(kv.lease, compare.lease)
+
     result = compare.result
     if result == _EQUAL:
         return order == 0
@@ -96,8 +101,12 @@ def compares(compare: Compare, kv: KeyValue) -> bool:
         return order != 0
     if result == _GREATER:
         return order > 0
-    return order < 0 if result == _LESS else True
+    if result == _LESS:
+        return order < 0
+    return True  # as in etcd, an unknown operator always holds
 
 
 def _order(left: bytes | int, right: bytes | int) -> int:
-    return (left > right) - (left < right)  # type: ignore[operator]
+    if left == right:
+        return 0
+    return -1 if left < right else 1  # type: ignore[operator]

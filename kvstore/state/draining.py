@@ -26,6 +26,7 @@ def is_progress(table: QuotaTable, level: int, put: AnyPut) -> bool:
     """Whether a put records the progress of an ordered subscriber."""
     if level < schema.LEVEL_TRANSACTIONS or not put.key.startswith(SUBSCRIPTION_KEYS):
         return False
+
     name = put.key.removeprefix(SUBSCRIPTION_KEYS).decode(errors="surrogateescape")
     size = len(put.value)
     if put.lease:
@@ -37,19 +38,34 @@ def is_progress(table: QuotaTable, level: int, put: AnyPut) -> bool:
     else:
         suffix = ""
         fits = size <= OFFSET_BYTES_MAX and decode_offset(put.value) is not None
+    if not fits or not name.endswith(suffix):
+        return False
+
     source = table.subscriptions().get(SUBSCRIPTION_QUEUE + name.removesuffix(suffix))
-    return fits and name.endswith(suffix) and source is not None and source.is_ordered
+    return source is not None and source.is_ordered
 
 
 def advanced_queue(group: WriteGroup, ops: list[AnyOp]) -> str:
     """Return the queue of the ordered subscription whose offset the first operation moves forward, or ""."""
-    if not (ops and is_progress(group.store.quotas, group.feature_level, ops[0].request_put)):
+    if not ops:
         return ""
     put = ops[0].request_put
+    if not is_progress(group.store.quotas, group.feature_level, put):
+        return ""
     queue = SUBSCRIPTION_QUEUE + put.key.removeprefix(SUBSCRIPTION_KEYS).decode()
-    stored = decode_offset(KeyValue.FromString(group.get_latest(put.key) or b"").value) or (0, 0)
-    is_forward = stored < (decode_offset(put.value) or stored) < (group.current_revision + 1, 0)
-    return queue if is_forward and queue in group.store.quotas.subscriptions() else ""
+    if queue in group.store.quotas.subscriptions() and _moves_forward(group, put):
+        return queue
+    return ""
+
+
+def _moves_forward(group: WriteGroup, put: AnyPut) -> bool:
+    """Whether a put raises the offset in its key, but not beyond the current revision."""
+    new_offset = decode_offset(put.value)
+    if new_offset is None:
+        return False
+    stored = KeyValue.FromString(group.get_latest(put.key) or b"")
+    old_offset = decode_offset(stored.value) or (0, 0)
+    return old_offset < new_offset < (group.current_revision + 1, 0)
 
 
 def drains(group: WriteGroup, prefix: bytes, ops: list[AnyOp], queue: str) -> bool:
@@ -63,7 +79,10 @@ def drains(group: WriteGroup, prefix: bytes, ops: list[AnyOp], queue: str) -> bo
 
 def only_progress(table: QuotaTable, level: int, txn: AnyTxn | None) -> bool:
     """Whether every write in the txn that needs space is a progress update of an ordered subscriber."""
-    return txn is not None and all(is_progress(table, level, op.request_put) for op in all_ops(txn) if op_cost(op))
+    if txn is None:
+        return False
+    writes = (op for op in all_ops(txn) if op_cost(op))
+    return all(is_progress(table, level, op.request_put) for op in writes)
 
 
 def is_draining(group: WriteGroup, request: Request, txn: AnyTxn | None) -> bool:

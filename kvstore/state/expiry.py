@@ -1,5 +1,6 @@
 """Reads and renews TTLs, and deletes the keys that have expired."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from kvstore.mvcc import schema
@@ -16,7 +17,8 @@ EXPIRED_KEYS_MAX: Final = 1000
 EXPIRED_BYTES_MAX: Final = 4 << 20
 
 _CHUNK: Final = 64
-_EXISTS: Final = b"\x10\x01"
+_EXISTS: Final = b"\x10\x01"  # the field of both responses that says that the key exists
+_TTL_TAG: Final = b"\x18"  # of the remaining time in a TimeToLiveResponse
 
 
 def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
@@ -25,11 +27,14 @@ def expire(group: WriteGroup, request: ExpireRequest) -> bytes:
     kv = group.get_unexpired(key)
     if kv is None:
         return b""
+
     revision = KeyValue.FromString(kv).mod_revision
     ttl_ms = 0 if request.persist else request.ttl_ms
-    if group.feature_level >= schema.LEVEL_TRANSACTIONS and (ttl_ms or group.deadline_of(key, kv) != NEVER):
+    changes_ttl = ttl_ms != 0 or group.deadline_of(key, kv) != NEVER
+    if changes_ttl and group.feature_level >= schema.LEVEL_TRANSACTIONS:
         change = TtlChange(ttl_ms=ttl_ms, user=group.user, time=group.entry_time, revision=group.latest_revision)
         group.ttl_records.add_change(key, revision, change, marks_gap=group.feature_level >= schema.LEVEL_TASK_INDEX)
+
     if request.persist:
         group.ttls.remove(key, group.ttls.get(key))
     else:
@@ -45,7 +50,8 @@ def time_to_live(reader: Reader, key: bytes) -> bytes:
     deadline = reader.deadline_of(key, kv)
     if deadline == NEVER:
         return _EXISTS
-    return _EXISTS + b"\x18" + varint(max((deadline - reader.log_time()) // MILLISECOND, 1))
+    remaining_ms = (deadline - reader.log_time()) // MILLISECOND
+    return _EXISTS + _TTL_TAG + varint(max(remaining_ms, 1))
 
 
 async def first_with_ttl(reader: Reader, low: bytes, high: bytes | None) -> bytes:
@@ -68,6 +74,7 @@ def delete_expired(group: WriteGroup, request: KeysExpiry) -> None:
     rows = group.ttls.due(group.entry_time, limit)
     keys = deadline_keys(rows)
     group.read_ahead(keys)
+
     expired: list[bytes] = []
     kvs: list[bytes] = []
     handled = 0
@@ -81,10 +88,16 @@ def delete_expired(group: WriteGroup, request: KeysExpiry) -> None:
             kvs.append(kv)
         handled += 1
         bytes_left -= len(kv or key)
+
     group.delete_many(expired, kvs)
     group.deletes += len(expired)
     group.ttls.remove_due(rows[:handled], keys[:handled])
-    for key in request.cancelled[: limit - handled]:
+    _remove_cancelled(group, request.cancelled[: limit - handled], bytes_left)
+
+
+def _remove_cancelled(group: WriteGroup, keys: Sequence[bytes], bytes_left: int) -> None:
+    """Remove the TTL rows of those keys that have been deleted or overwritten since their TTL was set."""
+    for key in keys:
         if bytes_left <= 0:
             break
         kv = group.get_latest(key)

@@ -10,7 +10,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.store import history_state
 from kvstore.mvcc.transaction import WriteGroup
-from kvstore.pb.command_pb2 import HistoryCommand
+from kvstore.pb.command_pb2 import HistoryCommand, HistoryState
 from kvstore.pb.history_pb2 import Erasure
 from kvstore.state.txn import AppliedResult
 
@@ -18,37 +18,51 @@ from kvstore.state.txn import AppliedResult
 def apply_history(group: WriteGroup, command: HistoryCommand, user: str = "") -> AppliedResult:
     if command.HasField("erase") and group.feature_level >= schema.LEVEL_DELIVERY:
         return _record_erasure(group, command.erase, user)
+
     state = history_state(group.get_cluster_row(schema.HISTORY))
     if command.HasField("budget"):
         state.budget.CopyFrom(command.budget)
     elif command.HasField("unread_bytes"):
         state.unread_bytes = command.unread_bytes
     else:
-        # Never prune revisions that clients can still read, whatever the leader proposed.
-        wanted = Horizon.decode(command.forget_by_key, command.forget).capped(group.compact_revision)
-        if group.feature_level >= schema.LEVEL_TRANSACTIONS:
-            starts = {one.prefix: min(one.revision, group.current_revision) for one in command.forget_by_key.topics}
-            wanted = wanted.raised(Horizon(topics=starts))
-        horizon = Horizon.decode(state.horizon, state.first_revision).raised(wanted)
-        state.first_revision = min(horizon.revisions)
-        state.ClearField("horizon")
-        if len(horizon.keys) > 1 or horizon.topics:
-            state.horizon.CopyFrom(horizon.encode())
-        if group.feature_level >= schema.LEVEL_TRANSACTIONS:
-            pruned = Horizon.decode(state.pruned).raised(Horizon.decode(command.prune_dropped)).raised(horizon)
-            state.ClearField("pruned")
-            if pruned != horizon:
-                state.pruned.CopyFrom(pruned.capped(group.compact_revision).encode())
+        _raise_horizon(group, state, command)
     group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))
     return AppliedResult(group.current_revision, b"")
 
 
-def _record_erasure(group: WriteGroup, wanted: Erasure, user: str) -> AppliedResult:
+def _raise_horizon(group: WriteGroup, state: HistoryState, command: HistoryCommand) -> None:
+    """Hide the changes that the leader proposes to prune."""
+    has_topic_limits = group.feature_level >= schema.LEVEL_TRANSACTIONS
+    # Never prune revisions that clients can still read, whatever the leader proposed.
+    proposed = Horizon.decode(command.forget_by_key, command.forget).capped(group.compact_revision)
+    if has_topic_limits:
+        starts = {topic.prefix: min(topic.revision, group.current_revision) for topic in command.forget_by_key.topics}
+        proposed = proposed.raised(Horizon(topics=starts))
+
+    horizon = Horizon.decode(state.horizon, state.first_revision).raised(proposed)
+    state.first_revision = min(horizon.revisions)
+    state.ClearField("horizon")
+    if len(horizon.keys) > 1 or horizon.topics:
+        state.horizon.CopyFrom(horizon.encode())
+
+    if has_topic_limits:
+        dropped = Horizon.decode(command.prune_dropped)
+        pruned = Horizon.decode(state.pruned).raised(dropped).raised(horizon)
+        state.ClearField("pruned")
+        if pruned != horizon:
+            state.pruned.CopyFrom(pruned.capped(group.compact_revision).encode())
+
+
+def _record_erasure(group: WriteGroup, erasure: Erasure, user: str) -> AppliedResult:
     """Store the record of an erasure. The result's body is that encoded Erasure."""
-    number = int.from_bytes(group.get_cluster_row(schema.ERASURES) or b"", "big") + 1
-    revision = min(wanted.revision, group.current_revision) if wanted.revision > 0 else group.current_revision
+    last_number = group.get_cluster_row(schema.ERASURES) or b""
+    number = int.from_bytes(last_number, "big") + 1
+    revision = group.current_revision
+    if erasure.revision > 0:
+        revision = min(erasure.revision, revision)
+
     row = Erasure(
-        number=number, key=wanted.key, range_end=wanted.range_end, revision=revision, user=user, time=wanted.time
+        number=number, key=erasure.key, range_end=erasure.range_end, revision=revision, user=user, time=erasure.time
     ).SerializeToString()
     group.put_cluster_row(schema.ERASURE + schema.pack_u64(number), row)
     group.put_cluster_row(schema.ERASURES, schema.pack_u64(number))

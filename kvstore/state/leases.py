@@ -21,13 +21,13 @@ _IDENTITY: Final = Struct(">QQQQ")
 
 
 def apply_grant(group: WriteGroup, request: Request) -> AppliedResult | errors.KvError:
-    wanted = request.lease_grant
-    if wanted.TTL > LEASE_TTL_MAX:
+    grant = request.lease_grant
+    if grant.TTL > LEASE_TTL_MAX:
         return errors.LEASE_TTL_TOO_LARGE
-    lease = wanted.ID or _draw(group, request)
+    lease = grant.ID or _draw(group, request)
     if group.has_lease(lease):
         return errors.LEASE_EXISTS
-    ttl = max(wanted.TTL, 1)  # the member that received the request has already enforced its minimum TTL
+    ttl = max(grant.TTL, 1)  # the member that received the request has already enforced its minimum TTL
     group.leases.grant(lease, ttl)
     return AppliedResult(group.current_revision, LeaseGrantResponse(ID=lease, TTL=ttl).SerializeToString())
 
@@ -53,8 +53,10 @@ def leases_to_revoke(group: WriteGroup, request: Request, entry_term: int) -> li
 
 
 def apply_checkpoint(group: WriteGroup, checkpoints: LeaseCheckpoints, entry_term: int) -> AppliedResult:
-    for checkpoint in checkpoints.checkpoints if checkpoints.term == entry_term else ():
-        row = group.leases.get(checkpoint.ID)
-        if row is not None:
-            group.leases.checkpoint(checkpoint.ID, row, min(max(checkpoint.remaining_TTL, 0), row.ttl))
+    if checkpoints.term == entry_term:
+        for checkpoint in checkpoints.checkpoints:
+            row = group.leases.get(checkpoint.ID)
+            if row is not None:
+                remaining = min(max(checkpoint.remaining_TTL, 0), row.ttl)
+                group.leases.checkpoint(checkpoint.ID, row, remaining)
     return AppliedResult(group.current_revision, b"")

@@ -40,14 +40,22 @@ _PATHS: Final[dict[int, dict[int, Any]]] = {
     },
 }
 ALL_FIELDS_LEVEL: Final = max(_PATHS)  # from this level on, no field is stripped
-_FIXED_BYTES: Final = {1: 8, 5: 4}  # by wire type
+
+_REQUESTS: Final = 3  # the field number of RequestBatch.requests
+_VARINT: Final = 0  # wire types
+_LENGTH_DELIMITED: Final = 2
+_FIXED_BYTES: Final = {1: 8, 5: 4}  # the sizes of the other wire types
 _DEPTH_MAX: Final = 128  # protobuf does not parse messages that are nested more than 100 deep
 
 
 def without_newer_fields(batch: bytes, level: int) -> bytes:
     for added_in, paths in _PATHS.items():
-        if level < added_in and any(varint(op << 3 | 2) in batch for op in paths):
-            batch = _strip(batch, {3: paths}, _DEPTH_MAX)
+        if level >= added_in:
+            continue
+        # Searching for the requests' tags is much cheaper than walking through the batch.
+        tags = [varint(op << 3 | _LENGTH_DELIMITED) for op in paths]
+        if any(tag in batch for tag in tags):
+            batch = _strip(batch, {_REQUESTS: paths}, _DEPTH_MAX)
     return batch
 
 
@@ -57,15 +65,29 @@ def _strip(raw: bytes, paths: dict[int, Any], depth: int) -> bytes:
         EncodedFields.FromString(raw)
     except DecodeError:  # a malformed request is left alone, since no member can read it
         return raw
+
     parts = []
-    at = 0
-    while at < len(raw):
-        start = at
-        tag, at = varint_at(raw, at)
-        size, at = varint_at(raw, at) if tag & 7 in (0, 2) else (0, at)
-        at += size if tag & 7 == 2 else _FIXED_BYTES.get(tag & 7, 0)
-        if tag & 7 != 2 or tag >> 3 not in paths or not depth:
-            parts.append(raw[start:at])
-        elif (inner := paths[tag >> 3]) is not None:
-            parts.append(field(varint(tag), _strip(raw[at - size : at], inner, depth - 1)))
+    start = 0
+    while start < len(raw):
+        tag, after_tag = varint_at(raw, start)
+        number, wire_type = divmod(tag, 8)
+        value_start, end = _value_bounds(raw, after_tag, wire_type)
+        is_on_path = wire_type == _LENGTH_DELIMITED and number in paths
+        if not is_on_path or depth == 0:
+            parts.append(raw[start:end])
+        elif paths[number] is not None:  # None ends a path: that field is left out
+            stripped = _strip(raw[value_start:end], paths[number], depth - 1)
+            parts.append(field(varint(tag), stripped))
+        start = end
     return b"".join(parts)
+
+
+def _value_bounds(raw: bytes, after_tag: int, wire_type: int) -> tuple[int, int]:
+    """Return where the value of a field begins and ends."""
+    if wire_type == _LENGTH_DELIMITED:
+        size, start = varint_at(raw, after_tag)
+        return start, start + size
+    if wire_type == _VARINT:
+        _, end = varint_at(raw, after_tag)
+        return after_tag, end
+    return after_tag, after_tag + _FIXED_BYTES.get(wire_type, 0)

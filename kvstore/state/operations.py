@@ -22,24 +22,27 @@ Result: TypeAlias = AppliedResult | KvError
 
 
 def txn_in(request: Request) -> AnyTxn | None:
+    """Return the request's operations on keys in the form of a txn, or None if it has none."""
     op = request.WhichOneof("op")
     return None if op is None else txn_of(getattr(request, op))
 
 
 async def apply_operation(  # noqa: PLR0911
-    group: WriteGroup, tasks: Tasks, request: Request, wanted: AnyTxn | None, term: int, answer: bool
+    group: WriteGroup, tasks: Tasks, request: Request, txn_request: AnyTxn | None, term: int, responds: bool
 ) -> Result:
-    """Apply any request by the general path. `wanted` is what `txn_in` returns for the request."""
+    """Apply any request by the general path. `txn_request` is what `txn_in` returns for the request."""
     op = request.WhichOneof("op")
     try:
         if op in ("task", "ack", "time"):
-            return await tasks.apply(group, request, answer)
-        if wanted is not None and (op == "txn" or request.keys.HasField("request_txn")):
-            if has_signals(wanted):
-                return await run_signals(tasks.lifecycle, group, wanted, answer)
-            return (await txn(group, wanted, answer)).result
-        if wanted is not None:
-            return await single(group, wanted.success[0], answer)
+            return await tasks.apply(group, request, responds)
+        if txn_request is not None:
+            is_txn = op == "txn" or request.keys.HasField("request_txn")
+            if not is_txn:
+                return await single(group, txn_request.success[0], responds)
+            if has_signals(txn_request):
+                return await run_signals(tasks.lifecycle, group, txn_request, responds)
+            outcome = await txn(group, txn_request, responds)
+            return outcome.result
         if op == "quota":
             return await apply_quota(group, request.quota)
         if op in _SHORT_OPS:

@@ -10,10 +10,21 @@ from raft.varint import varint
 _FIXED64: Final = Struct("<Q")
 _SFIXED64: Final = Struct("<q")
 
+_ORIGIN_TAG: Final = b"\x22"  # of EntryRecord.origins
+# The tags of the fields of Origin.
+_REVISION_TAG: Final = b"\x08"
+_POSITION_TAG: Final = b"\x10"
+_MEMBER_TAG: Final = b"\x19"
+_USER_TAG: Final = b"\x22"
+_REQUEST_ID_TAG: Final = b"\x2a"
+
 
 def encode_author(member: int, user: str) -> bytes:
     """Encode Origin.member and Origin.user."""
-    return b"\x19" + _FIXED64.pack(member) + (field(b"\x22", user.encode()) if user else b"")
+    author = _MEMBER_TAG + _FIXED64.pack(member)
+    if user:
+        author += field(_USER_TAG, user.encode())
+    return author
 
 
 def encode_origin(revision: bytes, position: int, request: Request) -> bytes:
@@ -21,14 +32,15 @@ def encode_origin(revision: bytes, position: int, request: Request) -> bytes:
     author = encode_author(request.member, request.user)
     request_id = request.request_id
     if request_id:
-        author += field(b"\x2a", request_id.encode())
+        author += field(_REQUEST_ID_TAG, request_id.encode())
     return encode_plain_origin(revision, position, author)
 
 
 def encode_plain_origin(revision: bytes, position: int, author: bytes) -> bytes:
-    sub = varint(position)
-    size = varint(2 + len(revision) + len(sub) + len(author))
-    return b"".join((b"\x22", size, b"\x08", revision, b"\x10", sub, author))
+    """Like `encode_origin`, with an author that is already encoded."""
+    encoded_position = varint(position)
+    size = varint(2 + len(revision) + len(encoded_position) + len(author))  # with the two tags
+    return b"".join((_ORIGIN_TAG, size, _REVISION_TAG, revision, _POSITION_TAG, encoded_position, author))
 
 
 def encode_record(index: int, term: int, time_ns: int, origins: list[bytes]) -> bytes:

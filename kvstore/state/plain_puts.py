@@ -22,19 +22,20 @@ _BATCH: Final = b"\x08\x01\x11"  # format 1, and the tag of the time
 _TIME: Final = Struct("<3xq")
 _REQUESTS_AT: Final = 11
 _MEMBER: Final = Struct("<xQ")
-_NO: Final = -1
+_NO: Final = -1  # in place of a position or a number: the bytes are not in the usual encoding
+_NO_BOUNDS: Final = (_NO, _NO, _NO, _NO)
 
 # Tags
 _REQUEST: Final = 0x1A
+_MEMBER_ID: Final = 0x09
+_BOOT: Final = 0x10
+_SEQUENCE: Final = 0x18
 _USER: Final = 0x22
 _AUTH_REVISION: Final = 0x28
 _IDEMPOTENCY_TAG: Final = 0x3A
 _KEY: Final = 0x0A
 _VALUE: Final = 0x12
-_PUT: Final = 0x82  # the first byte of the tag of Request.put; 0x01 follows
-_TXN: Final = 0x92  # the first byte of the tag of Request.txn; 0x01 follows
-_TASK: Final = 0x82  # the first byte of the tag of Request.task; 0x03 follows
-_ACK: Final = 0x92  # the first byte of the tag of Request.ack; 0x03 follows
+_TARGET: Final = 0x10
 _FEED: Final = 0x72
 _COMPARE: Final = 0x0A
 _COMPARED_KEY: Final = 0x1A
@@ -43,6 +44,16 @@ _SUCCESS: Final = 0x12
 _FAILURE: Final = 0x1A
 _REQUEST_RANGE: Final = 0x0A
 _REQUEST_PUT: Final = 0x12
+
+# The tags of Request.op have two bytes.
+_PUT: Final = 0x82
+_TXN: Final = 0x92
+_PUT_OR_TXN: Final = 0x01  # the second byte of both
+_TASK: Final = 0x82
+_ACK: Final = 0x92
+_TASK_OR_ACK: Final = 0x03  # the second byte of both
+
+_MOD: Final = 0x02  # Compare.MOD
 
 
 @final
@@ -85,17 +96,19 @@ class Run:
 def is_plain_put(raw: bytes) -> bool:
     """True if `raw` is a PutRequest with only a key and a value. Such a request needs no further validation."""
     try:
-        return _put(raw, 0, len(raw))[1] != _NO
+        _, key_end, _ = _put(raw, 0, len(raw))
     except IndexError:
         return False
+    return key_end != _NO
 
 
 def is_compare_and_set(raw: bytes) -> bool:
     """True if `raw` is the TxnRequest of such a compare-and-set, which needs no further validation either."""
     try:
-        return _compare_and_set(raw, 0, len(raw))[0] != _NO
+        _, key_end, _, _ = _compare_and_set(raw, 0, len(raw))
     except IndexError:
         return False
+    return key_end != _NO
 
 
 def time_of(batch: bytes) -> int:
@@ -105,8 +118,10 @@ def time_of(batch: bytes) -> int:
 
 def runs_of(batch: bytes) -> list[Run]:
     """Parse an encoded RequestBatch. Returns [] unless it has only such requests, without a request id."""
+    if not batch.startswith(_BATCH):
+        return []
     runs: list[Run] = []
-    at = _REQUESTS_AT if batch.startswith(_BATCH) else _NO
+    at = _REQUESTS_AT
     try:
         while _NO < at < len(batch):
             at = _read_request(batch, at, runs)
@@ -115,58 +130,90 @@ def runs_of(batch: bytes) -> list[Run]:
     return runs if at == len(batch) else []
 
 
-def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR0911, PLR0912
+def _read_request(data: bytes, at: int, runs: list[Run]) -> int:
     """Add the request at `at` to `runs`. Returns the position where it ends, or _NO."""
-    at, end = _content(data, at, _REQUEST)
+    start, end = _content(data, at, _REQUEST)
     if end == _NO:
         return _NO
-    first = at
-    if not runs or runs[-1].last is not None or data[at : at + len(runs[-1].head)] != runs[-1].head:
-        boot, after = _number(data, at + 10)
-        if data[at] != 0x09 or data[at + 9] != 0x10 or boot == _NO or data[after] != 0x18:  # member, boot, sequence
+
+    has_open_run = len(runs) > 0 and runs[-1].last is None
+    if not has_open_run or data[start : start + len(runs[-1].head)] != runs[-1].head:
+        new_run = _read_head(data, start)
+        if new_run is None:
             return _NO
-        runs.append(Run(_MEMBER.unpack_from(data, at)[0], boot, data[at : after + 1]))
+        runs.append(new_run)
     run = runs[-1]
-    sequence, at = _number(data, at + len(run.head))
-    if sequence <= (run.sequences[-1] if run.sequences else 0):
+
+    sequence, identity_start = _number(data, start + len(run.head))
+    previous_sequence = run.sequences[-1] if run.sequences else 0
+    if sequence <= previous_sequence:
         return _NO
-    start = at
-    at = _after_identity(data, at)
+
+    at = _after_identity(data, identity_start)
     if at == _NO:
         return _NO
-    if (at > start or run.identity) and data[start:at] != run.identity:
-        if run.sequences:
-            run = Run(run.member, run.boot, run.head)
-            runs.append(run)
-        run.identity = data[start:at]
-        named = Request.FromString(run.identity)
-        run.who = Identity(named.user, named.auth_revision)
-    if _is_of_consumer_group(data, at, end):
-        run.sequences.append(sequence)
-        run.last = Request.FromString(data[first:end])
+    is_anonymous = at == identity_start and not run.identity
+    if not is_anonymous and data[identity_start:at] != run.identity:
+        run = _change_user(runs, data[identity_start:at])
+
+    run.sequences.append(sequence)
+    if data[at + 1] == _TASK_OR_ACK and _is_of_consumer_group(data, at, end):
+        run.last = Request.FromString(data[start:end])
         return end
-    is_txn = data[at] == _TXN
+    return _read_write(data, start, at, end, run)
+
+
+def _read_head(data: bytes, at: int) -> Run | None:
+    """Return an empty run for the member and the boot number with which a request begins, or None."""
+    boot_at = at + _MEMBER.size
+    boot, sequence_at = _number(data, boot_at + 1)
+    if data[at] != _MEMBER_ID or data[boot_at] != _BOOT:
+        return None
+    if boot == _NO or data[sequence_at] != _SEQUENCE:
+        return None
+    (member,) = _MEMBER.unpack_from(data, at)
+    return Run(member, boot, data[at : sequence_at + 1])
+
+
+def _change_user(runs: list[Run], identity: bytes) -> Run:
+    """Return the run for a request of another user. That is a new run, unless the last one is still empty."""
+    run = runs[-1]
+    if run.sequences:
+        run = Run(run.member, run.boot, run.head)
+        runs.append(run)
+    request = Request.FromString(identity)
+    run.identity = identity
+    run.who = Identity(request.user, request.auth_revision)
+    return run
+
+
+def _read_write(data: bytes, request_start: int, at: int, end: int, run: Run) -> int:
+    """Add the put or the compare-and-set in data[at:end] to the run. Returns `end`, or _NO."""
+    is_txn = data[at] == _TXN  # a txn that follows an idempotency tag is left to protobuf
     if data[at] == _IDEMPOTENCY_TAG:
-        start, at = _content(data, at, _IDEMPOTENCY_TAG)
-        if at <= start:
+        tag_start, at = _content(data, at, _IDEMPOTENCY_TAG)
+        if at <= tag_start:
             return _NO
-        run.tags.append(data[start:at])
+        run.tags.append(data[tag_start:at])
         run.tagged.append(len(run.keys))
-    start, op_end = _content(data, at + 1, 0x01)
-    if op_end != end or not (is_txn or data[at] == _PUT):
+
+    op_start, op_end = _content(data, at + 1, _PUT_OR_TXN)
+    if op_end != end:
         return _NO
     if is_txn:
-        key_start, key_end, value_start, value_end = _compare_and_set(data, start, end)
-    else:
-        key_start, key_end, value_start = _put(data, start, end)
+        key_start, key_end, value_start, value_end = _compare_and_set(data, op_start, end)
+    elif data[at] == _PUT:
+        key_start, key_end, value_start = _put(data, op_start, end)
         value_end = end
+    else:
+        return _NO
     # Check before slicing, because compiled code raises an error for a slice that ends before it begins.
     if key_end == _NO:
         return _NO
+
     if is_txn:
-        start, compare_end = _content(data, start, _COMPARE)
-        run.conditions[len(run.keys)] = Condition(data[start:compare_end], data, first, end)
-    run.sequences.append(sequence)
+        compare_start, compare_end = _content(data, op_start, _COMPARE)
+        run.conditions[len(run.keys)] = Condition(data[compare_start:compare_end], data, request_start, end)
     run.keys.append(data[key_start:key_end])
     run.values.append(data[value_start:value_end])
     return end
@@ -175,14 +222,21 @@ def _read_request(data: bytes, at: int, runs: list[Run]) -> int:  # noqa: PLR091
 def _after_identity(data: bytes, at: int) -> int:
     """Return the position after the user and auth revision that may begin at `at`, or _NO."""
     if data[at] == _USER:
-        at = _content(data, at, _USER)[1]
-    return _number(data, at + 1)[1] if at != _NO and data[at] == _AUTH_REVISION else at
+        _, at = _content(data, at, _USER)
+    if at != _NO and data[at] == _AUTH_REVISION:
+        _, at = _number(data, at + 1)
+    return at
 
 
 def _is_of_consumer_group(data: bytes, at: int, end: int) -> bool:
     """Whether data[at:end] is the `op` of a Request that only dispatches or acknowledges messages."""
-    start, op_end = _content(data, at + 1, 0x03)
-    return op_end == end and (data[at] == _ACK or (data[at] == _TASK and _content(data, start, _FEED)[1] == end))
+    start, op_end = _content(data, at + 1, _TASK_OR_ACK)
+    if op_end != end:
+        return False
+    if data[at] == _TASK:
+        _, dispatch_end = _content(data, start, _FEED)
+        return dispatch_end == end
+    return data[at] == _ACK
 
 
 def _put(data: bytes, at: int, end: int) -> tuple[int, int, int]:
@@ -192,27 +246,36 @@ def _put(data: bytes, at: int, end: int) -> tuple[int, int, int]:
     """
     key_start, key_end = _content(data, at, _KEY)
     value_start, value_end = _content(data, key_end, _VALUE)
-    return key_start, key_end if key_end > key_start and value_end == end else _NO, value_start
+    if key_end <= key_start or value_end != end:
+        key_end = _NO
+    return key_start, key_end, value_start
 
 
 def _compare_and_set(data: bytes, at: int, end: int) -> tuple[int, int, int, int]:
     """Return the bounds of the key and of the value of the compare-and-set in data[at:end], or else _NO for each."""
-    no = _NO, _NO, _NO, _NO
     at, compare_end = _content(data, at, _COMPARE)
     start, compared_end = _content(data, at + 2, _COMPARED_KEY)
-    if data[at] != 0x10 or data[at + 1] != 0x02 or compared_end == _NO:  # the target is MOD, and the result EQUAL
-        return no
+    # The operator EQUAL is the default, so it is not encoded, and the target comes first.
+    is_mod_equal = data[at] == _TARGET and data[at + 1] == _MOD
+    if not is_mod_equal or compared_end == _NO:
+        return _NO_BOUNDS
     key = data[start:compared_end]
     mod_revision, at = _number(data, compared_end + 1)
-    if data[compared_end] != _MOD_REVISION or mod_revision == _NO or at != compare_end:
-        return no
+    has_revision = data[compared_end] == _MOD_REVISION and mod_revision != _NO
+    if not has_revision or at != compare_end:
+        return _NO_BOUNDS
+
     at, success_end = _content(data, at, _SUCCESS)
     at, put_end = _content(data, at, _REQUEST_PUT)
     if put_end == _NO or put_end != success_end:
-        return no
+        return _NO_BOUNDS
     key_start, key_end, value_start = _put(data, at, put_end)
-    if key_end == _NO or data[key_start:key_end] != key or not (put_end == end or _is_get(data, put_end, end, key)):
-        return no
+    if key_end == _NO or data[key_start:key_end] != key:
+        return _NO_BOUNDS
+
+    has_failure_branch = put_end != end
+    if has_failure_branch and not _is_get(data, put_end, end, key):
+        return _NO_BOUNDS
     return key_start, key_end, value_start, put_end
 
 
@@ -221,12 +284,14 @@ def _is_get(data: bytes, at: int, end: int, key: bytes) -> bool:
     at, failure_end = _content(data, at, _FAILURE)
     at, range_end = _content(data, at, _REQUEST_RANGE)
     at, key_end = _content(data, at, _KEY)
-    return failure_end == end and range_end == end and key_end == end and data[at:end] == key
+    has_only_key = failure_end == range_end == key_end == end
+    return has_only_key and data[at:end] == key
 
 
 def _content(data: bytes, at: int, tag: int) -> tuple[int, int]:
     """Return where a field's content begins and ends. The end is _NO if the field has another tag or is too long."""
     if data[at] == tag:
+        # The length is a varint of up to three bytes. The loop is unrolled for speed.
         low = data[at + 1]
         if low < 128:
             return at + 2, at + 2 + low

@@ -49,15 +49,20 @@ class _Growth:
     def exceeded(self) -> str:
         """Return the limit that this growth exceeds, such as "100 keys", or "" if there is none."""
         quota = self._quota
-        if self.keys > 0 and 0 < quota.max_keys < quota.used_keys + self.keys:
+        if self.keys > 0 and _exceeds(quota.used_keys + self.keys, quota.max_keys):
             return f"{quota.max_keys} keys"
-        if self.size > 0 and 0 < quota.max_bytes < quota.used_bytes + self.size:
+        if self.size > 0 and _exceeds(quota.used_bytes + self.size, quota.max_bytes):
             return f"{quota.max_bytes} bytes"
         return ""
 
 
+def _exceeds(usage: int, limit: int) -> bool:
+    """Whether the usage is above the limit. A limit of 0 means that there is none."""
+    return limit > 0 and usage > limit
+
+
 def is_backlog_full(quota: PrefixQuota) -> bool:
-    return 0 < quota.max_bytes < quota.backlog_bytes
+    return _exceeds(quota.backlog_bytes, quota.max_bytes)
 
 
 def check_new_offset(group: WriteGroup, name: str) -> None:
@@ -75,7 +80,9 @@ def check_new_offset(group: WriteGroup, name: str) -> None:
 
 def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes | None]:
     """Return the interval [low, high) of the keys that begin with `prefix`."""
-    return prefix, schema.after(prefix) if prefix.rstrip(b"\xff") else None
+    if not prefix.rstrip(b"\xff"):
+        return prefix, None
+    return prefix, schema.after(prefix)
 
 
 async def check_txn(
@@ -89,16 +96,19 @@ async def check_txn(
     quotas = group.quotas
     if quotas is None:
         return
-    messages = [key for key in [*[op.request_put.key for op in ops], *counters] if key.startswith(TOPIC_KEYS)]
-    for prefix in sorted({prefix for key in messages for prefix in quotas.covering(key)}):
-        if is_backlog_full(quotas.quota(prefix)) and not drains(group, prefix, ops, queue):
-            raise refusal(quotas, backlog_limit(quotas.quota(prefix)))
-    puts, deleted = _net_writes(group, ops, counters)
+    written = {op.request_put.key for op in ops} | counters.keys()
+    for prefix in _topic_prefixes(quotas, written):
+        quota = quotas.quota(prefix)
+        if is_backlog_full(quota) and not drains(group, prefix, ops, queue):
+            raise refusal(quotas, backlog_limit(quota))
+
+    puts, deleted = _net_writes(group, ops, written, counters)
     growths: dict[bytes, _Growth] = {}
     budget = group.budget()
     for key, value_bytes in puts.items():
         _add_put(group, quotas, growths, key, value_bytes)
         await budget.pause_if_spent()
+
     for prefix, growth in growths.items():
         if growth.exceeded():
             await _subtract_deleted(group, growth, _within(deleted, prefix), puts, allowance)
@@ -106,19 +116,26 @@ async def check_txn(
                 raise refusal(quotas, _key_limit(prefix, limit))
 
 
+def _topic_prefixes(quotas: QuotaChanges, keys: set[bytes]) -> list[bytes]:
+    """Return the prefixes of the quotas that cover the messages among these keys."""
+    prefixes: set[bytes] = set()
+    for key in keys:
+        if key.startswith(TOPIC_KEYS):
+            prefixes.update(quotas.covering(key))
+    return sorted(prefixes)
+
+
 def _net_writes(
-    group: WriteGroup, ops: list[AnyOp], counters: dict[bytes, bytes]
+    group: WriteGroup, ops: list[AnyOp], written: set[bytes], counters: dict[bytes, bytes]
 ) -> tuple[dict[bytes, int], list[bytes]]:
     """Return the txn's net effect: the value size of each key that it leaves written, and the deleted intervals."""
-    written = {op.request_put.key for op in ops} | counters.keys()
     puts: dict[bytes, int] = {}
     deleted: list[bytes] = []
     for op in reversed(ops):
         if op.HasField("request_delete_range"):
             key = op.request_delete_range.key
             range_end = op.request_delete_range.range_end
-            # Deleting a single expired key does nothing, so it frees none of the quota.
-            if range_end or not group.expired_until() or key in written or group.get_unexpired(key) is not None:
+            if range_end or _may_free_key(group, key, written):
                 add_interval(deleted, *schema.latest_rows(*range_bounds(key, range_end)))
         elif op.HasField("request_put"):
             put = op.request_put
@@ -126,29 +143,50 @@ def _net_writes(
                 continue
             if not put.ignore_value and not covers(deleted, schema.LATEST + put.key):
                 puts[put.key] = len(put.value)
-        elif isinstance(op, KeysOp) and (key := op.request_increment.key) and not covers(deleted, schema.LATEST + key):
-            puts[key] = len(counters[key])
+        elif isinstance(op, KeysOp):
+            key = op.request_increment.key
+            if key and not covers(deleted, schema.LATEST + key):
+                puts[key] = len(counters[key])
     return puts, deleted
+
+
+def _may_free_key(group: WriteGroup, key: bytes, written: set[bytes]) -> bool:
+    """Whether deleting a single key can free some of the quota. Deleting an expired key does nothing."""
+    if key in written or not group.expired_until():
+        return True
+    return group.get_unexpired(key) is not None
 
 
 def _is_overrun(group: WriteGroup, put: AnyPut) -> bool:
     """Whether a subscriber's lock or attempt counter is no longer exempt, because so many exceed a quota of theirs."""
-    is_offset = not put.lease and len(put.value) <= OFFSET_BYTES_MAX
-    if is_offset or group.quotas is None or group.feature_level < schema.LEVEL_TASK_INDEX:
+    if group.quotas is None or group.feature_level < schema.LEVEL_TASK_INDEX:
         return False
-    found = [group.quotas.quota(one) for one in group.quotas.covering(put.key) if one.startswith(SUBSCRIPTION_KEYS)]
-    return any(one.max_bytes and one.used_bytes > 2 * one.max_bytes + PROGRESS_BYTES_MIN for one in found)
+    is_offset = not put.lease and len(put.value) <= OFFSET_BYTES_MAX
+    if is_offset:
+        return False
+    for prefix in group.quotas.covering(put.key):
+        if prefix.startswith(SUBSCRIPTION_KEYS):
+            quota = group.quotas.quota(prefix)
+            if _exceeds(quota.used_bytes - PROGRESS_BYTES_MIN, 2 * quota.max_bytes):
+                return True
+    return False
 
 
 def _add_put(group: WriteGroup, quotas: QuotaChanges, growths: dict[bytes, _Growth], key: bytes, size: int) -> None:
     """Charge a put with a value of `size` bytes to every prefix quota that covers the key."""
     prefixes = quotas.covering(key)
-    prev = group.get_latest(key) if prefixes else None
-    added = len(key) + size - (0 if prev is None else stored_bytes(prev))
+    if not prefixes:
+        return
+    prev = group.get_latest(key)
+    added = len(key) + size
+    if prev is not None:
+        added -= stored_bytes(prev)
+
     for prefix in prefixes:
         if prefix not in growths:
             growths[prefix] = _Growth(quotas, prefix)
-        growths[prefix].keys += 1 if prev is None else 0
+        if prev is None:
+            growths[prefix].keys += 1
         growths[prefix].size += added
 
 
@@ -159,7 +197,8 @@ def _within(intervals: list[bytes], prefix: bytes) -> Iterable[tuple[bytes, byte
         low = max(intervals[at], first)
         high = min(intervals[at + 1], end)
         if low < high:
-            yield low[1:], high[1:] if high.startswith(schema.LATEST) else None
+            high_key = high[1:] if high.startswith(schema.LATEST) else None
+            yield low[1:], high_key
 
 
 async def _subtract_deleted(

@@ -1,18 +1,6 @@
 """Tasks: the entry point of apply for task queues. It checks each command, routes it, and reports the outcome.
 
-    submission.py   submit, cancel and retry tasks
-    deletion.py     delete and prune finished tasks
-    indexing.py     index the tasks of an upgraded cluster
-    quotas.py       the quotas of queues
-    dispatch.py     the messages of consumer groups
-    gaps.py         what retention does to subscriptions
-    staging.py      groups that are submitted in parts
-    attempts.py     the commands of workers
-    appends.py      the steps of workflow runs
-    signals.py      the signals in transactions
-    timers.py       delays, timeouts and schedules that are due
-    lifecycle.py    the transitions of a task, which these share
-    assignment.py   which worker gets which task
+The commands themselves are in tasks/commands/ and, for subscriptions, in topics/. The checks are in tasks/admission/.
 
 The error texts that these modules store with a task are replicated state. They cannot be reworded, because members of
 different versions must compute the same hashes.
@@ -33,6 +21,7 @@ from kvstore.pb.tasks_pb2 import (
     TaskCommand,
     TaskDeleteScheduleRequest,
     TaskJournalResponse,
+    TaskSchedule,
     TaskSetQueueRequest,
     TaskSetScheduleRequest,
     TaskSetScheduleResponse,
@@ -43,7 +32,16 @@ from kvstore.state.tasks.admission import level7_quotas, quotas
 from kvstore.state.tasks.admission.ids import resolve
 from kvstore.state.tasks.admission.limits import check_room
 from kvstore.state.tasks.admission.permissions import refuse, refuse_isolated
-from kvstore.state.tasks.commands import appends, attempts, deletion, indexing, submission, timers
+from kvstore.state.tasks.commands import (
+    appends,
+    attempts,
+    cancellation,
+    deletion,
+    indexing,
+    retries,
+    submission,
+    timers,
+)
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.rows import TaskRows
@@ -62,6 +60,9 @@ from kvstore.state.txn import AppliedResult
 # (server/tasks/timers.py).
 STARTS_MAX: Final = 10_000  # maximum number of attempts started by one log entry
 RUNNING_MAX: Final = 100_000  # maximum number of running attempts; every member keeps them in memory
+
+# Members propose these commands themselves, so no permissions or limits apply.
+_MEMBER_COMMANDS: Final = ("due", "mark", "feed", "checked", "index", "prune")
 
 
 class TaskEvents(NamedTuple):
@@ -145,7 +146,8 @@ class Tasks:
         if self.ledger.assigned and not self._is_announced:
             self._is_announced = True
             # Leave out tasks that finished within this write group, since they may be deleted already.
-            self.ledger.assigned = [one for one in self.ledger.assigned if one.number in self.ledger.held]
+            running = self.ledger.held
+            self.ledger.assigned = [delivery for delivery in self.ledger.assigned if delivery.number in running]
             for notify in self.on_assigned:
                 notify(self.ledger.assigned)
 
@@ -167,13 +169,17 @@ class Tasks:
             self._after_commit.pop()()
         if not self._rows.changes:
             return
-        if (end := self.timers_from) > TIMERS:  # only on the leader
+
+        end = self.timers_from
+        if end > TIMERS:  # only on the leader
             earlier = [row for row, value in self._rows.changes.items() if value and TIMERS < row < end]
             self.timers_from = min(earlier, default=end)
         self._rows.committed()
         self._count()
         self.announce()
-        self._is_announced, assigned = False, self.ledger.assigned
+        self._is_announced = False
+
+        assigned = self.ledger.assigned
         events = TaskEvents(assigned, self.lifecycle.cancelled, self.lifecycle.ended, self.ledger.flushed_queues)
         self.ledger.flushed_queues = set()
         self.ledger.assigned = []
@@ -182,10 +188,10 @@ class Tasks:
         for notify in self.on_events:
             notify(events)
 
-    async def apply(self, group: WriteGroup, request: Request, answer: bool) -> AppliedResult | KvError:  # noqa: PLR0912
+    async def apply(self, group: WriteGroup, request: Request, responds: bool) -> AppliedResult | KvError:  # noqa: PLR0912
         """Apply a request. If this raises KvError, nothing has changed.
 
-        `answer` is True if the client waits for the response on this member.
+        `responds` is True if the client waits for the response on this member.
         """
         tasks = self.lifecycle
         command = request.task
@@ -195,18 +201,20 @@ class Tasks:
             return attempts.acknowledge(tasks, group, request.ack.attempts, who)
         if request.HasField("time"):
             return timers.change_time(tasks, group, request.time)
+
         kind = command.WhichOneof("command")
-        if kind not in ("due", "mark", "feed", "checked", "index", "prune"):
+        if kind not in _MEMBER_COMMANDS:
             if tasks.has_index and group.auth.table.refuse_stale(who) is None:
                 resolve(self._rows, group.auth.table, who.user, command)
             self.check(group, command, who)
+
         body: bytes | KvError | None = None
         if kind == "submit":
-            body = await submission.submit(tasks, group, command.submit, answer, who.user)
+            body = await submission.submit(tasks, group, command.submit, responds, who.user)
         elif kind == "complete" and command.complete.HasField("checkpoint"):
-            body = await appends.apply_append(tasks, group, command.complete, answer)
+            body = await appends.apply_append(tasks, group, command.complete, responds)
         elif kind == "complete":
-            body = await attempts.complete(tasks, group, command.complete, answer)
+            body = await attempts.complete(tasks, group, command.complete, responds)
         elif kind == "work":
             if tasks.has_delivery:
                 check_consumer(self.ledger, group, command.work)
@@ -220,31 +228,37 @@ class Tasks:
         elif kind == "mark":
             self.mark = command.mark.id
         elif kind == "cancel":
-            body = TaskCancelResponse(state=submission.cancel(tasks, command.cancel, now, who.user)).SerializeToString()
+            state = cancellation.cancel(tasks, command.cancel, now, who.user)
+            body = TaskCancelResponse(state=state).SerializeToString()
         elif kind == "retry":
-            body = submission.retry(tasks, command.retry, now, who.user)
+            body = retries.retry(tasks, command.retry, now, who.user)
         elif kind == "set_schedule":
             body = _set_schedule(tasks, command.set_schedule)
         elif kind in _STEPS:
             body = _STEPS[kind](tasks, getattr(command, kind), now)
         else:
             raise UnknownRequest("unknown task command: upgrade this member")
+
         tasks.match(now)
-        return body if isinstance(body, KvError) else AppliedResult(group.latest_revision, body or b"")
+        if isinstance(body, KvError):
+            return body
+        return AppliedResult(group.latest_revision, body or b"")
 
     def check(self, group: WriteGroup, command: TaskCommand, who: Identity) -> None:
         """Check the permissions and the limits for a client's command. Raises KvError."""
         table = group.auth.table
         if table.enabled:
-            refused = (refuse_isolated if self.lifecycle.has_isolation else refuse)(
-                table, command, who, self._rows, self.ledger
-            )
+            rule = refuse_isolated if self.lifecycle.has_isolation else refuse
+            refused = rule(table, command, who, self._rows, self.ledger)
             if refused is not None:
                 raise refused.fresh()
+
         if self.lifecycle.has_index:
-            check_room(command, self._rows, self.ledger, group.quotas, who.user if table.enabled else "")
+            user = who.user if table.enabled else ""
+            check_room(command, self._rows, self.ledger, group.quotas, user)
         elif self.lifecycle.has_isolation:
             check_room(command, self._rows, self.ledger)
+
         if group.quotas is None:
             return
         if command.HasField("set_schedule"):
@@ -254,38 +268,50 @@ class Tasks:
             subscription_quotas.check_command(self.ledger, group.quotas, command)
 
 
-def _set_queue(tasks: Lifecycle, wanted: TaskSetQueueRequest, now: int) -> None:
-    row = tasks.ledger.touch(wanted.name)
-    if wanted.HasField("paused"):
-        row.paused = wanted.paused
-    if wanted.HasField("concurrency"):
-        row.concurrency = wanted.concurrency
-    if wanted.HasField("rate"):
-        row.rate = wanted.rate
+def _set_queue(tasks: Lifecycle, request: TaskSetQueueRequest, now: int) -> None:
+    row = tasks.ledger.touch(request.name)
+    if request.HasField("paused"):
+        row.paused = request.paused
+    if request.HasField("concurrency"):
+        row.concurrency = request.concurrency
+    if request.HasField("rate"):
+        row.rate = request.rate
         row.next = now
 
 
-def _set_schedule(tasks: Lifecycle, wanted: TaskSetScheduleRequest) -> bytes:
-    if wanted.if_timer and tasks.has_transactions:
-        tasks.schedules.check_unchanged(wanted.schedule.name, wanted.if_timer)
-    if wanted.owner and tasks.has_transactions:
-        before = tasks.schedules.get_own(wanted.schedule.name, wanted.owner)
-        wanted.schedule.owner = wanted.owner
-        wanted.schedule.paused |= before is not None and before.paused
+def _set_schedule(tasks: Lifecycle, request: TaskSetScheduleRequest) -> bytes:
+    schedule = request.schedule
+    if request.if_timer and tasks.has_transactions:
+        tasks.schedules.check_unchanged(schedule.name, request.if_timer)
+    if request.owner and tasks.has_transactions:
+        declared = tasks.schedules.get_own(schedule.name, request.owner)
+        schedule.owner = request.owner
+        if declared is not None and declared.paused:
+            schedule.paused = True  # an app that restarts does not undo an operator's pause
+
     response = TaskSetScheduleResponse()
-    if tasks.has_index and not (wanted.owner or wanted.if_timer) and (old := tasks.schedules.get(wanted.schedule.name)):
-        response.resumed, response.declared_by = old.paused and not wanted.schedule.paused, old.owner
-        if old.task.queue != wanted.schedule.task.queue:
-            response.moved_from = old.task.queue
+    is_unconditional = not request.owner and not request.if_timer
+    if tasks.has_index and is_unconditional:
+        response = _describe_replacement(tasks.schedules.get(schedule.name), schedule)
     tasks.note_if_empty()
-    tasks.schedules.set(wanted.schedule)
+    tasks.schedules.set(schedule)
     return response.SerializeToString()
 
 
-def _delete_schedule(tasks: Lifecycle, wanted: TaskDeleteScheduleRequest, _now: int) -> None:
-    if wanted.owner and tasks.has_transactions:
-        tasks.schedules.get_own(wanted.name, wanted.owner)
-    tasks.schedules.delete(wanted.name)
+def _describe_replacement(old: TaskSchedule | None, new: TaskSchedule) -> TaskSetScheduleResponse:
+    response = TaskSetScheduleResponse()
+    if old is not None:
+        response.resumed = old.paused and not new.paused
+        response.declared_by = old.owner
+        if old.task.queue != new.task.queue:
+            response.moved_from = old.task.queue
+    return response
+
+
+def _delete_schedule(tasks: Lifecycle, request: TaskDeleteScheduleRequest, _now: int) -> None:
+    if request.owner and tasks.has_transactions:
+        tasks.schedules.get_own(request.name, request.owner)
+    tasks.schedules.delete(request.name)
 
 
 # Handlers of the commands that are quick enough to be synchronous. Their last argument is the entry's time.

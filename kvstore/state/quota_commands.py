@@ -61,21 +61,24 @@ async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult
     """Apply a quota command. The result's body is the response without its header. A refusal changes nothing."""
     if group.feature_level < schema.LEVEL_WRITES:
         raise NO_LEVEL.fresh()
+
     quotas = group.open_quotas()
+    has_topic_limits = group.feature_level >= schema.LEVEL_TRANSACTIONS
     body = b""
     if command.set.HasField("prefix"):
-        body = SetQuotaResponse(prefix=await _set_prefix(group, quotas, command.set.prefix)).SerializeToString()
+        prefix_quota = await _set_prefix(group, quotas, command.set.prefix)
+        body = SetQuotaResponse(prefix=prefix_quota).SerializeToString()
     elif command.set.HasField("user"):
-        body = SetQuotaResponse(user=_set_user(group, quotas, command.set.user)).SerializeToString()
-    elif command.set.HasField("topic") and group.feature_level >= schema.LEVEL_TRANSACTIONS:
-        body = SetQuotaResponse(topic=_set_topic(group, command.set.topic)).SerializeToString()
-    elif command.backlogs and group.feature_level >= schema.LEVEL_TRANSACTIONS:
-        for measured in command.backlogs:
-            if measured.prefix in quotas.prefixes:
-                quotas.edit(measured.prefix).backlog_bytes = measured.backlog_bytes
-                quotas.edit(measured.prefix).finished_bytes = measured.finished_bytes  # 0 below LEVEL_FINISHED_LIMIT
+        user_quota = _set_user(group, quotas, command.set.user)
+        body = SetQuotaResponse(user=user_quota).SerializeToString()
+    elif command.set.HasField("topic") and has_topic_limits:
+        limits = _set_topic(group, command.set.topic)
+        body = SetQuotaResponse(topic=limits).SerializeToString()
+    elif command.backlogs and has_topic_limits:
+        _store_backlogs(quotas, command)
     elif command.remove.WhichOneof("subject"):
-        body = RemoveQuotaResponse(removed=_remove(quotas, command.remove)).SerializeToString()
+        is_removed = _remove(quotas, command.remove)
+        body = RemoveQuotaResponse(removed=is_removed).SerializeToString()
     elif not command.HasField("count"):
         raise NO_SUBJECT.fresh()
     elif command.count in quotas.prefixes:
@@ -83,73 +86,88 @@ async def apply_quota(group: WriteGroup, command: QuotaCommand) -> AppliedResult
     return AppliedResult(group.current_revision, body)
 
 
-async def _set_prefix(group: WriteGroup, quotas: QuotaChanges, wanted: PrefixQuota) -> PrefixQuota:
-    if len(wanted.prefix) > PREFIX_BYTES_MAX:
+def _store_backlogs(quotas: QuotaChanges, command: QuotaCommand) -> None:
+    """Store the sizes that the leader has measured."""
+    for measured in command.backlogs:
+        if measured.prefix in quotas.prefixes:
+            quota = quotas.edit(measured.prefix)
+            quota.backlog_bytes = measured.backlog_bytes
+            quota.finished_bytes = measured.finished_bytes  # 0 below LEVEL_FINISHED_LIMIT
+
+
+async def _set_prefix(group: WriteGroup, quotas: QuotaChanges, requested: PrefixQuota) -> PrefixQuota:
+    if len(requested.prefix) > PREFIX_BYTES_MAX:
         raise PREFIX_TOO_LONG.fresh()
-    if wanted.max_keys and wanted.prefix.startswith(QUEUE_KEYS) and group.feature_level >= schema.LEVEL_TRANSACTIONS:
-        raise TASKS_ARE_NO_KEYS.fresh()
-    sets_finished = wanted.HasField("max_finished_bytes") and group.feature_level >= schema.LEVEL_FINISHED_LIMIT
-    if sets_finished and wanted.max_finished_bytes and not wanted.prefix.startswith(QUEUE_KEYS):
+    sets_finished = requested.HasField("max_finished_bytes") and group.feature_level >= schema.LEVEL_FINISHED_LIMIT
+    if requested.prefix.startswith(QUEUE_KEYS):
+        if requested.max_keys and group.feature_level >= schema.LEVEL_TRANSACTIONS:
+            raise TASKS_ARE_NO_KEYS.fresh()
+    elif sets_finished and requested.max_finished_bytes:
         raise NO_QUEUES.fresh()
-    if wanted.prefix not in quotas.prefixes:
+
+    if requested.prefix not in quotas.prefixes:
         if len(quotas.prefixes) >= QUOTAS_MAX:
             raise TOO_MANY_QUOTAS.fresh()
-        quotas.add_prefix(wanted.prefix)
-    quota = quotas.edit(wanted.prefix)
-    if wanted.HasField("max_bytes"):
-        quota.max_bytes = wanted.max_bytes
-    if wanted.HasField("max_keys"):
-        quota.max_keys = wanted.max_keys
+        quotas.add_prefix(requested.prefix)
+
+    quota = quotas.edit(requested.prefix)
+    if requested.HasField("max_bytes"):
+        quota.max_bytes = requested.max_bytes
+    if requested.HasField("max_keys"):
+        quota.max_keys = requested.max_keys
     if sets_finished:
-        quota.max_finished_bytes = wanted.max_finished_bytes
+        quota.max_finished_bytes = requested.max_finished_bytes
     await _count_more(group, quota)
     return quota
 
 
-def _set_user(group: WriteGroup, quotas: QuotaChanges, wanted: UserQuota) -> UserQuota:
-    quota = UserQuota(user=wanted.user)
-    if wanted.user in quotas.users:
-        quota.CopyFrom(quotas.users[wanted.user])
-    elif wanted.user != EVERYONE and wanted.user not in group.auth.table.users:
+def _set_user(group: WriteGroup, quotas: QuotaChanges, requested: UserQuota) -> UserQuota:
+    quota = UserQuota(user=requested.user)
+    if requested.user in quotas.users:
+        quota.CopyFrom(quotas.users[requested.user])
+    elif requested.user != EVERYONE and requested.user not in group.auth.table.users:
         raise errors.USER_NOT_FOUND.fresh()
     elif len(quotas.users) >= QUOTAS_MAX:
         raise TOO_MANY_QUOTAS.fresh()
-    if wanted.HasField("max_requests_per_second"):
-        quota.max_requests_per_second = wanted.max_requests_per_second
-    if wanted.HasField("max_watches"):
-        quota.max_watches = wanted.max_watches
+
+    if requested.HasField("max_requests_per_second"):
+        quota.max_requests_per_second = requested.max_requests_per_second
+    if requested.HasField("max_watches"):
+        quota.max_watches = requested.max_watches
     quotas.set_user(quota)
     return quota
 
 
-def _set_topic(group: WriteGroup, wanted: TopicLimits) -> TopicLimits:
+def _set_topic(group: WriteGroup, requested: TopicLimits) -> TopicLimits:
     """Set a topic's limits, which are stored with the retention policy. The leader enforces them (topic_limits.py)."""
     try:
-        check_name(wanted.topic)
+        check_name(requested.topic)
     except ValueError:
         raise BAD_TOPIC.fresh() from None
-    if wanted.max_age_ms > DURATION_MS_MAX:
+    if requested.max_age_ms > DURATION_MS_MAX:
         raise AGE_TOO_HIGH.fresh()
+
     state = history_state(group.get_cluster_row(schema.HISTORY))
-    topics = {one.topic: one for one in state.topics}
-    limits = topics.pop(wanted.topic, TopicLimits())
-    limits.MergeFrom(wanted)
+    topics = {stored.topic: stored for stored in state.topics}
+    limits = topics.pop(requested.topic, TopicLimits())
+    limits.MergeFrom(requested)
     limits.DiscardUnknownFields()
     if limits.max_age_ms or limits.max_bytes or limits.max_messages:
-        topics[wanted.topic] = limits
+        topics[requested.topic] = limits
     if len(topics) > TOPICS_MAX:
         raise TOO_MANY_TOPICS.fresh()
+
     state.ClearField("topics")
     state.topics.extend([topics[name] for name in sorted(topics)])
     group.put_cluster_row(schema.HISTORY, state.SerializeToString(deterministic=True))
     return limits
 
 
-def _remove(quotas: QuotaChanges, wanted: RemoveQuotaRequest) -> bool:
-    if wanted.HasField("prefix") and wanted.prefix in quotas.prefixes:
-        quotas.remove_prefix(wanted.prefix)
-    elif wanted.HasField("user") and wanted.user in quotas.users:
-        quotas.remove_user(wanted.user)
+def _remove(quotas: QuotaChanges, request: RemoveQuotaRequest) -> bool:
+    if request.HasField("prefix") and request.prefix in quotas.prefixes:
+        quotas.remove_prefix(request.prefix)
+    elif request.HasField("user") and request.user in quotas.users:
+        quotas.remove_user(request.user)
     else:
         return False
     return True
@@ -160,7 +178,8 @@ async def _count_more(group: WriteGroup, quota: PrefixQuota) -> None:
     if not quota.HasField("uncounted"):
         return
     budget = group.budget()
-    scan = group.scan_latest(quota.uncounted, prefix_bounds(quota.prefix)[1])
+    _, high = prefix_bounds(quota.prefix)
+    scan = group.scan_latest(quota.uncounted, high)
     keys_end = quota.used_keys + STEP_KEYS
     bytes_end = quota.used_bytes + STEP_BYTES
     while not scan.done:

@@ -81,9 +81,12 @@ class Receipts:
             tag += _suffix(user)
         if generation != OPAQUE:
             return [tag[DIGEST_BYTES:]] if generation in self._kept else []
-        previous = self._kept[0]
+
+        previous, current, _ = self._kept
         key = tag[_KEY_AT:]
-        return [self._kept[1] + key, previous + key] if self.rows.has_generation(previous) else [self._kept[1] + key]
+        if self.rows.has_generation(previous):
+            return [current + key, previous + key]
+        return [current + key]
 
     def recall(self, tag: bytes, user: str) -> AppliedResult | KvError | None:
         """Look up an idempotency tag. Return None if its key is new, and otherwise the stored result or an error."""
@@ -104,10 +107,13 @@ class Receipts:
 
     def has_receipt(self, tag: bytes, user: str) -> bool:
         """Whether apply would take a request with this tag for a repeat."""
-        return bool(self._kept) and any(map(self.rows.is_stored, self._names(tag, user)))
+        if not self._kept:
+            return False  # no entry has been applied since the start
+        return any(map(self.rows.is_stored, self._names(tag, user)))
 
     def _result_of(self, name: bytes, receipt: bytes) -> AppliedResult | KvError:
-        (_, kind, revision), rest = _RECEIPT.unpack_from(receipt), receipt[_RECEIPT.size :]
+        _, kind, revision = _RECEIPT.unpack_from(receipt)
+        rest = receipt[_RECEIPT.size :]
         if kind == _INLINE:
             return AppliedResult(revision, rest)
         if kind != _APART:
@@ -119,7 +125,8 @@ class Receipts:
 
     def response_bytes_max(self, tag: bytes) -> int:
         """Return the size of the largest response that would be kept for this tag."""
-        used = self.rows.response_bytes(self._names(tag, "")[0][:GENERATION_BYTES])
+        name = self._names(tag, "")[0]
+        used = self.rows.response_bytes(name[:GENERATION_BYTES])
         return max(INLINE_BYTES_MAX, (RESPONSES_BYTES_MAX - used) // RESPONSE_PARTS)
 
     def remember_refusal(self, tag: bytes, user: str, error: KvError) -> None:
@@ -136,12 +143,14 @@ class Receipts:
         `succeeded` is the result of the txn's compares, or None if the request has no txn.
         """
         name = self._names(tag, user)[0]
-        if body is not None and not has_values and len(body) <= INLINE_BYTES_MAX:
-            self._put(name, tag, _INLINE, revision, body)
-            return
-        if body is not None and len(body) <= self.response_bytes_max(tag):
-            self.rows.put_response(name, body)
-        self._put(name, tag, _APART, revision, b"" if succeeded is None else bytes([succeeded]))
+        if body is not None:
+            if not has_values and len(body) <= INLINE_BYTES_MAX:
+                self._put(name, tag, _INLINE, revision, body)
+                return
+            if len(body) <= self.response_bytes_max(tag):
+                self.rows.put_response(name, body)
+        compares = b"" if succeeded is None else bytes([succeeded])
+        self._put(name, tag, _APART, revision, compares)
 
     def _put(self, name: bytes, tag: bytes, kind: int, revision: int, rest: bytes) -> None:
         self.rows.put_receipts([name], [_RECEIPT.pack(tag, kind, revision) + rest])
@@ -150,20 +159,32 @@ class Receipts:
 
     def of_user(self, tags: list[bytes], user: str) -> list[bytes]:
         """Return the tags in the form that the next two methods take."""
-        suffix = _suffix(user) if user else b""
-        return [tag + suffix for tag in tags] if suffix else tags
+        if not user:
+            return tags
+        suffix = _suffix(user)
+        return [tag + suffix for tag in tags]
 
     def new_names(self, tags: list[bytes]) -> list[bytes] | None:
         """Return the receipt row name for each tag, or None if any key is a repeat or has an out-of-range timestamp."""
-        names = looked = [tag[DIGEST_BYTES:] for tag in tags]
+        # Usually all keys have timestamps of one generation, so each receipt has only one possible name.
+        names = [tag[DIGEST_BYTES:] for tag in tags]
         generation = min(names)[:GENERATION_BYTES]
-        if not (generation in self._kept and max(names).startswith(generation)):
-            each = [self._names(tag, "") for tag in tags]
-            if not all(each):
+        if generation in self._kept and max(names).startswith(generation):
+            return names if self._are_new(names) else None
+
+        names = []
+        possible_names: list[bytes] = []
+        for tag in tags:
+            candidates = self._names(tag, "")
+            if not candidates:
                 return None
-            names = [one[0] for one in each]
-            looked = [name for one in each for name in one]
-        return None if len(set(looked)) < len(looked) or self.rows.has_any(looked) else names
+            names.append(candidates[0])
+            possible_names += candidates
+        return names if self._are_new(possible_names) else None
+
+    def _are_new(self, names: list[bytes]) -> bool:
+        are_distinct = len(set(names)) == len(names)
+        return are_distinct and not self.rows.has_any(names)
 
     def remember_puts(self, names: list[bytes], tags: list[bytes], revisions: list[int]) -> None:
         pack = _RECEIPT.pack  # `pack` truncates each idempotency tag to its first bytes, the request's digest

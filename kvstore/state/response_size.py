@@ -7,7 +7,7 @@ both branches of a txn, so it may reject a response that would have fitted.
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.transactions import AnyTxn, all_ops
@@ -34,26 +34,33 @@ def reads_of(txn: AnyTxn | None) -> list[Read]:
     keys = 0
     for op in all_ops(txn):
         kind = op.WhichOneof("request")
-        one: Any = kind and getattr(op, kind)
-        if kind == "request_range" or (kind == "request_delete_range" and one.prev_kv):
-            written = _sizes_within(writes, one.key, one.range_end)
-            reads.append(Read(one.key, one.range_end, kind == "request_range" and one.revision > 0, written))
+        if kind is None:
+            continue
+        request = getattr(op, kind)
+        is_range = kind == "request_range"
+        returns_deleted = kind == "request_delete_range" and request.prev_kv
+
+        if is_range or returns_deleted:
+            written = _sizes_within(writes, request.key, request.range_end)
+            is_past = is_range and request.revision > 0
+            reads.append(Read(request.key, request.range_end, is_past, written))
             keys += len(written)
             if keys > SHARE_KEYS:
                 break
         elif kind == "request_increment":
-            insort(writes, (one.key, len(one.key) + _NUMBER_BYTES))
+            insort(writes, (request.key, len(request.key) + _NUMBER_BYTES))
         elif kind == "request_put":
-            insort(writes, (one.key, len(one.key) + len(one.value)))
-            if one.prev_kv:
-                reads.append(Read(one.key, b"", False, []))
+            insort(writes, (request.key, len(request.key) + len(request.value)))
+            if request.prev_kv:
+                reads.append(Read(request.key, range_end=b"", is_past=False, written=[]))
     return reads
 
 
 def _sizes_within(writes: list[tuple[bytes, int]], key: bytes, range_end: bytes) -> list[int]:
     low, high = range_bounds(key, range_end)
+    start = bisect_left(writes, (low, 0))
     end = len(writes) if high is None else bisect_left(writes, (high, 0))
-    return [size for _, size in writes[bisect_left(writes, (low, 0)) : end]]
+    return [size for _, size in writes[start:end]]
 
 
 async def are_small(reader: Reader, reads: list[Read], bytes_max: int) -> bool:
@@ -76,6 +83,7 @@ async def are_small(reader: Reader, reads: list[Read], bytes_max: int) -> bool:
 
 
 def _stored(reader: Reader, read: Read) -> Iterator[list[bytes]]:
+    """Yield the stored KeyValues that a read covers, in chunks that start small because values may be large."""
     if not read.range_end:
         kv = reader.get_latest(read.key)
         yield [] if kv is None else [kv]

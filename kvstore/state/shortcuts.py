@@ -53,7 +53,9 @@ from kvstore.state.txn import AppliedResult
 # The general path for one request. It gets the request's position in the entry, and whether a caller waits here.
 General: TypeAlias = Callable[[Request, int, bool], Awaitable[Result]]
 
-_PAUSE_MASK: Final = 15  # in an entry of puts, the time slice is checked only after every 16
+_PAUSE_INTERVAL: Final = 16  # in an entry of puts, the time slice is checked only after this many
+_DELETED_ONE: Final = b"\x10\x01"  # DeleteRangeResponse.deleted = 1
+_IDS_TAG: Final = b"\x12"  # of TaskSubmitResponse.ids
 _NO_RESULT: Final = AppliedResult(0, b"")  # for requests whose client is on another member
 
 # -- a whole entry of puts ---------------------------------------------------------------------------
@@ -62,104 +64,118 @@ _NO_RESULT: Final = AppliedResult(0, b"")  # for requests whose client is on ano
 def runs_to_apply(group: WriteGroup, batch: bytes) -> list[Run]:
     """Return the runs of an entry if all its requests are new, and no permission or quota can refuse its puts."""
     runs = runs_of(batch)
-    table = group.auth.table
-    seen: dict[int, tuple[int, int]] = {}
+    seen: dict[int, tuple[int, int]] = {}  # the newest (boot, sequence) of each member
     for run in runs:
-        if (
-            (run.boot, run.sequences[0]) <= (seen.get(run.member) or group.seen(run.member))
-            # At older levels, the general path removes the fields that the level does not have.
-            or (run.last is not None and group.feature_level < schema.LEVEL_TASK_INDEX)
-            or (run.tags and group.feature_level < schema.LEVEL_WRITES)
-            or (group.quotas is not None and any(_has_quota(group, key) for key in run.keys))
-            or (table.enabled and not _is_allowed(table, run))
-        ):
+        newest = seen.get(run.member) or group.seen(run.member)
+        is_new = (run.boot, run.sequences[0]) > newest
+        if not is_new or _needs_general_path(group, run):
             return []
         seen[run.member] = (run.boot, run.sequences[-1])
     return runs
 
 
+def _needs_general_path(group: WriteGroup, run: Run) -> bool:
+    # At older levels, the general path removes the fields that the level does not have.
+    if run.last is not None and group.feature_level < schema.LEVEL_TASK_INDEX:
+        return True
+    if run.tags and group.feature_level < schema.LEVEL_WRITES:
+        return True
+    if group.quotas is not None and any(_has_quota(group, key) for key in run.keys):
+        return True
+    table = group.auth.table
+    return table.enabled and not _is_allowed(table, run)
+
+
 def _is_allowed(table: AuthTable, run: Run) -> bool:
-    return not (
-        any(table.refuse_write(run.who, key) for key in run.keys)
-        or any(table.refuse_read(run.who, run.keys[at]) for at in run.conditions)
-    )
+    if any(table.refuse_write(run.who, key) for key in run.keys):
+        return False
+    return not any(table.refuse_read(run.who, run.keys[at]) for at in run.conditions)
 
 
 async def try_runs(  # noqa: PLR0912
     group: WriteGroup, runs: list[Run], own: tuple[int, int], receipts: Receipts, general: General, origins: list[bytes]
 ) -> list[tuple[int, Result]] | None:
-    """Apply what `runs_to_apply` has returned, unless it has a repeat. `own` is this member's id and boot number."""
+    """Apply the runs of `runs_to_apply`, or return None if a put is a repeat. `own` is this member's (id, boot)."""
     tags = [tag for run in runs for tag in receipts.of_user(run.tags, run.who.user)]
     names = receipts.new_names(tags) if tags else []
     if names is None:
         return None
+
     results: list[tuple[int, Result]] = []
-    tagged: list[int] = []  # the revisions of the puts with a tag
-    position = 0
+    tagged_revisions: list[int] = []  # of the puts with an idempotency tag
+    position = 0  # of the request in its entry
     budget = group.budget()
     cold = group.store.engine.cold
     for run in runs:
         author = encode_author(run.member, run.who.user)
-        ours = run.member == own[0] and run.boot == own[1]
+        is_ours = (run.member, run.boot) == own
         group.user = run.who.user
         revisions: list[int] = []  # not always consecutive, since a put over an expired key first deletes that key
         for at, key in enumerate(run.keys):
-            if not at % READ_AHEAD:
+            if at % READ_AHEAD == 0:
                 if origins:
                     await budget.pause_if_spent()
                 if cold.is_active():
                     await cold.warm_for_apply(run.keys[at : at + READ_AHEAD])
                 group.read_ahead(run.keys[at : at + READ_AHEAD])
+
             condition = run.conditions.get(at) if run.conditions else None
             result: Result | None
             if condition is None:
-                result = _put(group, key, run.values[at], ours)
+                result = _put(group, key, run.values[at], is_ours)
             else:
-                result = _compare_and_set(group, [Compare.FromString(condition.compare)], key, run.values[at], ours)
+                compare = Compare.FromString(condition.compare)
+                result = _compare_and_set(group, [compare], key, run.values[at], is_ours)
             if result is not None:
                 origins.append(encode_plain_origin(group.revision_varint, position, author))
             else:
-                assert condition is not None
-                result = await general(condition.request(), position, ours)
+                assert condition is not None, "only a failed compare needs the general path"
+                result = await general(condition.request(), position, is_ours)
+
             revisions.append(group.current_revision)
-            if ours:
+            if is_ours:
                 results.append((run.sequences[at], result))
             position += 1
-            if not position & _PAUSE_MASK and budget.spent():
+            if position % _PAUSE_INTERVAL == 0 and budget.spent():
                 await budget.pause()
+
         if run.last is not None:
-            outcome = await general(run.last, position, ours)
+            outcome = await general(run.last, position, is_ours)
             position += 1
-            if ours:
+            if is_ours:
                 results.append((run.sequences[-1], outcome))
             await budget.pause_if_spent()
-        tagged += [revisions[at] for at in run.tagged]
+        tagged_revisions += [revisions[at] for at in run.tagged]
         group.see(run.member, (run.boot, run.sequences[-1]))
     if tags:
-        receipts.remember_puts(names, tags, tagged)
+        receipts.remember_puts(names, tags, tagged_revisions)
     return results
 
 
 # -- one request -------------------------------------------------------------------------------------
 
 
-def try_request(group: WriteGroup, tasks: Tasks, request: Request, answer: bool) -> AppliedResult | None:
+def try_request(group: WriteGroup, tasks: Tasks, request: Request, responds: bool) -> AppliedResult | None:
     """Apply a request in at most one revision of its own, or return None. Do not call this while an alarm is active."""
     table = group.auth.table
     who = Identity(request.user, request.auth_revision) if table.enabled else None
     try:
         if request.HasField("put"):
             put = request.put
-            is_taken = _is_plain(group, put) and not (who and refuse_put(table, who, put))
-            return _put(group, put.key, put.value, answer) if is_taken else None
-        if request.HasField("task"):
+            is_allowed = who is None or refuse_put(table, who, put) is None
+            if is_allowed and _is_plain(group, put):
+                return _put(group, put.key, put.value, responds)
+        elif request.HasField("task"):
             return _try_task(group, tasks, request, who)
-        if request.HasField("txn") and not (who and refuse_txn(table, who, request.txn)):
-            return _try_txn(group, request.txn, answer)
-        if request.HasField("keys") and not (who and refuse_op(table, who, request.keys)):
-            return _try_single_key(group, request.keys)
+        elif request.HasField("txn"):
+            if who is None or refuse_txn(table, who, request.txn) is None:
+                return _try_txn(group, request.txn, responds)
+        elif request.HasField("keys"):
+            op = request.keys
+            if who is None or refuse_op(table, who, op) is None:
+                return _try_single_key(group, op)
     except KvError:
-        pass
+        pass  # the general path raises the same error
     return None
 
 
@@ -169,17 +185,18 @@ def _has_quota(group: WriteGroup, key: bytes) -> bool:
 
 def _is_plain(group: WriteGroup, put: AnyPut) -> bool:
     """Whether a put has a key, but neither a quota nor any of etcd's options."""
+    if put.lease or put.prev_kv or put.ignore_value or put.ignore_lease:
+        return False
     key = put.key
-    has_option = put.lease or put.prev_kv or put.ignore_value or put.ignore_lease
-    return bool(key) and not has_option and not _has_quota(group, key)
+    return bool(key) and not _has_quota(group, key)
 
 
-def _put(group: WriteGroup, key: bytes, value: bytes, answer: bool) -> AppliedResult:
+def _put(group: WriteGroup, key: bytes, value: bytes, responds: bool) -> AppliedResult:
     revision = group.put_plain(key, value)
-    return AppliedResult(revision, b"") if answer else _NO_RESULT
+    return AppliedResult(revision, b"") if responds else _NO_RESULT
 
 
-def _try_txn(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedResult | None:
+def _try_txn(group: WriteGroup, request: TxnRequest, responds: bool) -> AppliedResult | None:
     """Take a txn that puts or deletes one key if its compares hold, and otherwise only reads."""
     success = request.success
     if len(success) != 1:
@@ -188,17 +205,18 @@ def _try_txn(group: WriteGroup, request: TxnRequest, answer: bool) -> AppliedRes
         if not other.HasField("request_range"):
             return None
         check_op(other, None)
+
     put = success[0].request_put
     if _is_plain(group, put):
-        return _compare_and_set(group, request.compare, put.key, put.value, answer)
+        return _compare_and_set(group, request.compare, put.key, put.value, responds)
     delete = success[0].request_delete_range
     if not delete.key or delete.range_end or delete.prev_kv:
         return None
-    return _compare_and_set(group, request.compare, delete.key, None, answer)
+    return _compare_and_set(group, request.compare, delete.key, None, responds)
 
 
 def _compare_and_set(
-    group: WriteGroup, conditions: Sequence[Compare], key: bytes, value: bytes | None, answer: bool
+    group: WriteGroup, conditions: Sequence[Compare], key: bytes, value: bytes | None, responds: bool
 ) -> AppliedResult | None:
     """Put the key, or delete it if `value` is None, provided that all compares are of single keys and hold."""
     size = 0
@@ -206,43 +224,60 @@ def _compare_and_set(
     parsed: KeyValue | None = None  # the current KeyValue of `compared`
     for compare in conditions:
         compared = compare.key
+        if not compared or compare.range_end:
+            return None
         kv = group.get_unexpired(compared)
-        size += len(kv or b"")
-        if not compared or compare.range_end or size > SHARE_BYTES:
+        if kv is None:
+            parsed = None
+            holds = holds_for_none(compare)
+        else:
+            size += len(kv)
+            if size > SHARE_BYTES:
+                return None
+            parsed = KeyValue.FromString(kv)
+            holds = compares(compare, parsed)
+        if not holds:
             return None
-        parsed = None if kv is None else KeyValue.FromString(kv)
-        if not (holds_for_none(compare) if parsed is None else compares(compare, parsed)):
-            return None
+
     group.txns += 1
     group.txn_succeeded = True
+    body = b""
     if value is not None:
-        group.put_plain(key, value, parsed if compared == key else None)
         tag = txn.RESPONSE_PUT
-        count = b""
+        group.put_plain(key, value, parsed if compared == key else None)
     else:
-        group.deletes += 1
-        if (prev := group.get_unexpired(key)) is not None:
-            group.delete(key, prev)
         tag = txn.RESPONSE_DELETE
-        count = b"\x10\x01" if group.end_request() else b""
-    if not answer:
+        group.deletes += 1
+        prev = group.get_unexpired(key)
+        if prev is not None:
+            group.delete(key, prev)
+        if group.end_request():
+            body = _DELETED_ONE
+
+    if not responds:
         return _NO_RESULT
-    response = field(tag, txn.nested_header(group.current_revision) + count)
-    return AppliedResult(group.current_revision, b"\x10\x01" + field(RESPONSES_TAG, response))
+    response = field(tag, txn.nested_header(group.current_revision) + body)
+    return AppliedResult(group.current_revision, txn.SUCCEEDED + field(RESPONSES_TAG, response))
 
 
 def _try_single_key(group: WriteGroup, op: KeysOp) -> AppliedResult | None:
     """Take an increment, or a put whose only option is a TTL."""
     key = written_key(op)
     is_put = op.HasField("request_put")
-    if not (_is_plain(group, op.request_put) if is_put else key and not _has_quota(group, key)):
+    if is_put:
+        if not _is_plain(group, op.request_put):
+            return None
+    elif not key or _has_quota(group, key):
         return None
     if group.expired_until() and group.get_unexpired(key) != group.get_latest(key):
-        return None
+        return None  # the key has expired, and must be deleted first
+
     check_op(op, None)
-    body = b"" if is_put else increment(group, op.request_increment)
     if is_put:
         txn.put_key(group, op.request_put)
+        body = b""
+    else:
+        body = increment(group, op.request_increment)
     group.end_request()
     return AppliedResult(group.current_revision, body)
 
@@ -254,18 +289,26 @@ def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity |
     kind = command.WhichOneof("command")
     if kind not in ("submit", "complete") or request.idempotency_tag:
         return None
-    wanted = command.submit if kind == "submit" else command.complete
-    listed = wanted.tasks
-    if wanted.HasField("txn") or wanted.HasField("keys_txn") or len(listed) != (1 if kind == "submit" else 0):
+    message = command.submit if kind == "submit" else command.complete
+    if message.HasField("txn") or message.HasField("keys_txn"):
         return None
-    if group.quotas is not None and exceeded_limit(lifecycle, group.quotas, listed) is not None:
+    new_tasks = message.tasks
+    expected_count = 1 if kind == "submit" else 0
+    if len(new_tasks) != expected_count:
         return None
-    if who is not None or group.quotas is not None:
+
+    if group.quotas is not None:
+        if exceeded_limit(lifecycle, group.quotas, new_tasks) is not None:
+            return None
         tasks.check(group, command, who or NOBODY)
-    if isinstance(wanted, TaskSubmitRequest):
-        response = None if wanted.HasField("part") else _try_submit(group, lifecycle, listed[0])
-    else:
-        response = _try_complete(lifecycle, wanted, group.entry_time)
+    elif who is not None:
+        tasks.check(group, command, who)
+
+    response: bytes | None = None
+    if not isinstance(message, TaskSubmitRequest):
+        response = _try_complete(lifecycle, message, group.entry_time)
+    elif not message.HasField("part"):
+        response = _try_submit(group, lifecycle, new_tasks[0])
     if response is None:
         return None
     lifecycle.match(group.entry_time)
@@ -273,28 +316,33 @@ def _try_task(group: WriteGroup, tasks: Tasks, request: Request, who: Identity |
 
 
 def _try_submit(group: WriteGroup, tasks: Lifecycle, task: Task) -> bytes | None:
-    if (
-        task.then
-        or task.waits_for
-        or task.unique_key
-        or task.queue not in tasks.ledger.queues  # the general path checks the limit on queues
-        or (tasks.has_index and task.HasField("on_failure"))  # likewise for the queue of the handler
-        or tasks.is_known(task.id)
-        or (tasks.isolates(group) and id_in_queue(tasks.rows, task.queue, task.id) != task.id)
-    ):
+    if task.then or task.waits_for or task.unique_key:
         return None
-    return field(b"\x12", tasks.create(task, group.entry_time).encode())  # TaskSubmitResponse.ids
+    # The general path checks the limit on queues, also for the queue of a failure handler.
+    if task.queue not in tasks.ledger.queues:
+        return None
+    if tasks.has_index and task.HasField("on_failure"):
+        return None
+    # The general path also deals with ids that are taken.
+    if tasks.is_known(task.id):
+        return None
+    if tasks.isolates(group) and id_in_queue(tasks.rows, task.queue, task.id) != task.id:
+        return None
+
+    id_ = tasks.create(task, group.entry_time)
+    return field(_IDS_TAG, id_.encode())
 
 
-def _try_complete(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> bytes | None:
-    if wanted.HasField("checkpoint"):
-        held, head = appends.find_run(tasks, wanted)
-        if not (wanted.checkpoint.HasField("entry") and appends.is_new(tasks, head, wanted.checkpoint)):
-            return None
-        return appends.append(tasks, held, head, wanted, now).SerializeToString()
-    if attempts.held_attempt(tasks, wanted.id, wanted.token) is None:
+def _try_complete(tasks: Lifecycle, request: TaskCompleteRequest, now: int) -> bytes | None:
+    if request.HasField("checkpoint"):
+        attempt, head = appends.find_run(tasks, request)
+        if request.checkpoint.HasField("entry") and appends.is_new(tasks, head, request.checkpoint):
+            return appends.append(tasks, attempt, head, request, now).SerializeToString()
         return None
-    unread = attempts.finish(tasks, wanted, now)
+
+    if attempts.held_attempt(tasks, request.id, request.token) is None:
+        return None
+    unread = attempts.finish(tasks, request, now)
     if not unread:
         return attempts.COMPLETED
     return TaskCompleteResponse(completed=True, unread_signals=unread).SerializeToString()

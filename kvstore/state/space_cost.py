@@ -25,7 +25,11 @@ def txn_cost(request: AnyTxn | None) -> int:
 
     Nested txns count too. etcd ignores them, so in etcd a nested txn can still write to a full store.
     """
-    return 0 if request is None else max(sum(map(op_cost, request.success)), sum(map(op_cost, request.failure)))
+    if request is None:
+        return 0
+    success_cost = sum(map(op_cost, request.success))
+    failure_cost = sum(map(op_cost, request.failure))
+    return max(success_cost, failure_cost)
 
 
 def op_cost(op: AnyOp) -> int:
@@ -36,4 +40,6 @@ def op_cost(op: AnyOp) -> int:
         return PUT_OVERHEAD + op.request_signal.ByteSize()
     if op.HasField("request_put"):
         return PUT_OVERHEAD + len(op.request_put.key) + len(op.request_put.value)
-    return txn_cost(op.request_txn) if op.HasField("request_txn") else 0
+    if op.HasField("request_txn"):
+        return txn_cost(op.request_txn)
+    return 0

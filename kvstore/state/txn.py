@@ -15,8 +15,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple, final
 
-import structlog
-
 from kvstore import errors
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.transactions import AnyOp, AnyPut, AnyTxn
@@ -43,11 +41,13 @@ from kvstore.state.counters import increment, new_values
 from kvstore.state.expiry import expire, time_to_live
 from raft.varint import varint
 
-log = structlog.get_logger(__name__)
-
-_WARNING_INTERVAL: Final = 60_000 * MILLISECOND
 _CHUNK: Final = 256
+
+SUCCEEDED: Final = b"\x10\x01"  # TxnResponse.succeeded = true
 _EMPTY_HEADER: Final = b"\x0a\x00"
+_HEADER_TAG: Final = b"\x0a"
+_REVISION_TAG: Final = b"\x18"  # of ResponseHeader.revision
+_DELETED_TAG: Final = b"\x10"  # of DeleteRangeResponse.deleted
 
 # Tags of ResponseOp.response
 _RESPONSE_RANGE: Final = b"\x0a"
@@ -71,7 +71,9 @@ class AppliedResult:
         self.body = body
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, AppliedResult) and self.revision == other.revision and self.body == other.body
+        if not isinstance(other, AppliedResult):
+            return False
+        return self.revision == other.revision and self.body == other.body
 
     def __hash__(self) -> int:
         return hash((self.revision, self.body))
@@ -87,7 +89,8 @@ def refuse_put(reader: Reader, request: AnyPut) -> KvError | None:
     """Return why the state does not allow a put, or None. As in etcd, the lease is checked before the key."""
     if request.lease and not reader.has_lease(request.lease):
         return errors.LEASE_NOT_FOUND
-    if (request.ignore_value or request.ignore_lease) and reader.get_unexpired(request.key) is None:
+    needs_key = request.ignore_value or request.ignore_lease
+    if needs_key and reader.get_unexpired(request.key) is None:
         return errors.KEY_NOT_FOUND
     return None
 
@@ -109,25 +112,29 @@ def put_key(group: WriteGroup, request: AnyPut) -> bytes | None:
     if request.ignore_value or request.ignore_lease:
         assert prev is not None, "refuse_put lets ignore_* pass only on a live key"
         before = KeyValue.FromString(prev)
-        value = before.value if request.ignore_value else value
-        lease = before.lease if request.ignore_lease else lease
+        if request.ignore_value:
+            value = before.value
+        if request.ignore_lease:
+            lease = before.lease
+
     deadline = NEVER
+    keeps_ttl = False
     if isinstance(request, KeysPutRequest):
         if request.ttl_ms:
             deadline = group.entry_time + request.ttl_ms * MILLISECOND
-        elif request.keep_ttl and prev is not None and group.feature_level >= schema.LEVEL_TRANSACTIONS:
-            deadline = group.deadline_of(key, prev)
-        elif request.keep_ttl and prev is None and group.entry_time >= group.store.warn_of_keep_ttl_at:
-            group.store.warn_of_keep_ttl_at = group.entry_time + _WARNING_INTERVAL
-            revision = group.current_revision + 1  # not the key, since no erasure reaches a log
-            log.warning("keep_ttl has created a missing or expired key without a TTL", revision=revision)
+        else:
+            keeps_ttl = request.keep_ttl and group.feature_level >= schema.LEVEL_TRANSACTIONS
+    if keeps_ttl and prev is not None:
+        deadline = group.deadline_of(key, prev)
+
     group.put(key, value, lease, prev)
     if deadline != NEVER:
-        group.set_ttl(key, deadline, kept=isinstance(request, KeysPutRequest) and not request.ttl_ms)
+        group.set_ttl(key, deadline, kept=keeps_ttl)
     return prev
 
 
 def _repeated(tag: bytes, kvs: list[bytes], front: bytes = b"") -> bytes:
+    """Encode a repeated field of KeyValues, after the bytes `front`."""
     parts = [front]
     for kv in kvs:
         parts += (tag, varint(len(kv)), kv)
@@ -148,7 +155,8 @@ def is_read_only(request: AnyTxn) -> bool:
 
 def _on_path(request: AnyTxn, path: Iterator[bool]) -> Iterator[AnyOp]:
     """The operations that will run, nested ones included."""
-    for op in request.success if next(path) else request.failure:
+    branch = request.success if next(path) else request.failure
+    for op in branch:
         if op.HasField("request_txn"):
             yield from _on_path(op.request_txn, path)
         else:
@@ -165,10 +173,12 @@ def _check_path(reader: Reader, ops: list[AnyOp]) -> None:
     for op in ops:
         refused = None
         if op.HasField("request_put"):
-            wants = op.request_put
-            refused = refuse_put(reader, wants)
-            if deleted_from is not None and wants.key >= deleted_from and (wants.ignore_value or wants.ignore_lease):
-                refused = refused or errors.KEY_NOT_FOUND
+            put = op.request_put
+            refused = refuse_put(reader, put)
+            if refused is None and deleted_from is not None:
+                needs_key = put.ignore_value or put.ignore_lease
+                if needs_key and put.key >= deleted_from:
+                    refused = errors.KEY_NOT_FOUND
         elif op.HasField("request_delete_range"):
             delete = op.request_delete_range
             if delete.range_end == b"\0":
@@ -187,7 +197,10 @@ def _refuse_revision(reader: Reader, revision: int) -> KvError | None:
     """
     if revision > reader.current_revision:
         return errors.FUTURE_REVISION
-    return errors.COMPACTED if revision and revision < (reader.compact_revision or -1) else None
+    oldest = reader.compact_revision or -1
+    if revision and revision < oldest:
+        return errors.COMPACTED
+    return None
 
 
 class TxnOutcome(NamedTuple):
@@ -203,7 +216,8 @@ class TxnOutcome(NamedTuple):
 async def _plan(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list[bool]:
     """Choose the txn's branches, and add the reads that they need on every member to `cost`. Raises KvError."""
     budget = reader.budget()
-    path = await choose_path(reader, request, None if cost is None else cost.compares, budget)
+    allowance = None if cost is None else cost.compares
+    path = await choose_path(reader, request, allowance, budget)
     if cost is not None:
         for op in _on_path(request, iter(path)):
             if op.HasField("request_put"):
@@ -217,36 +231,42 @@ async def _plan(reader: Reader, request: AnyTxn, cost: EntryCost | None) -> list
 async def _check_writes(group: WriteGroup, ops: list[AnyOp], cost: EntryCost, queue: str = "") -> None:
     """Raise KvError if the state does not allow one of the operations that will run."""
     _check_path(group, ops)
-    counters = new_values(group, ops) if ops and isinstance(ops[0], KeysOp) else {}
+    may_increment = len(ops) > 0 and isinstance(ops[0], KeysOp)
+    counters = new_values(group, ops) if may_increment else {}
     if group.quotas is not None:
         await prefix_quotas.check_txn(group, ops, counters, cost.compares, queue)
 
 
 def _delete_expired(group: WriteGroup, ops: list[AnyOp]) -> None:
     if group.expired_until():
-        group.delete_expired([key for op in ops if (key := written_key(op))])
+        group.delete_expired([key for key in map(written_key, ops) if key])
 
 
-async def single(group: WriteGroup, op: AnyOp, answer: bool) -> AppliedResult | KvError:
+async def single(group: WriteGroup, op: AnyOp, responds: bool) -> AppliedResult | KvError:
     """Like `txn`, for a request that is a single operation. The response is that operation's response."""
     check_op(op, None)
     cost = group.begin_metered_request()
     await _check_writes(group, [op], cost)
     if group.feature_level >= schema.LEVEL_ISOLATION:
         _charge_put(group, op.request_put, cost)
+
     _delete_expired(group, [op])
-    has_values = answer and (op.request_put.prev_kv or op.request_delete_range.prev_kv)
-    run = _Run(group, group.meter(None) if has_values else None)
+    meter: Meter | None = None
+    if responds:
+        returns_values = op.request_put.prev_kv or op.request_delete_range.prev_kv
+        if returns_values:
+            meter = group.meter(None)
+    run = _Run(group, meter)
     _, body = await run.operation(group, op)
     if run.error is not None:
         return errors.applied_without_response(group.latest_revision, run.error)
-    return AppliedResult(group.latest_revision, body if answer else b"")
+    return AppliedResult(group.latest_revision, body if responds else b"")
 
 
 async def txn(
     group: WriteGroup,
     request: AnyTxn,
-    answer: bool,
+    responds: bool,
     check: Callable[[bool, list[AnyOp]], None] | None = None,
     queue: str = "",
 ) -> TxnOutcome:
@@ -257,27 +277,34 @@ async def txn(
     """
     check_txn(request, None)
     cost = group.begin_metered_request()
-    path = await _plan(group, request, cost if group.feature_level >= schema.LEVEL_ISOLATION else None)
+    limits_cost = group.feature_level >= schema.LEVEL_ISOLATION
+    path = await _plan(group, request, cost if limits_cost else None)
+    succeeded = path[0]
     ops = list(_on_path(request, iter(path)))
     if check is not None:
-        check(path[0], ops)
+        check(succeeded, ops)
     await _check_writes(group, ops, cost, queue)
+
     group.txns += 1
-    group.txn_succeeded = path[0]
+    group.txn_succeeded = succeeded
     _delete_expired(group, ops)
-    run = _Run(group, group.meter(cost.ranges) if answer else None)
+    meter = group.meter(cost.ranges) if responds else None
+    run = _Run(group, meter)
     parts = await run.txn(group, request, iter(path))
+
     if run.error is not None:
-        detail = " (its compares succeeded)" if path[0] else " (its compares failed)"
-        return TxnOutcome(path[0], errors.applied_without_response(group.latest_revision, run.error, detail), ops)
-    return TxnOutcome(path[0], AppliedResult(group.latest_revision, b"".join(parts) if answer else b""), ops)
+        detail = " (its compares succeeded)" if succeeded else " (its compares failed)"
+        return TxnOutcome(succeeded, errors.applied_without_response(group.latest_revision, run.error, detail), ops)
+    body = b"".join(parts) if responds else b""
+    return TxnOutcome(succeeded, AppliedResult(group.latest_revision, body), ops)
 
 
 async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: Meter) -> None:
     """Measure the txn's cost with a dry run that only reads. Raises KvError if the cost is too high."""
     budget = reader.budget()
     deleted: list[bytes] = []  # merged intervals, so that a key in several deletes is counted once
-    for op in _on_path(request, iter(await _plan(reader, request, cost))):
+    path = await _plan(reader, request, cost)
+    for op in _on_path(request, iter(path)):
         if op.HasField("request_range") and _refuse_revision(reader, op.request_range.revision) is None:
             await range_(reader, op.request_range, meter)
         elif op.request_delete_range.prev_kv:
@@ -286,6 +313,7 @@ async def measure_txn(reader: Reader, request: AnyTxn, cost: EntryCost, meter: M
         elif op.request_put.prev_kv:
             meter.keep([reader.get_latest(op.request_put.key) or b""])
         await budget.pause_if_spent()
+
     for at in range(0, len(deleted), 2):
         scan = StoredScan(reader.scan(deleted[at], deleted[at + 1]), reader.ended)
         while not scan.done:
@@ -317,9 +345,11 @@ class _Run:
 
     def _give_up(self, meter: Meter, error: KvError) -> None:
         meter.release()
-        self._meter, self.error = None, error.fresh()
+        self._meter = None
+        self.error = error.fresh()
 
     def _keep(self, kept: list[bytes], kvs: list[bytes]) -> None:
+        """Add KeyValues to `kept` for the response, or give up the response if they are too costly."""
         if self._meter is not None:
             try:
                 self._meter.keep(kvs)
@@ -343,27 +373,31 @@ class _Run:
             deleted = await self._delete_range(group, low, high, prevs if request.prev_kv else None)
         else:
             prev = group.get_unexpired(request.key)
-            deleted = 0 if prev is None else 1
+            deleted = 0
             if prev is not None:
+                deleted = 1
                 group.delete(request.key, prev)
                 if request.prev_kv:
                     self._keep(prevs, [prev])
-        return _repeated(PREV_KVS_TAG, prevs, b"\x10" + varint(deleted) if deleted else b"")
+        count_field = _DELETED_TAG + varint(deleted) if deleted else b""
+        return _repeated(PREV_KVS_TAG, prevs, count_field)
 
     async def _delete_range(self, group: WriteGroup, low: bytes, high: bytes | None, prevs: list[bytes] | None) -> int:
         """Delete a range. Expired keys are deleted too, but the response neither counts nor returns them."""
         until = group.expired_until()
         if not until:
-            return await delete_keys(group, low, high, None if prevs is None else partial(self._keep, prevs))
+            keep = None if prevs is None else partial(self._keep, prevs)
+            return await delete_keys(group, low, high, keep)
+
         counts: list[int] = []
 
-        def found(kvs: list[bytes]) -> None:
+        def keep_unexpired(kvs: list[bytes]) -> None:
             unexpired = [kv for kv in kvs if group.deadline_of(key_of(kv), kv) > until]
             counts.append(len(unexpired))
             if prevs is not None:
                 self._keep(prevs, unexpired)
 
-        await delete_keys(group, low, high, found)
+        await delete_keys(group, low, high, keep_unexpired)
         return sum(counts)
 
     async def _range(self, group: WriteGroup | None, request: RangeRequest) -> bytes:
@@ -393,6 +427,7 @@ class _Run:
             return _RESPONSE_RANGE, body
         if isinstance(op, KeysOp) and kind == "request_time_to_live":
             return _RESPONSE_TIME_TO_LIVE, time_to_live(self._reader, op.request_time_to_live.key)
+
         assert group is not None, "a txn that writes runs in a group"
         if kind == "request_put":
             return RESPONSE_PUT, self.put(group, op.request_put)
@@ -411,14 +446,16 @@ class _Run:
         """Carry out one level of a txn. Returns its TxnResponse without the header, in parts to avoid copies."""
         budget = budget or self._reader.budget()
         succeeded = next(path)
-        parts = [b"\x10\x01"] if succeeded else []
-        for op in request.success if succeeded else request.failure:
+        parts = [SUCCEEDED] if succeeded else []
+        branch = request.success if succeeded else request.failure
+        for op in branch:
             if op.HasField("request_txn"):
                 tag = _RESPONSE_TXN
                 body = await self.txn(group, op.request_txn, path, budget)
             else:
                 tag, response = await self.operation(group, op)
                 body = [response]
+
             if self._meter is None:
                 parts.clear()
             else:
@@ -431,4 +468,4 @@ class _Run:
 
 
 def nested_header(revision: int) -> bytes:
-    return field(b"\x0a", b"\x18" + varint(revision))
+    return field(_HEADER_TAG, _REVISION_TAG + varint(revision))

@@ -31,6 +31,7 @@ RENAMES = {
         ".enforce()": ".drop_messages()",
         ".server.history.prune()": ".server.space.prune_history()",
     },
+    "kvstore/services/tasks/old_levels.py": {"tasks import checks, lists": "tasks import old_levels as checks, lists"},
 }
 
 

@@ -28,11 +28,8 @@ async def follow(
     parts: as for `read_history`.
     """
     caught_up = False
-    keys = (request.key, request.range_end)
-    if parts is not None and parts != [range_bounds(*keys)]:
-        # Progress reveals when a watched key has changed. For all keys together, that is no secret.
-        keys = (parts[0][0], parts[0][1] or b"\0") if len(parts) == 1 else (b"\0", b"\0")
-    async with aclosing(new_spans(hub, *keys, request.from_revision)) as spans:
+    key, range_end = _range_to_watch(request, parts)
+    async with aclosing(new_spans(hub, key, range_end, request.from_revision)) as spans:
         async for first, last in spans:
             if first <= last:
                 async for response in _changes(hub, request, parts, first, last):
@@ -44,28 +41,39 @@ async def follow(
                 caught_up = True
 
 
+def _range_to_watch(request: FollowRequest, parts: Sequence[Bounds] | None) -> tuple[bytes, bytes]:
+    """Return the key and range end of a watch that covers the parts that the user may read."""
+    if parts is None or parts == [range_bounds(request.key, request.range_end)]:
+        return request.key, request.range_end
+    if len(parts) == 1:
+        low, high = parts[0]
+        return low, high or b"\0"
+    # Progress reveals when a watched key has changed. For all keys together, that is no secret.
+    return b"\0", b"\0"
+
+
 async def new_spans(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
     """Yield the spans of revisions in which a range may have changed, from revision `first` on, until cancelled.
 
     The first span covers all existing revisions. An empty span (first > last) means that nothing has changed up to its
     last revision. Raises KvError if the key range is empty.
     """
-    done = max(first - 1, 0)  # the last revision that a yielded span has covered
+    covered = max(first - 1, 0)  # the last revision that a yielded span has covered
     while True:
-        newest = max(done, hub.store.current_revision)
-        yield done + 1, newest
-        done = newest
-        async with aclosing(_watched(hub, key, range_end, done + 1)) as spans:
+        newest = max(covered, hub.store.current_revision)
+        yield covered + 1, newest
+        covered = newest
+        async with aclosing(_watched(hub, key, range_end, covered + 1)) as spans:
             async for span in spans:
                 yield span
-                done = span[1]
+                _, covered = span
 
 
 async def _changes(
     hub: WatchHub, request: FollowRequest, parts: Sequence[Bounds] | None, first: int, last: int
 ) -> AsyncGenerator[FollowResponse, None]:
     """Yield the changes of these revisions. There is always at least one response, which reports the progress."""
-    wanted = ReadHistoryRequest(
+    history_request = ReadHistoryRequest(
         key=request.key,
         range_end=request.range_end,
         from_revision=first,
@@ -73,17 +81,18 @@ async def _changes(
         user=request.user,
         kind=request.kind,
     )
-    waiting = FollowResponse()
+    pending = FollowResponse()
     warning = pruned_warning(hub.store, first, parts or [range_bounds(request.key, request.range_end)])
-    async with aclosing(read_history(hub.store, wanted, parts)) as lists:
-        async for changes in lists:
-            if waiting.changes:
-                yield waiting
+    async with aclosing(read_history(hub.store, history_request, parts)) as batches:
+        async for changes in batches:
+            if pending.changes:
+                yield pending
             # More changes of the last revision may follow, so report progress only up to the revision before it.
-            waiting = FollowResponse(changes=changes, revision=changes[-1].event.kv.mod_revision - 1, warning=warning)
-    waiting.revision = last
-    waiting.warning = warning
-    yield waiting
+            last_revision = changes[-1].event.kv.mod_revision
+            pending = FollowResponse(changes=changes, revision=last_revision - 1, warning=warning)
+    pending.revision = last
+    pending.warning = warning
+    yield pending
 
 
 async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> AsyncGenerator[Span, None]:
@@ -91,7 +100,7 @@ async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> A
 
     The caller then catches up from the history.
     """
-    done = first - 1
+    covered = first - 1
     mailbox = Mailbox(hub.store.responses)
     stream = hub.open_stream(mailbox)
     try:
@@ -108,21 +117,31 @@ async def _watched(hub: WatchHub, key: bytes, range_end: bytes, first: int) -> A
                 raise KvError(Code.INVALID_ARGUMENT, message.cancel_reason)
             if message.canceled:
                 return
-            revisions = [message.events[at].kv.mod_revision for at in (0, -1)] if message.events else []
-            progress = 0 if revisions or message.created else message.header.revision
+
+            first_event, last_event = _span_of_events(message)
+            is_progress = not message.events and not message.created
+            progress = message.header.revision if is_progress else 0
             del message  # free the values, since thousands of readers may be paused at the yields below
-            if revisions and revisions[-1] > done:
+
+            if last_event > covered:
                 # Extend the span to the current revision. A reader that is slower than the writers would otherwise fall
                 # ever further behind.
-                begin = max(revisions[0], done + 1)
-                done = hub.store.current_revision
-                yield begin, done
+                begin = max(first_event, covered + 1)
+                covered = hub.store.current_revision
+                yield begin, covered
             elif progress:
-                done = max(progress, done)
-                yield done + 1, done
+                covered = max(progress, covered)
+                yield covered + 1, covered
     finally:
         stream.close()
         mailbox.close()
+
+
+def _span_of_events(message: WatchResponse) -> Span:
+    """Return the revisions of a response's first and last event, or zeros if it has none."""
+    if not message.events:
+        return 0, 0
+    return message.events[0].kv.mod_revision, message.events[-1].kv.mod_revision
 
 
 @final

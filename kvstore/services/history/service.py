@@ -68,6 +68,7 @@ def _of_readable_keys(method: Any) -> Any:
             raise _bad(f"unknown kind of change {request.kind}")
         if not getattr(request, "serializable", False):
             await server.linearizable()
+
         parts = _readable_parts(server.auth.table, identify(server, context), request)
         async with aclosing(method(service, request, parts)) as responses:
             async for response in responses:
@@ -80,13 +81,17 @@ def _of_readable_keys(method: Any) -> Any:
 
 def _readable_parts(table: AuthTable, who: Identity, request: Any) -> list[Bounds]:
     bounds = range_bounds(request.key, request.range_end)
-    check(table.refuse_stale(who) if request.only_readable else table.refuse_read(who, request.key, request.range_end))
-    return table.readable(who.user, *bounds) if request.only_readable else [bounds]
+    if request.only_readable:
+        check(table.refuse_stale(who))
+        return table.readable(who.user, *bounds)
+    check(table.refuse_read(who, request.key, request.range_end))
+    return [bounds]
 
 
 async def _chained(
     read: Callable[..., AsyncGenerator[T, None]], parts: list[Bounds], *more: int
 ) -> AsyncGenerator[T, None]:
+    """Yield what `read(low, high, *more)` yields for each of the parts in turn."""
     for part in parts:
         async with aclosing(read(*part, *more)) as items:
             async for item in items:
@@ -107,37 +112,43 @@ class HistoryService(HistoryServicer):
             last = min(last, request.to_revision)
         if request.to_time:
             last = min(last, revision_at(store, request.to_time))
-        restored = _restore_warning(store, request, 0 if request.backwards else request.after.revision)
+
+        resumed_after = 0 if request.backwards else request.after.revision
+        restore_warning = _restore_warning(store, request, resumed_after)
         if request.from_time:
             request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
         request.to_revision = last
-        first = max(request.from_revision, 0 if request.backwards else request.after.revision)
-        answer = partial(pb.ReadHistoryResponse, header=header, last_revision=last)
+        first = max(request.from_revision, resumed_after)
+
+        make_response = partial(pb.ReadHistoryResponse, header=header, last_revision=last)
         changes = None
-        if restored:
-            yield answer(warning=restored)
+        if restore_warning:
+            yield make_response(warning=restore_warning)
         async with aclosing(with_heartbeats(read_history(store, request, parts))) as lists:
             async for changes in lists:
-                yield answer(changes=changes or (), warning=pruned_warning(store, first, parts))
-        if not changes and (warning := pruned_warning(store, first, parts)):
-            yield answer(warning=warning)
+                yield make_response(changes=changes or (), warning=pruned_warning(store, first, parts))
+        if not changes:
+            warning = pruned_warning(store, first, parts)
+            if warning:
+                yield make_response(warning=warning)
 
     @_of_readable_keys
     async def StateAt(self, request: pb.StateAtRequest, parts: list[Bounds]) -> AsyncIterator[pb.StateAtResponse]:
         store = self._server.store
         revision = _point(store, parts, request.revision, request.time)
-        answer = partial(
+        make_response = partial(
             pb.StateAtResponse,
             header=self._server.header_message(store.current_revision),
             revision=revision,
             time=time_of(store, revision),
         )
-        found = metered(_chained(partial(state_at, store), parts, revision), store.responses, len)
-        yield answer(warning=pruned_warning(store, revision, parts))
-        async with aclosing(limited(found, request.limit)) as pages:
+
+        batches = metered(_chained(partial(state_at, store), parts, revision), store.responses, len)
+        yield make_response(warning=pruned_warning(store, revision, parts))
+        async with aclosing(limited(batches, request.limit)) as pages:
             async for kvs, more in pages:
                 shown = map(without_value, kvs) if request.keys_only else kvs
-                yield answer(kvs=map(KeyValue.FromString, shown), more=more)
+                yield make_response(kvs=map(KeyValue.FromString, shown), more=more)
 
     @_of_readable_keys
     async def Diff(self, request: pb.DiffRequest, parts: list[Bounds]) -> AsyncIterator[pb.DiffResponse]:
@@ -146,7 +157,7 @@ class HistoryService(HistoryServicer):
         store = self._server.store
         old = _point(store, parts, request.from_revision, request.from_time)
         new = _point(store, parts, request.to_revision, request.to_time)
-        answer = partial(
+        make_response = partial(
             pb.DiffResponse,
             header=self._server.header_message(store.current_revision),
             from_revision=old,
@@ -156,34 +167,31 @@ class HistoryService(HistoryServicer):
         )
 
         def difference(before: bytes | None, after: bytes | None) -> pb.Difference:
-            first, second = (None if kv is None else KeyValue.FromString(kv) for kv in (before, after))
-            return pb.Difference(
-                before=first,
-                after=second,
-                before_ttl_ms=None if first is None else ttl_at(store, first, old, request.from_time),
-                after_ttl_ms=None if second is None else ttl_at(store, second, new, request.to_time),
-            )
+            old_kv, old_ttl_ms = _with_ttl(store, before, old, request.from_time)
+            new_kv, new_ttl_ms = _with_ttl(store, after, new, request.to_time)
+            return pb.Difference(before=old_kv, after=new_kv, before_ttl_ms=old_ttl_ms, after_ttl_ms=new_ttl_ms)
 
-        found = _chained(partial(differences, store), parts, min(old, new), max(old, new))
-        yield answer(warning=pruned_warning(store, old, parts) or pruned_warning(store, new, parts))
-        async with aclosing(limited(found, request.limit)) as pages:
+        batches = _chained(partial(differences, store), parts, min(old, new), max(old, new))
+        yield make_response(warning=pruned_warning(store, old, parts) or pruned_warning(store, new, parts))
+        async with aclosing(limited(batches, request.limit)) as pages:
             async for pairs, more in pages:
                 sides = pairs if old <= new else [(after, before) for before, after in pairs]
-                yield answer(differences=starmap(difference, sides), more=more)
+                yield make_response(differences=starmap(difference, sides), more=more)
 
     @_of_readable_keys
     async def Follow(self, request: pb.FollowRequest, parts: list[Bounds]) -> AsyncIterator[pb.FollowResponse]:
         store = self._server.store
-        restored = _restore_warning(store, request)
+        restore_warning = _restore_warning(store, request)
         if request.from_time:
             request.from_revision = max(request.from_revision, revision_since(store, request.from_time))
         if request.range_end not in (b"", b"\0") and request.key >= request.range_end:
             raise _bad(EMPTY_RANGE)
-        if restored:
-            yield pb.FollowResponse(header=self._server.header_message(store.current_revision), warning=restored)
+
+        if restore_warning:
+            yield pb.FollowResponse(header=self._server.header_message(store.current_revision), warning=restore_warning)
         async with aclosing(with_heartbeats(follow(self._server.hub, request, parts))) as responses:
-            async for news in responses:
-                response = news or pb.FollowResponse()
+            async for update in responses:
+                response = update or pb.FollowResponse()
                 response.header.CopyFrom(self._server.header_message(store.current_revision))
                 yield response
 
@@ -198,6 +206,7 @@ class HistoryService(HistoryServicer):
             await server.history.set(request.budget, who.user, who.revision)
         else:
             await check_user(server, context)
+
         first = first_known(store)
         return pb.HistoryBudgetResponse(
             header=server.header_message(store.current_revision),
@@ -222,9 +231,10 @@ class HistoryService(HistoryServicer):
         check(store.auth.refuse_read(identify(server, context), b"\0", b"\0"))
         if request.to_revision > store.current_revision:
             raise FUTURE_REVISION.fresh()
+
         with self._digests.take(client_of(server.auth, ContextCaller(context))):
-            found = await digest(store, request.from_revision, request.to_revision)
-        return pb.HistoryDigestResponse(header=server.header_message(store.current_revision), sha256=found)
+            sha256 = await digest(store, request.from_revision, request.to_revision)
+        return pb.HistoryDigestResponse(header=server.header_message(store.current_revision), sha256=sha256)
 
     async def Erase(self, request: pb.EraseRequest, context: Any) -> pb.EraseResponse:
         server = self._server
@@ -233,13 +243,14 @@ class HistoryService(HistoryServicer):
         who = await check_root(server, context)
         if request.revision > store.current_revision:
             raise FUTURE_REVISION.fresh()
-        wanted = pb.Erasure(
+
+        requested = pb.Erasure(
             key=request.key, range_end=request.range_end, revision=request.revision or store.current_revision
         )
         await server.eraser.check_possible(who.user)
-        response = await preview(store, wanted)
+        response = await preview(store, requested)
         tag = idempotency_tag_of(ContextCaller(context), b"erase", request.SerializeToString())
-        erasure = wanted if request.dry_run else await server.eraser.propose(wanted, who, tag)
+        erasure = requested if request.dry_run else await server.eraser.propose(requested, who, tag)
         response.erasure.CopyFrom(erasure)
         response.header.CopyFrom(server.header_message(store.current_revision))
         return response
@@ -248,16 +259,27 @@ class HistoryService(HistoryServicer):
         server = self._server
         store = self._server.store
         await check_root(server, context)
-        newest = min(request.before - 1, store.erasures) if request.before else store.erasures
+        newest = store.erasures
+        if request.before:
+            newest = min(request.before - 1, newest)
+        numbers = range(newest, 0, -1)[:ERASURES_MAX]
         return pb.ErasuresResponse(
             header=server.header_message(store.current_revision),
-            erasures=[read_erasure(store, number) for number in range(newest, max(newest - ERASURES_MAX, 0), -1)],
+            erasures=[read_erasure(store, number) for number in numbers],
             members=await server.eraser.progress_of_all(),
         )
 
 
 def _bad(message: str) -> KvError:
     return KvError(Code.INVALID_ARGUMENT, message)
+
+
+def _with_ttl(store: MvccStore, encoded: bytes | None, revision: int, time: int) -> tuple[KeyValue | None, int | None]:
+    """Decode one side of a difference, and return it with the TTL that it had at that point."""
+    if encoded is None:
+        return None, None
+    kv = KeyValue.FromString(encoded)
+    return kv, ttl_at(store, kv, revision, time)
 
 
 def _restore_warning(store: MvccStore, request: pb.ReadHistoryRequest | pb.FollowRequest, after: int = 0) -> str:
@@ -285,10 +307,14 @@ def _point(store: MvccStore, parts: list[Bounds], revision: int, time: int) -> i
         raise _bad(f"there is no revision {revision}")
     if revision > store.current_revision:
         raise FUTURE_REVISION.fresh()
-    found = revision_at(store, time) if time else revision or store.current_revision
+
+    if time:
+        revision = revision_at(store, time)
+    elif not revision:
+        revision = store.current_revision
     for part in parts:
-        check_known(store, found, part)
-    return found
+        check_known(store, revision, part)
+    return revision
 
 
 async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGenerator[tuple[list[T], bool], None]:
@@ -297,13 +323,14 @@ async def limited(lists: AsyncGenerator[list[T], None], limit: int) -> AsyncGene
     An empty list is a heartbeat.
     """
     left = limit
-    async with aclosing(with_heartbeats(lists)) as found:
-        async for items in found:
-            if limit > 0 and len(items or ()) > left:
-                yield (items or [])[:left], True
+    async with aclosing(with_heartbeats(lists)) as batches:
+        async for batch in batches:
+            items = batch or []
+            if limit > 0 and len(items) > left:
+                yield items[:left], True
                 return
-            left -= len(items or ())
-            yield items or [], False
+            left -= len(items)
+            yield items, False
 
 
 async def with_heartbeats(source: AsyncGenerator[T, None]) -> AsyncGenerator[T | None, None]:
@@ -312,7 +339,7 @@ async def with_heartbeats(source: AsyncGenerator[T, None]) -> AsyncGenerator[T |
     try:
         while True:
             coming = asyncio.create_task(_next(source))
-            while not (await asyncio.wait([coming], timeout=HEARTBEAT_SECONDS))[0]:
+            while not await _finishes_within(coming, HEARTBEAT_SECONDS):
                 yield None
             item = coming.result()
             if item is None:
@@ -323,6 +350,11 @@ async def with_heartbeats(source: AsyncGenerator[T, None]) -> AsyncGenerator[T |
             coming.cancel()
             await asyncio.gather(coming, return_exceptions=True)
         await source.aclose()
+
+
+async def _finishes_within(task: asyncio.Task[T], seconds: float) -> bool:
+    finished, _ = await asyncio.wait([task], timeout=seconds)
+    return bool(finished)
 
 
 async def _next(source: AsyncGenerator[T, None]) -> T | None:

@@ -19,18 +19,33 @@ from kvstore.state.tasks.tables.index import is_run
 from kvstore.state.topics.gaps import GAP_SUB
 from raft.varint import varint
 
+_ATTEMPT_TAG: Final = b"\x12"  # of TaskWorkResponse.attempts
+# The tags of the fields of TaskAttempt.
+_TASK_TAG: Final = b"\x0a"
+_TOKEN_TAG: Final = b"\x10"
+_NUMBER_TAG: Final = b"\x18"
+_CHANGE_TAG: Final = b"\x22"
+_JOURNAL_TAG: Final = b"\x42"
+
 _AWAITS_START: Final = TaskAttempt(awaits_start=True).SerializeToString()
 
 
 def check_redeliverable(store: MvccStore, who: Identity, id_: str) -> None:
     """Raise KvError for a dead letter whose message is gone. Call it before proposing a retry."""
     status = read_status(store, id_)
-    if status is None or status.state != TaskState.FAILED or not is_subscription(status.task.queue):
+    if status is None or status.state != TaskState.FAILED:
         return
     offset = message_offset(id_)
-    if offset is None or offset[1] == GAP_SUB or refuse_task(store.auth, who, status.task, store):
+    if offset is None or not is_subscription(status.task.queue):
         return
-    if (event := store.get(schema.event_row(*offset))) is None or is_erased(event):
+    revision, sub = offset
+    if sub == GAP_SUB:
+        return  # the report of a gap has no message
+    if refuse_task(store.auth, who, status.task, store):
+        return  # the error below would reveal something about the message
+
+    event = store.get(schema.event_row(revision, sub))
+    if event is None or is_erased(event):
         raise KvError(Code.FAILED_PRECONDITION, "kvstore: the message was pruned or erased; discard its dead letter")
 
 
@@ -46,18 +61,23 @@ class AttemptEncoder:
     def encode(self, delivery: Delivery) -> bytes:
         """Encode one item of TaskWorkResponse.attempts by hand, which is three times faster than protobuf."""
         id_ = delivery.item
-        parts = [field(b"\x0a", self._tasks.definition(id_))]  # TaskAttempt.task, which is stored encoded
-        parts += [b"\x10", varint(delivery.number), b"\x18", varint(delivery.attempt)]  # `token` and `number`
-        if is_subscription(delivery.queue) and (change := self._change(id_)):
-            parts.append(field(b"\x22", change))
-        if is_run(delivery.listing) and (journal := self._tasks.empty_journal(id_)) is not None:
-            parts.append(field(b"\x42", journal.SerializeToString()))
+        parts = [field(_TASK_TAG, self._tasks.definition(id_))]  # the task is stored encoded
+        parts += [_TOKEN_TAG, varint(delivery.number), _NUMBER_TAG, varint(delivery.attempt)]
+
+        if is_subscription(delivery.queue):
+            change = self._change(id_)
+            if change:
+                parts.append(field(_CHANGE_TAG, change))
+        if is_run(delivery.listing):
+            journal = self._tasks.empty_journal(id_)
+            if journal is not None:
+                parts.append(field(_JOURNAL_TAG, journal.SerializeToString()))
         if delivery.awaits_start:
             parts.append(_AWAITS_START)
         if delivery.losses or delivery.HasField("task"):
-            rare = TaskAttempt(is_suspect=is_suspect(delivery), releases=delivery.task.releases)
-            parts.append(rare.SerializeToString())
-        return field(b"\x12", b"".join(parts))
+            rare_fields = TaskAttempt(is_suspect=is_suspect(delivery), releases=delivery.task.releases)
+            parts.append(rare_fields.SerializeToString())
+        return field(_ATTEMPT_TAG, b"".join(parts))
 
     def _change(self, id_: str) -> bytes:
         """Return the encoded Change of a message, or b"" for an ordinary task or a pruned or erased message."""
@@ -68,5 +88,6 @@ class AttemptEncoder:
         event = self._store.get(row)
         if event is None or is_erased(event):
             return b""
-        self._records = self._records or Records(self._store)
+        if self._records is None:
+            self._records = Records(self._store)
         return change_of(self._records, (row, event)).SerializeToString()

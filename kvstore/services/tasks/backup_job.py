@@ -55,6 +55,7 @@ class BackupJob:
             raise ValueError(f"keep must be a number of backups, or 0 for all, not {keep!r}")
         config = self._server.config
         assert config.backup_dir is not None, "only members with a backup directory take this job"
+
         await self._server.shipper.name_timeline()
         local = self._server.shipper.local
         destination = self._server.shipper.destination
@@ -63,41 +64,39 @@ class BackupJob:
         await in_daemon_thread(local.list)  # fails if the folder has vanished and there is no URL
         await self._refuse_if_encrypted(local)
         schedules = await self._schedules()
+
         header, path = await self._write(config.backup_dir, try_restore)
         name = header.file_name
-        buckets = [local, *([destination] if config.backup_url else [])]
-        made = {"file": local.url(name), "bytes": (await in_daemon_thread(path.stat)).st_size}
-        for bucket in buckets[1:]:
+        stat = await in_daemon_thread(path.stat)
+        result = {"file": local.url(name), "bytes": stat.st_size}
+
+        buckets = [local]
+        if config.backup_url:
             try:
-                await self._refuse_if_encrypted(bucket)
-                await in_daemon_thread(partial(bucket.upload, name, path))
+                await self._refuse_if_encrypted(destination)
+                await in_daemon_thread(partial(destination.upload, name, path))
             except BackupError:
                 await _prune(local, header, keep, schedules, has_failed=True)
                 raise
-            made["url"] = bucket.url(name)
+            result["url"] = destination.url(name)
+            buckets.append(destination)
         await in_daemon_thread(partial(_move, path, path.with_name(name)))
+
         reports = [await _prune(bucket, header, keep, schedules, has_failed=False) for bucket in buckets]
         reports.append({"warning": self._server.shipper.job_warning})
-        for field in ("deleted", "warning"):
-            if texts := [report[field] for report in reports if report.get(field)]:
-                made[field] = "; ".join(dict.fromkeys(texts))
-        return made
+        return {**result, **_merged(reports)}
 
     async def _schedules(self) -> dict[str, int]:
         """Return the `keep` of each backup schedule, paused or not, by its name."""
-        found = dict[str, int]()
+        keep_by_name = dict[str, int]()
         after = ""
         while page := list_schedules(self._server.store, after, 100):
             for schedule in page:
                 if (schedule.task.queue, schedule.task.name) == (BACKUP_QUEUE, "backup"):
-                    name = given_name(schedule.name)
-                    found[name] = 0  # if an edit has made the arguments invalid, its earlier backups all stay
-                    with suppress(ValueError, TypeError, AttributeError, LookupError, OverflowError):
-                        args, kwargs = json.loads(schedule.task.payload or b"[[], {}]")
-                        found[name] = int(args[0] if args else kwargs.get("keep", BACKUPS_KEPT))
+                    keep_by_name[given_name(schedule.name)] = _keep_argument(schedule.task.payload)
             after = page[-1].name
             await asyncio.sleep(0)
-        return found
+        return keep_by_name
 
     async def _refuse_if_encrypted(self, bucket: Bucket) -> None:
         """Raise BackupError if the existing backups are encrypted and this member has no encryption key."""
@@ -125,14 +124,34 @@ class BackupJob:
             if try_restore:
                 # A trial restore writes plaintext. For an encrypted backup it therefore runs in the data directory,
                 # which holds the same values in plaintext anyway.
-                await _try_restore(
-                    staging / name, server.config.backup_key_file, server.config.data_dir if key else staging
-                )
+                scratch = server.config.data_dir if key else staging
+                await _try_restore(staging / name, server.config.backup_key_file, scratch)
             path = folder / (UNCOPIED + name)
             await in_daemon_thread(partial(_move, staging / name, path))
         finally:
             await in_daemon_thread(clear)
         return header, path
+
+
+def _keep_argument(payload: bytes) -> int:
+    """Return the argument `keep` of a backup task."""
+    try:
+        args, kwargs = json.loads(payload or b"[[], {}]")
+        if args:
+            return int(args[0])
+        return int(kwargs.get("keep", BACKUPS_KEPT))
+    except (ValueError, TypeError, AttributeError, LookupError, OverflowError):
+        return 0  # an edit has made the arguments invalid, so the schedule's earlier backups all stay
+
+
+def _merged(reports: list[dict[str, str]]) -> dict[str, str]:
+    """Join the distinct texts of each field."""
+    merged = {}
+    for field in ("deleted", "warning"):
+        texts = [report[field] for report in reports if report.get(field)]
+        if texts:
+            merged[field] = "; ".join(dict.fromkeys(texts))
+    return merged
 
 
 def _move(source: Path, target: Path) -> None:
@@ -144,24 +163,20 @@ async def _prune(
     bucket: Bucket, newest: Header, keep: int, schedules: dict[str, int], *, has_failed: bool
 ) -> dict[str, str]:
     """Delete old backups. A failure is only a warning, since retrying the job would add yet another backup."""
-    report = dict[str, str]()
-    deleted = list[str]()
+    if not keep:
+        return {}
+
+    report: dict[str, str] = {}
+    deleted: list[str] = []
+    prune = partial(
+        prune_files, bucket, newest, keep, has_failed=has_failed, on_delete=deleted.append, schedules=schedules
+    )
     try:
-        if keep:
-            await in_daemon_thread(
-                partial(
-                    prune_files,
-                    bucket,
-                    newest,
-                    keep,
-                    has_failed=has_failed,
-                    on_delete=deleted.append,
-                    schedules=schedules,
-                )
-            )
+        await in_daemon_thread(prune)
     except BackupError as error:
         log.warning("could not delete old backups", reason=str(error))
         report["warning"] = f"could not delete old backups: {error}"
+
     if deleted:
         span = " to ".join(dict.fromkeys([deleted[-1], deleted[0]]))  # the oldest file is deleted last
         report["deleted"] = f"{len(deleted)} in {bucket.location} ({span})"

@@ -1,12 +1,8 @@
 """Validates task requests and fills in their defaults, so that every member applies the same values."""
 
 from collections.abc import Sequence
-from functools import cache
 from typing import Any, Final
 
-import structlog
-
-from kvstore.auth.table import Identity
 from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.reserved import QUALIFIED_ID
 from kvstore.common.task_rules import (
@@ -27,13 +23,10 @@ from kvstore.common.task_rules import (
 )
 from kvstore.common.transactions import TASKS_MAX, AnyTxn, txn_of
 from kvstore.errors import Code, KvError
-from kvstore.mvcc import schema
-from kvstore.mvcc.store import MvccStore
 from kvstore.pb.tasks_pb2 import (
     JournalEntry,
     Task,
     TaskCancelRequest,
-    TaskCommand,
     TaskCompleteManyRequest,
     TaskCompleteRequest,
     TaskDeleteScheduleRequest,
@@ -46,15 +39,9 @@ from kvstore.pb.tasks_pb2 import (
     TaskWorkRequest,
 )
 from kvstore.state.checks import check_all_ops, check_txn
-from kvstore.state.tasks.admission.limits import check_room
-from kvstore.state.tasks.admission.permissions import refuse_change, refuse_isolated
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.lifecycle import unknown_tasks
-from kvstore.state.tasks.options import with_handlers
-from kvstore.state.tasks.reads import queue_of
-from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
-from kvstore.state.tasks.tables.schedules import read_schedule
+from kvstore.state.tasks.tables.groups import is_in_group
 
 DEFAULT_QUEUE: Final = "default"
 ANY_ID_BYTES_MAX: Final = 256  # for existing tasks, since ids that the cluster generates can be longer
@@ -66,8 +53,15 @@ RATE_MAX: Final = 1_000_000
 FOLLOWING_MAX: Final = 10_000  # new tasks in one CompleteMany
 
 _TIMES: Final = (
-    *("delay_ms", "backoff_ms", "backoff_max_ms", "run_timeout_ms", "heartbeat_timeout_ms", "start_timeout_ms"),
-    *("keep_ms", "start_time_ms", "deadline_ms"),
+    "delay_ms",
+    "backoff_ms",
+    "backoff_max_ms",
+    "run_timeout_ms",
+    "heartbeat_timeout_ms",
+    "start_timeout_ms",
+    "keep_ms",
+    "start_time_ms",
+    "deadline_ms",
 )
 
 
@@ -91,57 +85,6 @@ def check_size(what: str, value: str | bytes, bytes_max: int) -> None:
 def check_id(id_: str) -> None:
     """Check the id with which a request names an existing task."""
     check_size("a task's id", id_, ANY_ID_BYTES_MAX)
-
-
-def check_early(store: MvccStore, ledger: Ledger, command: TaskCommand, who: Identity) -> None:
-    """Run the checks that apply skips at older feature levels. Call it before proposing. Raises KvError."""
-    if store.feature_level < schema.LEVEL_TASK_INDEX:
-        for task in with_handlers([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task]):
-            if task.trace_context:  # clearing a field of an absent schedule would make the command set one
-                task.ClearField("trace_context")
-                warn_of_dropped_traces()
-        if store.auth.enabled and command.HasField("set_schedule"):
-            _check_name_is_free(store, command.set_schedule.schedule, who)
-    if store.feature_level >= schema.LEVEL_DELIVERY:
-        return
-    _check_not_dropped(TaskRows(store), command.submit.tasks)
-    if store.feature_level < schema.LEVEL_ISOLATION:
-        rows = TaskRows(store)
-        refused = refuse_isolated(store.auth, command, who, rows, ledger) if store.auth.enabled else None
-        if refused is not None:
-            raise refused.fresh()
-        check_room(command, rows, ledger)
-
-
-def _check_name_is_free(store: MvccStore, wanted: TaskSchedule, who: Identity) -> None:
-    """Below LEVEL_TASK_INDEX, apply would take this for an attempt to replace another team's schedule."""
-    old = read_schedule(TaskRows(store), wanted.name)
-    if old and refuse_change(store.auth, who, old.task.queue) and not refuse_change(store.auth, who, wanted.task.queue):
-        raise KvError(
-            Code.FAILED_PRECONDITION,
-            f"kvstore: another team has a schedule {wanted.name}, and sharing a name needs feature level 7; choose "
-            "another name, or run `kvctl feature-level --raise` once no member has --hold-feature-level",
-        )
-
-
-@cache
-def warn_of_dropped_traces() -> None:
-    """Warn once in the life of the process. A refusal would let tracing make a task fail."""
-    structlog.get_logger(__name__).warning("tasks lose their trace context until `kvctl feature-level --raise`")
-
-
-def _check_not_dropped(rows: TaskRows, tasks: Sequence[Task]) -> None:
-    """Refuse a batch that has new tasks although its first task already exists.
-
-    Below LEVEL_DELIVERY, apply would mistake such a batch for a retry, and drop the new tasks.
-    """
-    is_repeated = len(tasks) > 1 and queue_of(rows, tasks[0].id) == tasks[0].queue
-    new = unknown_tasks(lambda task: queue_of(rows, task.id) is not None, tasks) if is_repeated else []
-    if any(not task.unique_key for task in new):
-        raise KvError(
-            Code.FAILED_PRECONDITION,
-            f"kvstore: the task {tasks[0].id} exists; until all members are upgraded, submit new tasks without it",
-        )
 
 
 def fill_in(tasks: Sequence[Task]) -> None:
@@ -170,16 +113,25 @@ def _fill_in_task(task: Task) -> None:
         raise bad_request(f"ids that begin with {QUALIFIED_ID} are reserved for the cluster")
     check_size("a task's name", task.name, FUNCTION_BYTES_MAX)
     task.DiscardUnknownFields()
-    if len(task.ListFields()) > 2 + bool(task.name) + bool(task.payload):  # the id and the queue are always set
+
+    # Most tasks have no options, and counting the fields is faster than reading each of them.
+    plain_fields = 2  # the id and the queue are always set
+    if task.name:
+        plain_fields += 1
+    if task.payload:
+        plain_fields += 1
+    if len(task.ListFields()) > plain_fields:
         _check_options(task)
 
 
 def _check_options(task: Task) -> None:
     check_id(task.then)
+    # Only the cluster sets these fields.
     task.ClearField("order")
     task.ClearField("failure")
     task.ClearField("parent")
     task.submitted = 0
+
     if task.headers:
         _check_headers("headers", task.headers)
     if task.trace_context:
@@ -189,18 +141,8 @@ def _check_options(task: Task) -> None:
             raise bad_request(problem)
         _fill_in_task(task.on_failure)
         task.on_failure.id = ""
-    if task.allow_failures and (task.then or not task.waits_for):
-        raise bad_request("allow_failures is only for the final task of a group, which cannot belong to another group")
-    if task.unique_key:
-        check_name("a unique key", task.unique_key)
-    if task.unique_key and (task.then or task.waits_for):
-        raise bad_request(
-            "a task of a group cannot have a unique key: if it were skipped, the group would never complete"
-        )
-    if task.then == task.id:
-        raise bad_request(f"the task {task.id} cannot wait for itself")
-    if task.waits_for > GROUP_MAX:
-        raise bad_request(f"a task can wait for at most {GROUP_MAX} others, not {task.waits_for}")
+    _check_group_options(task)
+
     if task.priority > 255:
         raise bad_request(f"a priority must be 0 to 255, not {task.priority}")
     for name in _TIMES:
@@ -208,11 +150,27 @@ def _check_options(task: Task) -> None:
             raise bad_request(f"{name} is {getattr(task, name)}: it must be from 0 to 100 years")
 
 
+def _check_group_options(task: Task) -> None:
+    is_outermost_final = task.waits_for > 0 and not task.then
+    if task.allow_failures and not is_outermost_final:
+        raise bad_request("allow_failures is only for the final task of a group, which cannot belong to another group")
+    if task.unique_key:
+        check_name("a unique key", task.unique_key)
+        if is_in_group(task):
+            raise bad_request(
+                "a task of a group cannot have a unique key: if it were skipped, the group would never complete"
+            )
+    if task.then == task.id:
+        raise bad_request(f"the task {task.id} cannot wait for itself")
+    if task.waits_for > GROUP_MAX:
+        raise bad_request(f"a task can wait for at most {GROUP_MAX} others, not {task.waits_for}")
+
+
 def _check_headers(what: str, headers: Sequence[TaskHeader]) -> None:
-    size = sum([len(one.name.encode()) + len(one.value.encode()) for one in headers[: HEADERS_MAX + 1]])
+    size = sum([len(header.name.encode()) + len(header.value.encode()) for header in headers[: HEADERS_MAX + 1]])
     if len(headers) > HEADERS_MAX or size > HEADER_BYTES_MAX:
         raise bad_request(f"a task's {what} can have at most {HEADERS_MAX} entries with {HEADER_BYTES_MAX} bytes")
-    if len({one.name for one in headers if one.name}) < len(headers):
+    if len({header.name for header in headers if header.name}) < len(headers):
         raise bad_request(f"the names in a task's {what} must be distinct and not empty")
 
 
@@ -226,9 +184,17 @@ def fill_in_schedule(schedule: TaskSchedule) -> None:
         raise bad_request(f"the name of a schedule must have at most {SCHEDULE_NAME_BYTES_MAX} bytes")
     if schedule.every_ms > DURATION_MS_MAX:
         raise bad_request(f"every_ms is {schedule.every_ms}: it must be at most 100 years")
-    schedule.next_ms, schedule.last_id, schedule.skipped, schedule.owner = 0, "", 0, ""  # only the cluster sets these
-    schedule.qualified_name, schedule.creator, task = "", "", schedule.task
-    if task.id or task.unique_key or task.waits_for or task.then or task.start_time_ms:
+
+    # Only the cluster sets these fields.
+    schedule.next_ms = 0
+    schedule.last_id = ""
+    schedule.skipped = 0
+    schedule.owner = ""
+    schedule.qualified_name = ""
+    schedule.creator = ""
+
+    task = schedule.task
+    if task.id or task.unique_key or task.start_time_ms or is_in_group(task):
         raise bad_request("the task of a schedule cannot have an id, a unique key, a start time or a group")
     fill_in([task])
     task.id = ""
@@ -286,22 +252,24 @@ def check_complete(max_ops: int, request: TaskCompleteRequest) -> None:
 
 
 def _check_append(request: TaskCompleteRequest) -> None:
-    wanted = request.checkpoint
+    checkpoint = request.checkpoint
     entry = request.checkpoint.entry
-    if not wanted.HasField("entry"):
-        if len(wanted.drop) > DROPPED_MAX or request.tasks or txns_of(request):
+    if not checkpoint.HasField("entry"):
+        if len(checkpoint.drop) > DROPPED_MAX or request.tasks or txns_of(request):
             raise bad_request(f"a checkpoint without an entry can only drop up to {DROPPED_MAX} entries")
         return
-    if wanted.drop or not is_record(entry):
+
+    if checkpoint.drop or not is_record(entry):
         raise bad_request("a checkpoint can either drop entries, or append one of a kind that workers write")
     if entry.kind == JournalEntry.CHILD and len(request.tasks) != 1:
         raise bad_request("an entry of the kind CHILD needs exactly one task")
     check_name("the key of a journal entry", entry.key)
     check_size("the name of a journal entry", entry.name, FUNCTION_BYTES_MAX)
-    if wanted.is_status:
+    if checkpoint.is_status:
         check_size("the status of a run", entry.data, STATUS_BYTES_MAX)
     if not 0 <= entry.wait_ms <= DURATION_MS_MAX:
         raise bad_request(f"wait_ms is {entry.wait_ms}: it must be from 0 to 100 years")
+
     entry.DiscardUnknownFields()
     entry.error = shorten(entry.error, ERROR_LENGTH_MAX)
     entry.user = ""
@@ -311,21 +279,26 @@ def check_complete_many(max_ops: int, request: TaskCompleteManyRequest) -> None:
     attempts = request.attempts[:]
     if not 0 < len(attempts) <= TASKS_MAX:
         raise bad_request(f"a request must complete 1 to {TASKS_MAX} attempts, not {len(attempts)}")
-    check_size("a task's id", max([one.id.encode() for one in attempts], key=len), ANY_ID_BYTES_MAX)
-    writing = [
-        one
-        for one in attempts
-        if one.HasField("txn") or one.HasField("keys_txn") or one.tasks or one.HasField("checkpoint")
-    ]
-    check_all_ops(
-        [txn for one in writing if one.HasField("txn") or one.HasField("keys_txn") for txn in txns_of(one)], max_ops
-    )
-    following = sum([len(one.tasks) for one in writing])
+    longest_id = max([attempt.id.encode() for attempt in attempts], key=len)
+    check_size("a task's id", longest_id, ANY_ID_BYTES_MAX)
+
+    # Most attempts have only a result, and need no further check.
+    writing: list[TaskCompleteRequest] = []
+    txns: list[AnyTxn] = []
+    for attempt in attempts:
+        if attempt.HasField("txn") or attempt.HasField("keys_txn"):
+            writing.append(attempt)
+            txns += txns_of(attempt)
+        elif attempt.tasks or attempt.HasField("checkpoint"):
+            writing.append(attempt)
+
+    check_all_ops(txns, max_ops)
+    following = sum([len(attempt.tasks) for attempt in writing])
     if following > FOLLOWING_MAX:
         raise bad_request(f"these attempts submit {following} tasks; at most {FOLLOWING_MAX} are allowed")
-    if any(one.checkpoint.drop for one in writing):
+    if any(attempt.checkpoint.drop for attempt in writing):
         raise bad_request("a checkpoint that drops entries needs a call of Complete to itself")
-    if request.is_ack and (writing or any(one.result for one in attempts)):
+    if request.is_ack and (writing or any(attempt.result for attempt in attempts)):
         raise bad_request("with is_ack, attempts cannot have a result, a transaction, tasks or a checkpoint")
     for attempt in writing:
         check_complete(max_ops, attempt)
@@ -344,7 +317,9 @@ def check_set_queue(ledger: Ledger, request: TaskSetQueueRequest) -> None:
     if request.rate and not RATE_MIN <= request.rate <= RATE_MAX:
         raise bad_request(f"a rate must be {RATE_MIN} to {RATE_MAX} starts per second, or 0, not {request.rate}")
     source = ledger.sources.get(request.name)
-    if source is not None and source.is_ordered and (request.rate or request.concurrency):
+    is_ordered = source is not None and source.is_ordered
+    sets_limit = bool(request.rate or request.concurrency)
+    if is_ordered and sets_limit:
         raise bad_request("an ordered subscription can be paused, but cannot have a limit on its rate or concurrency")
 
 
@@ -358,5 +333,7 @@ def txns_of(request: Any) -> list[AnyTxn]:
     """Return the transactions on keys that a task request carries."""
     requests = [request]
     if isinstance(request, TaskCompleteManyRequest) and not request.is_ack:
-        requests = [one for one in request.attempts[:] if one.HasField("txn") or one.HasField("keys_txn")]
+        requests = [
+            attempt for attempt in request.attempts[:] if attempt.HasField("txn") or attempt.HasField("keys_txn")
+        ]
     return [txn for txn in map(txn_of, requests) if txn is not None]

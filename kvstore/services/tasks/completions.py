@@ -9,10 +9,13 @@ from kvstore.pb.tasks_pb2 import TaskCompletion
 from kvstore.state.applier import AppliedResult, Result
 from kvstore.state.tasks.commands.attempts import COMPLETED
 
+_ATTEMPT_TAG: Final = b"\x12"  # of TaskCompleteManyResponse.attempts
+_RESPONSE_TAG: Final = b"\x0a"  # of the response in a TaskCompletion
+
 
 def _attempt(response: bytes) -> bytes:
     """Return an encoded item of TaskCompleteManyResponse.attempts."""
-    return field(b"\x12", field(b"\x0a", response))
+    return field(_ATTEMPT_TAG, field(_RESPONSE_TAG, response))
 
 
 _COMPLETED: Final = _attempt(COMPLETED)
@@ -28,14 +31,15 @@ class Completions:
         self._revision = 0
         self._done = done
 
-    def answer(self, at: int, result: Result) -> None:
+    def answer(self, position: int, result: Result) -> None:
         if isinstance(result, KvError):
             refusal = TaskCompletion(code=result.code, error=result.message)
-            self._attempts[at] = field(b"\x12", refusal.SerializeToString())
+            self._attempts[position] = field(_ATTEMPT_TAG, refusal.SerializeToString())
         else:
             self._revision = max(self._revision, result.revision)
             if result.body != COMPLETED:
-                self._attempts[at] = _attempt(result.body)
+                self._attempts[position] = _attempt(result.body)
+
         self._left -= 1
         if not self._left:
             self._done(AppliedResult(self._revision, b"".join(self._attempts)))

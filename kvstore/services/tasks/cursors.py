@@ -22,7 +22,8 @@ class Cursors:
         if seen == position:
             return seen
         if len(self._positions) >= KEPT_MAX:
-            del self._positions[next(iter(self._positions))]
+            oldest = next(iter(self._positions))
+            del self._positions[oldest]
         handle = secrets.token_hex(16)
         self._positions[handle] = position
         return seen + _SEPARATOR + handle
@@ -30,4 +31,6 @@ class Cursors:
     def read(self, cursor: str) -> tuple[str, str | None]:
         """Return the `seen` and `position` of a cursor. The position is None if this member does not know it."""
         seen, _, handle = cursor.partition(_SEPARATOR)
-        return seen, self._positions.get(handle) if handle else seen
+        if not handle:
+            return seen, seen
+        return seen, self._positions.get(handle)

@@ -45,7 +45,9 @@ YIELD_SECONDS: Final = 2.0  # how long a member whose backup may fail leaves the
 class MemberJobs:
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._queues = [f"{MEMBER_QUEUE}{server.member_id:x}", *([BACKUP_QUEUE] if server.config.backup_dir else [])]
+        self._queues = [f"{MEMBER_QUEUE}{server.member_id:x}"]
+        if server.config.backup_dir:
+            self._queues.append(BACKUP_QUEUE)
         self._lease = 0
         self._has_failed = False  # whether this member's last backup job has failed
         self._assigned: asyncio.Queue[pb.Delivery] = asyncio.Queue()
@@ -60,7 +62,7 @@ class MemberJobs:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            is_unfit = BACKUP_QUEUE in self._queues and (self._has_failed or self._server.shipper.folder_problem)
+            is_unfit = self._backup_may_fail()
             if is_unfit and BACKUP_QUEUE in self._waiting():
                 await asyncio.sleep(YIELD_SECONDS)
             if waiting := self._waiting():
@@ -70,7 +72,13 @@ class MemberJobs:
                     log.warning("could not start a built-in job yet", reason=error.message)
                     await asyncio.sleep(IDLE_SECONDS)
 
+    def _backup_may_fail(self) -> bool:
+        if BACKUP_QUEUE not in self._queues:
+            return False
+        return self._has_failed or bool(self._server.shipper.folder_problem)
+
     def _waiting(self) -> list[str]:
+        """Return those of this member's queues in which a job is waiting."""
         queues = self._server.tasks.ledger.queues  # read each time, since a snapshot replaces this dict
         return [name for name in self._queues if name in queues and queues[name].row.waiting]
 
@@ -84,22 +92,25 @@ class MemberJobs:
         await self._propose(Op.TASK, pb.TaskCommand(**command).SerializeToString())
 
     async def _work(self, queues: list[str]) -> None:
+        """Register as a worker, and run jobs until none has come for IDLE_SECONDS. Raises KvError."""
         lease = self._lease = secrets.randbits(62) + 1
         self._assigned = asyncio.Queue()
-        # A worker's lease is granted even if the store is full. Below that level, older members would refuse it.
-        mark = WORKER_LEASE if self._server.store.feature_level >= LEVEL_DELIVERY else ""
-        await self._propose(Op.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=TTL_SECONDS).SerializeToString(), mark)
-        keeping = asyncio.create_task(self._keep(lease))
+        # From LEVEL_DELIVERY on, a worker's lease is granted even if the store is full.
+        request_id = WORKER_LEASE if self._server.store.feature_level >= LEVEL_DELIVERY else ""
+        grant = LeaseGrantRequest(ID=lease, TTL=TTL_SECONDS)
+        await self._propose(Op.LEASE_GRANT, grant.SerializeToString(), request_id)
+
+        renewing = asyncio.create_task(self._keep(lease))
         try:
             await self._task(work=pb.TaskWorkRequest(worker=lease, queues=queues, capacity=1))
             with suppress(TimeoutError):
-                while self._lease and not keeping.done():
+                while self._lease and not renewing.done():
                     async with asyncio.timeout(IDLE_SECONDS):
                         delivery = await self._assigned.get()
                     await self._do(delivery)
         finally:
             self._lease = 0
-            keeping.cancel()
+            renewing.cancel()
         await self._propose(Op.LEASE_REVOKE, LeaseRevoke(ids=[lease]).SerializeToString())
 
     async def _keep(self, lease: int) -> None:
@@ -114,40 +125,47 @@ class MemberJobs:
             ttl = TTL_SECONDS if isinstance(renewed, KvError) else renewed[0]
 
     async def _do(self, delivery: pb.Delivery) -> None:
+        """Run a job, and report its result or its error."""
         task = read_task(TaskRows(self._server.store), delivery.item)
         log.info("running a built-in job", task=task.id, job=task.name)
-        end: dict[str, Any] = {"id": task.id, "token": delivery.number}
+        attempt: dict[str, Any] = {"id": task.id, "token": delivery.number}
         functions: dict[str, Callable[..., Awaitable[Any]]] = {
             "hash": self._hash,
             "backup": BackupJob(self._server, task.id, delivery.attempt).run,
         }
         function = functions.get(task.name)
         if function is None:
-            await self._task(fail=pb.TaskFailRequest(**end, error=f"unknown built-in job {task.name!r}", is_final=True))
+            await self._task(
+                fail=pb.TaskFailRequest(**attempt, error=f"unknown built-in job {task.name!r}", is_final=True)
+            )
             return
+
+        is_backup = task.name == "backup"
         try:
             args, kwargs = json.loads(task.payload or b"[[], {}]")
-            with recording("BackupJob", request={"id": task.id}) if task.name == "backup" else nullcontext():
+            audit = recording("BackupJob", request={"id": task.id}) if is_backup else nullcontext()
+            with audit:
                 result = await function(*args, **kwargs)
         except Exception as error:  # every failure becomes the task's error
             text = _error_text(error)
             log.warning("built-in job failed", task=task.id, job=task.name, reason=text)
-            if task.name == "backup":  # take no more, so that the retry goes to another member
+            if is_backup:  # take no more, so that the retry goes to another member
                 await self._task(work=pb.TaskWorkRequest(worker=self._lease, capacity=0))
                 self._has_failed = True
                 self._lease = 0
-            await self._task(fail=pb.TaskFailRequest(**end, error=text))
+            await self._task(fail=pb.TaskFailRequest(**attempt, error=text))
         else:
-            self._has_failed &= task.name != "backup"
+            if is_backup:
+                self._has_failed = False
             raw = json.dumps({"member": self._server.config.name, **result}).encode()
-            await self._task(complete=pb.TaskCompleteRequest(**end, result=raw))
+            await self._task(complete=pb.TaskCompleteRequest(**attempt, result=raw))
 
     # Jobs
 
     async def _hash(self, revision: int = 0) -> dict[str, Any]:
-        answer = await self._server.corruption.answer(HashKVRequest(revision=revision).SerializeToString())
-        found = HashKVResponse.FromString(answer)
-        return {"hash": found.hash, "revision": found.hash_revision, "compact_revision": found.compact_revision}
+        encoded = await self._server.corruption.answer(HashKVRequest(revision=revision).SerializeToString())
+        result = HashKVResponse.FromString(encoded)
+        return {"hash": result.hash, "revision": result.hash_revision, "compact_revision": result.compact_revision}
 
 
 def _error_text(error: Exception) -> str:

@@ -14,6 +14,7 @@ from kvstore.state.tasks.timer_rows import NEVER
 
 _STORED: Final = (WAITING, DELAYED, DONE, FAILED, CANCELLED, BLOCKED, DONE + index.PRUNABLE, CANCELLED + index.PRUNABLE)
 _QUEUE_AT: Final = len(schema.TASK + index.series(DONE, index.ALL, "")) - 1  # where a row's queue begins
+_ANY_STATE: Final = 0
 _AHEAD: Final = 32  # rows of a series that are read with one seek
 END: Final = b"\xff"  # sorts after every position
 
@@ -27,14 +28,18 @@ class Search:
         self._view = replica.store.view()
         self._queue = queue
         self._budget = self._view.budget()
-        self._states = [one for one in _STORED if state in (0, one % index.PRUNABLE)]
-        self._running = list(ledger.held.values()) if state in (0, RUNNING) else []
+        self._states = [stored for stored in _STORED if state in (_ANY_STATE, stored % index.PRUNABLE)]
+        self._running = list(ledger.held.values()) if state in (_ANY_STATE, RUNNING) else []
+
         # A queue that has drained leaves many deleted rows behind. Its counts tell when to stop looking for rows.
-        queues = ledger.queues.values() if not queue else [ledger.queues[queue]] if queue in ledger.queues else []
-        self._counts: dict[int, dict[str, int]] = {
-            WAITING: {one.name: one.row.waiting for one in queues if one.row.waiting},
-            DELAYED: {one.name: one.row.delayed for one in queues if one.row.delayed},
-        }
+        self._counts: dict[int, dict[str, int]] = {WAITING: {}, DELAYED: {}}
+        names = ledger.queues.keys() & {queue} if queue else ledger.queues.keys()
+        for name in names:
+            row = ledger.queues[name].row
+            if row.waiting:
+                self._counts[WAITING][name] = row.waiting
+            if row.delayed:
+                self._counts[DELAYED][name] = row.delayed
 
     def close(self) -> None:
         self._view.close()
@@ -44,18 +49,23 @@ class Search:
 
     def _next_rows(self, low: bytes, high: bytes, left: int) -> list[bytes]:
         """Return some of the rows from `low` on, of which there are at most `left`, in reverse order."""
+        if not left:
+            return []
         if left > 1:
-            return self._view.scan(low, high).keys(min(left - 1, _AHEAD))[::-1]
-        return [row] if left and (row := self._first(low, high)) is not None else []
+            rows = self._view.scan(low, high).keys(min(left - 1, _AHEAD))
+            return rows[::-1]
+        row = self._first(low, high)
+        return [] if row is None else [row]
 
     def stored_series(self, head: bytes) -> Iterator[tuple[bytes, str, bytes]]:
         """Yield each series whose rows begin with `head`: its prefix, its queue, and its newest position."""
         low = schema.TASK + head
         high = schema.after(schema.TASK + head)
         while (row := self._first(low, high)) is not None:
-            end = row.index(0, _QUEUE_AT)
-            yield row[: end + 1], row[_QUEUE_AT:end].decode(), row[end + 1 :]
-            low = row[:end] + b"\x01"
+            separator = row.index(0, _QUEUE_AT)
+            queue = row[_QUEUE_AT:separator].decode()
+            yield row[: separator + 1], queue, row[separator + 1 :]
+            low = row[:separator] + b"\x01"  # skips the rest of the series
 
     def _series(self, selected: bytes) -> Iterator[tuple[bytes, str, int]]:
         """Yield the series to read: its prefix, its queue, and the greatest number of rows that it can have."""
@@ -70,44 +80,54 @@ class Search:
                     yield series, queue, NEVER
 
     async def _running_positions(self, selected: bytes, may_read: Callable[[str], bool]) -> list[bytes]:
-        found = []
-        for one in self._running:
-            if self._queue in ("", one.queue) and selected in index.selections(one.listing) and may_read(one.queue):
-                found.append(index.position(one.listing, one.item))
+        positions = []
+        for delivery in self._running:
+            is_selected = self._queue in ("", delivery.queue) and selected in index.selections(delivery.listing)
+            if is_selected and may_read(delivery.queue):
+                positions.append(index.position(delivery.listing, delivery.item))
             await self._budget.pause_if_spent()
-        return found
+        return positions
 
     async def newest_first(
         self, selected: bytes, low: bytes, high: bytes, may_read: Callable[[str], bool]
     ) -> AsyncIterator[bytes]:
         """Yield the positions in [low, high) of a selection's tasks. It costs at least a seek for each series."""
-        heap = [(one, b"", 1) for one in await self._running_positions(selected, may_read) if low <= one < high]
+        # The heap has (next position, prefix, most rows left) for each series. A running task is a series of one.
+        running = await self._running_positions(selected, may_read)
+        heap = [(position, b"", 1) for position in running if low <= position < high]
         for series, queue, count in self._series(selected):
-            if may_read(queue) and (row := self._first(series + low, series + high)) is not None:
-                heap.append((row[len(series) :], series, count))
+            if may_read(queue):
+                row = self._first(series + low, series + high)
+                if row is not None:
+                    heap.append((row.removeprefix(series), series, count))
             await self._budget.pause_if_spent()
         heapify(heap)
+
         ahead: dict[bytes, list[bytes]] = {}  # by series: the rows that have been read ahead
         while heap:
             position, series, count = heap[0]
             yield position
-            following = ahead.get(series) or self._next_rows(series + position + b"\0", series + high, count - 1)
-            if following:
-                ahead[series] = following
-                heapreplace(heap, (following.pop()[len(series) :], series, count - 1))
+            if not ahead.get(series):
+                ahead[series] = self._next_rows(series + position + b"\0", series + high, count - 1)
+            if ahead[series]:
+                next_position = ahead[series].pop().removeprefix(series)
+                heapreplace(heap, (next_position, series, count - 1))
             else:
                 heappop(heap)
             await self._budget.pause_if_spent()
 
     async def ids(self, count_max: int, may_read: Callable[[str], bool]) -> list[str] | None:
         """Return the ids of all tasks in id order, or None if there are more than `count_max`."""
-        found = await self._running_positions(index.ALL, may_read)
+        positions = await self._running_positions(index.ALL, may_read)
         for series, queue, count in self._series(index.ALL):
-            if may_read(queue) and len(found) <= count_max:
-                rows = self._view.scan(series, series + END).keys(min(count, count_max + 1 - len(found)))
-                found += [row[len(series) :] for row in rows]
+            if may_read(queue) and len(positions) <= count_max:
+                limit = min(count, count_max + 1 - len(positions))
+                rows = self._view.scan(series, series + END).keys(limit)
+                positions += [row.removeprefix(series) for row in rows]
             await self._budget.pause_if_spent()
-        return None if len(found) > count_max else sorted(map(id_at, found))
+        if len(positions) > count_max:
+            return None
+        return sorted(map(id_at, positions))
 
 
 def id_at(position: bytes) -> str:
@@ -115,7 +135,7 @@ def id_at(position: bytes) -> str:
 
 
 @asynccontextmanager
-async def search(replica: Replica, queue: str = "", state: int = 0) -> AsyncIterator[Search]:
+async def search(replica: Replica, queue: str = "", state: int = _ANY_STATE) -> AsyncIterator[Search]:
     """Begin a search between two write groups, when the ledger in memory agrees with the store."""
     begun: asyncio.Future[Search] = asyncio.get_running_loop().create_future()
 
@@ -124,5 +144,5 @@ async def search(replica: Replica, queue: str = "", state: int = 0) -> AsyncIter
             begun.set_result(Search(replica, queue, state))
 
     replica.tasks.when_committed(begin)
-    with closing(await begun) as found:
-        yield found
+    with closing(await begun) as started:
+        yield started

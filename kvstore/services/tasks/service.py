@@ -32,7 +32,6 @@ from kvstore.services.tasks.checks import (
     check_complete,
     check_complete_many,
     check_delete_schedule,
-    check_early,
     check_name,
     check_set_queue,
     check_submit,
@@ -41,7 +40,9 @@ from kvstore.services.tasks.checks import (
     txns_of,
 )
 from kvstore.services.tasks.completions import Completions
-from kvstore.services.tasks.lists import Lists, visible_schedules
+from kvstore.services.tasks.lists import Lists
+from kvstore.services.tasks.old_levels import check_early
+from kvstore.services.tasks.schedule_list import visible_schedules
 from kvstore.services.tasks.space import admit
 from kvstore.services.tasks.workers import Workers
 from kvstore.services.writes import Writes, request_id_of
@@ -86,7 +87,7 @@ class TaskService:
 
     def register(self, rpc: RpcServer) -> None:
         max_ops = self._server.config.max_txn_ops
-        for name, message, check_ in (
+        for name, message, validate in (
             ("submit", pb.TaskSubmitRequest, partial(check_submit, max_ops)),
             ("complete", pb.TaskCompleteRequest, partial(check_complete, max_ops)),
             ("complete_many", pb.TaskCompleteManyRequest, partial(check_complete_many, max_ops)),
@@ -98,8 +99,9 @@ class TaskService:
             ("delete_schedule", pb.TaskDeleteScheduleRequest, check_delete_schedule),
         ):
             method = "".join([part.title() for part in name.split("_")])
-            handler = partial(self._change, name, message.FromString, check_)
+            handler = partial(self._change, name, message.FromString, validate)
             rpc.add_calls(f"/kvstore.v1.Tasks/{method}", handler)
+
         self.add_method(rpc, "Get", pb.TaskGetRequest, self._get)
         self.add_method(rpc, "Journal", pb.TaskJournalRequest, self._journal)
         self.add_method(rpc, "List", pb.TaskListRequest, self._list)
@@ -112,35 +114,43 @@ class TaskService:
 
     def _check_schedule(self, request: pb.TaskSetScheduleRequest) -> None:
         """Validate the schedule and fill in the time of its next run. Raises KvError."""
-        wanted = request.schedule
-        fill_in_schedule(wanted)
+        schedule = request.schedule
+        fill_in_schedule(schedule)
         if request.owner:
             check_name("the name of an app", request.owner)
+
         rows = TaskRows(self._server.store)
-        stored = read_schedule(rows, stored_name(wanted.name, wanted.task.queue)) or read_schedule(rows, wanted.name)
-        if stored is not None and stored.task.queue != wanted.task.queue and self._server.store.auth.enabled:
+        stored = read_schedule(rows, stored_name(schedule.name, schedule.task.queue))
+        if stored is None:
+            stored = read_schedule(rows, schedule.name)
+        is_of_other_queue = stored is not None and stored.task.queue != schedule.task.queue
+        if is_of_other_queue and self._server.store.auth.enabled:
             stored = None  # it may be another team's
+
         now = self._server.log_time()
         offset = read_offset(self._server.store)
-        wanted.next_ms = first_time(wanted, stored, now // MILLISECOND, offset // MILLISECOND)
+        schedule.next_ms = first_time(schedule, stored, now // MILLISECOND, offset // MILLISECOND)
 
     def _change(
-        self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
+        self, name: str, parse: Callable[[bytes], Any], validate: Callable[[Any], None], calls: list[Call]
     ) -> None:
         """Handle requests that go into the log."""
         if self._server.features.has_level:
-            self._propose(name, parse, check_, calls)
+            self._propose(name, parse, validate, calls)
             return
-        propose = partial(self._propose, name, parse, check_, calls)
+        propose = partial(self._propose, name, parse, validate, calls)
         self._server.features.when_enabled(TASKS, propose, partial(_refuse, calls))
 
     def _propose(
-        self, name: str, parse: Callable[[bytes], Any], check_: Callable[[Any], None], calls: list[Call]
+        self, name: str, parse: Callable[[bytes], Any], validate: Callable[[Any], None], calls: list[Call]
     ) -> None:
-        good = admit(self._server, parsed(calls, parse, check_), partial(_commands, name))
-        self._propose_admitted(name, [(call, request) for call, request in good if self._admit(name, call, request)])
+        valid = parsed(calls, parse, validate)
+        fitting = admit(self._server, valid, partial(_commands, name))
+        admitted = [(call, request) for call, request in fitting if self._admit(name, call, request)]
+        self._propose_admitted(name, admitted)
 
     def _admit(self, name: str, call: Call, request: Any) -> bool:
+        """Whether the request's txns may be proposed at once. If not, the call is refused or proposed later."""
         txns = txns_of(request)
         if not txns:
             return True
@@ -163,10 +173,12 @@ class TaskService:
         who = server.auth.identify(call) if server.store.auth.enabled else NOBODY
         request_id = request_id_of(call)
         done = partial(self._writes.respond, call)
-        if name == "complete_many" and request.is_ack and server.features.poll(BATCHED_ACKS):
+        is_ack = name == "complete_many" and request.is_ack
+        if is_ack and server.features.poll(BATCHED_ACKS):
             return [Proposal(Op.ACK, call.request, done, who.user, who.revision)]
         if name == "retry":
             check_redeliverable(server.store, who, request.id)
+
         commands = _commands(name, request)
         if server.store.feature_level < schema.LEVEL_TASK_INDEX:
             for command in commands:
@@ -175,6 +187,7 @@ class TaskService:
             raw = commands[0].SerializeToString()
             tag = idempotency_tag_of(call, name.encode(), call.request)
             return [Proposal(Op.TASK, raw, done, who.user, who.revision, request_id, tag)]
+
         # Each attempt is a separate command, and an idempotency tag can cover only one. No tag is needed here, because
         # the attempts' fencing tokens already make retries safe.
         answer = Completions(len(commands), done).answer
@@ -200,9 +213,10 @@ class TaskService:
 
         rpc.add_calls(f"/kvstore.v1.Tasks/{method}", received)
 
-    def _may_get(self, who: Identity, status: pb.TaskStatus) -> KvError | None:
-        refused = refuse_task(self._server.store.auth, who, status.task, self._server.store)
-        return refused or (PRUNED.fresh() if status.is_pruned else None)
+    def _check_get(self, who: Identity, status: pb.TaskStatus) -> None:
+        check(refuse_task(self._server.store.auth, who, status.task, self._server.store))
+        if status.is_pruned:
+            raise PRUNED.fresh()
 
     def reply(self, call: Call, response: Message) -> None:
         call.reply(self._server.header(self._server.store.current_revision) + response.SerializeToString())
@@ -215,13 +229,15 @@ class TaskService:
         status = read_status(self._server.store, request.id)
         if status is None:
             raise NO_TASK.fresh()
-        check(self._may_get(login.identity(), status))
+        self._check_get(login.identity(), status)
+
         if status.state in _ENDED or not request.wait:
             self.reply(call, pb.TaskGetResponse(status=status))
         elif self._waiter_count >= WAITING_MAX:
             raise TOO_MANY_REQUESTS.fresh()
         else:
-            self._waiting.setdefault(request.id, []).append(Waiter(call, login, asyncio.get_running_loop().time()))
+            waiter = Waiter(call, login, asyncio.get_running_loop().time())
+            self._waiting.setdefault(request.id, []).append(waiter)
             self._waiter_count += 1
 
     async def _journal(self, call: Call, request: pb.TaskJournalRequest) -> None:
@@ -232,9 +248,12 @@ class TaskService:
         head = read_head(rows, request.id)
         if head is None or store.auth.enabled:
             queue = queue_of(rows, request.id)
-            check(NO_TASK if queue is None else refuse_queue(store.auth, self._server.auth.identify(call), queue))
+            if queue is None:
+                raise NO_TASK.fresh()
+            check(refuse_queue(store.auth, self._server.auth.identify(call), queue))
         if head is None:
             raise no_journal(rows, request.id).fresh()
+
         entries = read_entries(rows, head.serial, request.after, PAGE_BYTES) if request.after < head.last else []
         response = pb.TaskJournalResponse(
             entries=entries,
@@ -256,13 +275,16 @@ class TaskService:
         await self._server.linearizable()
         store = self._server.store
         who = self._server.auth.identify(call)
-        check((table := store.auth).refuse_stale(who))
-        found, more = await visible_schedules(store, who, request)
+        table = store.auth
+        check(table.refuse_stale(who))
+        schedules, more = await visible_schedules(store, who, request)
         check_unchanged(self._server, table)
+
         offset_ms = read_offset(store) // MILLISECOND
-        for schedule in found:
-            schedule.next_ms = schedule.next_ms and schedule.next_ms - offset_ms
-        self.reply(call, pb.TaskSchedulesResponse(schedules=found, more=more))
+        for schedule in schedules:
+            if schedule.next_ms:
+                schedule.next_ms -= offset_ms
+        self.reply(call, pb.TaskSchedulesResponse(schedules=schedules, more=more))
 
     async def _queues(self, call: Call, request: pb.TaskQueuesRequest) -> None:
         await self._server.linearizable()
@@ -270,13 +292,18 @@ class TaskService:
         ledger = self._server.tasks.ledger
         if len(request.names) > QUEUES_MAX:
             raise bad_request(f"{len(request.names)} names of queues; at most {QUEUES_MAX} are allowed")
-        check(table.refuse_stale(who := self._server.auth.identify(call)))
+        who = self._server.auth.identify(call)
+        check(table.refuse_stale(who))
         for name in request.names:
             check(refuse_queue(table, who, name))
-        known = ledger.queues.keys() | (ledger.usage.stored if request.with_finished else ())
-        wanted = known.intersection(request.names) if request.names else known
-        names = [name for name in sorted(wanted) if refuse_queue(table, who, name) is None]
-        self.reply(call, pb.TaskQueuesResponse(queues=[queue_info(ledger, name) for name in names]))
+
+        names = set(ledger.queues)
+        if request.with_finished:
+            names.update(ledger.usage.stored)
+        if request.names:
+            names.intersection_update(request.names)
+        visible = [name for name in sorted(names) if refuse_queue(table, who, name) is None]
+        self.reply(call, pb.TaskQueuesResponse(queues=[queue_info(ledger, name) for name in visible]))
 
     # -- notifying calls that wait -------------------------------------------------------------------
 
@@ -297,13 +324,13 @@ class TaskService:
         Permissions are checked again, because they may have changed, or the id may belong to another task by now.
         """
         if status is None:
-            _refuse([one.call for one in waiters], NO_TASK)
+            _refuse([waiter.call for waiter in waiters], NO_TASK)
             return
         header = self._server.header(self._server.store.current_revision)
         response = header + pb.TaskGetResponse(status=status).SerializeToString()
         for call, login, _ in waiters:
             try:
-                check(self._may_get(login.identity(), status))
+                self._check_get(login.identity(), status)
             except KvError as error:
                 call.fail(error)
             else:
@@ -324,16 +351,22 @@ class TaskService:
         while True:
             await asyncio.sleep(TICK_SECONDS)
             self._workers.tick(loop.time())
-            late = loop.time() - WAIT_SECONDS
             if self._server.node.fitness.condition is Condition.STALLED:
-                late = loop.time()  # this member would not see the task finish; the client's next call is diverted
-            for id_, waiting in list(self._waiting.items()):
-                if waiting[0].since < late:
-                    self._respond_to([one for one in waiting if one.since < late], read_status(self._server.store, id_))
-                waiting[:] = [one for one in waiting if one.since >= late and not one.call.cancelled]
-                if not waiting:
-                    del self._waiting[id_]
-            self._waiter_count = sum(map(len, self._waiting.values()))
+                # This member would not see the tasks finish. The clients' next calls are diverted.
+                self._release_waiters(loop.time())
+            else:
+                self._release_waiters(loop.time() - WAIT_SECONDS)
+
+    def _release_waiters(self, before: float) -> None:
+        """Send the current status to the calls that began to wait before this time, and drop the cancelled calls."""
+        for id_, waiters in list(self._waiting.items()):
+            overdue = [waiter for waiter in waiters if waiter.since < before]
+            if overdue:
+                self._respond_to(overdue, read_status(self._server.store, id_))
+            waiters[:] = [waiter for waiter in waiters if waiter.since >= before and not waiter.call.cancelled]
+            if not waiters:
+                del self._waiting[id_]
+        self._waiter_count = sum(map(len, self._waiting.values()))
 
 
 def _commands(name: str, request: Any) -> list[pb.TaskCommand]:

@@ -30,20 +30,14 @@ def admit(
     if not (server.alarms.active or server.quota.tight):
         return calls
 
-    def cost(request: Any) -> int:
-        return sum([_cost(server, command) for command in commands(request)])
-
-    # During a NOSPACE alarm, refuse every call that needs space. A call with an idempotency key may be a retry of a
-    # successful write, so leave the decision to apply. That is safe only if every command has a `task_cost`, because
-    # apply never refuses the other commands for lack of space.
     if server.quota.has_alarm:
-        free = []
+        admitted = []
         for call, request in calls:
-            if cost(request) and not (call.text(IDEMPOTENCY_KEY) and all(map(task_cost, commands(request)))):
-                call.fail(NO_SPACE)
+            if _passes_alarm(server, call, commands(request)):
+                admitted.append((call, request))
             else:
-                free.append((call, request))
-        return free
+                call.fail(NO_SPACE)
+        return admitted
 
     def cost_of_keys(request: Any) -> int:
         return sum([key_cost(txn_of(command)) for command in commands(request) if _cost(server, command)])
@@ -51,10 +45,22 @@ def admit(
     return server.quota.admit(calls, cost_of_keys) if server.quota.tight else calls
 
 
+def _passes_alarm(server: KvServer, call: Call, commands: list[TaskCommand]) -> bool:
+    """Whether a call may be proposed during a NOSPACE alarm."""
+    cost = sum([_cost(server, command) for command in commands])
+    if not cost:
+        return True
+    # A call with an idempotency key may be a retry of a successful write, so leave the decision to apply. That is safe
+    # only if every command has a `task_cost`, because apply never refuses the other commands for lack of space.
+    return bool(call.text(IDEMPOTENCY_KEY)) and all(map(task_cost, commands))
+
+
 def _cost(server: KvServer, command: TaskCommand) -> int:
     if command.HasField("set_schedule"):
         return schedule_growth(server.store, command.set_schedule.schedule)
-    cost = task_cost(command) + sum([TASK_BYTES + task.ByteSize() for task in command.complete.tasks])
-    return (
-        0 if cost and command.HasField("complete") and is_completed(TaskRows(server.store), command.complete) else cost
-    )
+    cost = task_cost(command)
+    if command.HasField("complete"):
+        cost += sum([TASK_BYTES + task.ByteSize() for task in command.complete.tasks])
+        if cost and is_completed(TaskRows(server.store), command.complete):
+            return 0
+    return cost

@@ -1,4 +1,7 @@
-"""The text filter of a list. 1042 finds 1042.5 but not 10420. A deletion takes only whole matches, so neither."""
+"""The text filter of a list of tasks, which matches at the boundaries of words.
+
+The text 1042 finds 1042.5, but not 10420. A deletion takes only *whole* matches, and so takes neither of them.
+"""
 
 import json
 import re
@@ -13,7 +16,8 @@ from kvstore.pb.tasks_pb2 import Task
 # The scripts in which no space ends a word: Thai, Lao, Burmese, Khmer, Japanese, Chinese and Korean.
 _MARKED: Final = r"\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff"  # the first four, whose vowel marks \w does not match
 _UNSPACED: Final = rf"{_MARKED}\u3005-\u9fff\uac00-\ud7af\uff66-\uff9f\U00020000-\U0003ffff"
-_LETTER: Final = rf"[^\W_{_UNSPACED}]"  # or digit
+_LETTER: Final = rf"[^\W_{_UNSPACED}]"  # a letter or digit of a script with spaces
+_ANY_LETTER: Final = rf"[^\W_]|[{_MARKED}]"  # a letter or digit of any script
 _EMAIL: Final = re.compile(r"[^\s@]+@[^\s@]+")
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _ESCAPE: Final = re.compile(r"\\(?:u....|.)")  # in JSON
@@ -30,17 +34,26 @@ def contains(task: Task, continued: bytes, text: str, *, whole: bool = False) ->
 
 
 def _has_argument(payload: bytes, text: str, whole: bool) -> bool:
-    if _EMAIL.fullmatch(text):
-        may_match = (json.dumps(text)[1:-1].lower().encode() if text.isascii() else b"@") in payload.lower()
-    else:
-        may_match = any(one.encode() in payload for one in (text, json.dumps(text)[1:-1]))
-    if not may_match:
-        return False  # this spares most payloads the parsing
-    if (arguments := call_arguments(payload)) is not None:
+    if not _may_contain(payload, text):
+        return False
+    arguments = call_arguments(payload)
+    if arguments is not None:
         with suppress(RecursionError):
             searched = _plain_json(arguments)
-            return _has_words(searched, text, whole) or _has_words(searched, _plain_json(text)[1:-1], whole)
+            escaped_text = _plain_json(text)[1:-1]  # without the quotes
+            return _has_words(searched, text, whole) or _has_words(searched, escaped_text, whole)
     return _has_words(payload.decode(errors="replace"), text, whole)
+
+
+def _may_contain(payload: bytes, text: str) -> bool:
+    """Search the raw bytes, so that most payloads need not be parsed."""
+    escaped_text = json.dumps(text)[1:-1]  # without the quotes
+    if not _EMAIL.fullmatch(text):
+        return text.encode() in payload or escaped_text.encode() in payload
+    # The case of an email address is ignored, but bytes can be lowered only if they are ASCII.
+    if text.isascii():
+        return escaped_text.lower().encode() in payload.lower()
+    return b"@" in payload
 
 
 def _plain_json(value: object) -> str:
@@ -55,23 +68,44 @@ def _has_words(searched: str, text: str, whole: bool) -> bool:
     if text not in searched:
         return False
     if not _UUID.search(text):
-        searched = _UUID.sub("\0", searched)
+        searched = _UUID.sub("\0", searched)  # the groups of a UUID are not words
     return _pattern(text, whole).search(searched) is not None
 
 
 @lru_cache(maxsize=64)
 def _pattern(text: str, whole: bool) -> re.Pattern[str]:
-    before = "" if re.match(f"[{_UNSPACED}]", text[0]) else f"(?<!{_LETTER})"
-    after = "" if re.match(f"[{_UNSPACED}]", text[-1]) else f"(?!{_LETTER})"
-    if not whole:
-        return re.compile(before + re.escape(text) + after)
-    before = before or rf"(?<![^\W_]|[{_MARKED}])"
-    after = after or rf"(?![^\W_]|[{_MARKED}])"
-    if text[0].isdigit():
-        before += r"(?<!\d\.)(?<![\[,:]-)"  # a fraction, or a negative number in JSON
-    if text[-1].isdigit():
-        after += r"(?!\.\d)"
-    if _EMAIL.fullmatch(text):
-        before = rf"{before}(?<![._+-])(?<!\w')"
-        after = rf"{after}(?![.-]{_LETTER})"
-    return re.compile(before + re.escape(text) + after)
+    return re.compile(_start_boundary(text, whole) + re.escape(text) + _end_boundary(text, whole))
+
+
+def _start_boundary(text: str, whole: bool) -> str:
+    """Return the assertions about what must not precede a match."""
+    boundary = ""
+    if not _is_unspaced(text[0]):
+        boundary = f"(?<!{_LETTER})"
+    elif whole:
+        boundary = f"(?<!{_ANY_LETTER})"
+
+    if whole and text[0].isdigit():
+        boundary += r"(?<!\d\.)(?<![\[,:]-)"  # a fraction, or a negative number in JSON
+    if whole and _EMAIL.fullmatch(text):
+        boundary += r"(?<![._+-])(?<!\w')"  # a longer local part
+    return boundary
+
+
+def _end_boundary(text: str, whole: bool) -> str:
+    """Return the assertions about what must not follow a match."""
+    boundary = ""
+    if not _is_unspaced(text[-1]):
+        boundary = f"(?!{_LETTER})"
+    elif whole:
+        boundary = f"(?!{_ANY_LETTER})"
+
+    if whole and text[-1].isdigit():
+        boundary += r"(?!\.\d)"  # a fraction
+    if whole and _EMAIL.fullmatch(text):
+        boundary += rf"(?![.-]{_LETTER})"  # a longer domain
+    return boundary
+
+
+def _is_unspaced(character: str) -> bool:
+    return re.match(f"[{_UNSPACED}]", character) is not None

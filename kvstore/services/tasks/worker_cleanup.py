@@ -51,14 +51,20 @@ class WorkerCleanup:
 
         Normally the worker's own member does this. This check covers the case that the member is down.
         """
-        table = self._server.store.auth
-        ledger = self._server.tasks.ledger
-        before = self._checked
-        self._checked = table if self._server.leads else None
-        if self._checked is None or table is before or not table.enabled:
+        if not self._server.leads:
+            self._checked = None
             return
+        table = self._server.store.auth
+        if table is self._checked:
+            return
+        self._checked = table
+        if not table.enabled:
+            return
+
+        ledger = self._server.tasks.ledger
         for holder in list(ledger.workers.values()):
-            if holder.row.user and (holder.row.capacity or holder.held):
+            is_active = bool(holder.row.capacity or holder.held)
+            if is_active and holder.row.user:
                 who = Identity(holder.row.user, table.revision)
                 if refuse_work_isolated(table, holder.all_queues, who, ledger) is not None:
                     self.denied(holder.id, holder.row.stream)
@@ -66,7 +72,9 @@ class WorkerCleanup:
     def holder(self, worker: int, stream: int) -> Worker | None:
         """Return the worker's state in the ledger, or None if the worker is gone or has another stream by now."""
         holder = self._server.tasks.ledger.workers.get(worker)
-        return holder if holder is not None and holder.row.stream == stream else None
+        if holder is None or holder.row.stream != stream:
+            return None
+        return holder
 
     def _gone(self, worker: int, stream: int) -> None:
         holder = self.holder(worker, stream)
@@ -75,17 +83,23 @@ class WorkerCleanup:
 
     def _release(self, worker: int, stream: int) -> None:
         holder = self.holder(worker, stream)
-        for token, delivery in list(holder.held.items()) if holder is not None else ():
+        if holder is None:
+            return
+        for token, delivery in list(holder.held.items()):
             self._release_attempt(pb.TaskFailRequest(id=delivery.item, token=token, is_released=True))
 
     def _release_attempt(self, request: pb.TaskFailRequest) -> None:
-        self._repeat(
-            pb.TaskCommand(fail=request), lambda: request.token in self._server.tasks.ledger.held, lambda: None
-        )
+        def is_running() -> bool:
+            return request.token in self._server.tasks.ledger.held
+
+        self._repeat(pb.TaskCommand(fail=request), is_running, then=lambda: None)
 
     def _close(self, worker: int, stream: int, then: Callable[[], object], *, is_gone: bool = False) -> None:
+        def is_current_stream() -> bool:
+            return self.holder(worker, stream) is not None
+
         request = pb.TaskWorkRequest(worker=worker, stream=stream, is_closed=True, is_gone=is_gone)
-        self._repeat(pb.TaskCommand(work=request), lambda: self.holder(worker, stream) is not None, then)
+        self._repeat(pb.TaskCommand(work=request), is_current_stream, then)
 
     def _repeat(self, command: pb.TaskCommand, is_needed: Callable[[], bool], then: Callable[[], object]) -> None:
         """Propose a command again and again until it is applied.

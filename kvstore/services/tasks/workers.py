@@ -27,7 +27,8 @@ from kvstore.server.members.features import TASKS
 from kvstore.server.requests.proposal import Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.tasks.attempt_encoder import AttemptEncoder
-from kvstore.services.tasks.checks import DEFAULT_QUEUE, bad_request, check_early, check_work
+from kvstore.services.tasks.checks import DEFAULT_QUEUE, bad_request, check_work
+from kvstore.services.tasks.old_levels import check_early
 from kvstore.services.tasks.worker_cleanup import WorkerCleanup, propose_as_member
 from kvstore.services.watch import MALFORMED_MESSAGE
 from kvstore.state.applier import Result
@@ -110,21 +111,27 @@ class WorkerStream:
         self._number = secrets.randbits(64)
         self._login = Login(server.auth, stream)
         self._worker = 0
+
+        self._registration = pb.TaskWorkRequest()  # the worker's last registration
+        self._is_limited = False  # whether a queue had a rate or concurrency limit at the last registration
         self._is_proposed = False  # whether a registration has been proposed for this stream
+        self._is_confirmed = False  # whether the registration is confirmed and the worker was sent its current tasks
+        self._is_leaving = False  # whether the worker has closed its side of the stream
         self._is_dropped = False  # whether sending has stopped and the cleanup has begun
-        # The fencing tokens of attempts that are held back until the worker has read the earlier attempts.
-        self._unsent: deque[int] = deque()
-        self._is_leaving = False
-        self._is_told = False  # whether the registration is confirmed and the worker was sent its current tasks
-        self._beats: dict[int, float] = {}  # the time of each attempt's last heartbeat, by fencing token
-        self._progress: dict[int, str] = {}  # progress reports that are not in the log yet, by fencing token
+
+        # Attempts are identified by their fencing tokens.
+        self._unsent: deque[int] = deque()  # held back until the worker has read the earlier attempts
+        self._proposing: set[int] = set()  # their start or their stall is being proposed
+        self._beats: dict[int, float] = {}  # the time of each attempt's last heartbeat
+        self._progress: dict[int, str] = {}  # progress reports that are not in the log yet
         self._progress_at = 0.0
-        # Fencing tokens of attempts whose start or stall report is being proposed
-        self._proposing: set[int] = set()
+
         self._groups: set[str] = set()  # the worker's queues that belonged to a subscription at the last check
         self._is_paused: bool | None = None  # the pause state last sent to an ordered subscriber, or None
-        self._wanted = pb.TaskWorkRequest()  # the worker's last registration
-        self._is_limited = False  # whether a queue had a rate or concurrency limit at the last registration
+
+    @property
+    def _is_active(self) -> bool:
+        return self._is_confirmed and not self._is_dropped
 
     # From the worker
 
@@ -141,42 +148,49 @@ class WorkerStream:
                 self._stop_run_timeouts(request.stalled[:CAPACITY_MAX])
             if not request.is_beat:
                 self._register(request)
-            elif request.starting and self._is_told and not self._is_dropped:
+            elif request.starting and self._is_active:
                 self._start(list(dict.fromkeys(request.starting[:CAPACITY_MAX])))
 
     def _start(self, tokens: list[int]) -> None:
         """Propose the start of these attempts, and confirm it to the worker. The worker retries until confirmed."""
-
-        def confirm(_: Result | None = None) -> None:
-            self._proposing.difference_update(proposed)
-            if self._is_dropped:
-                return
-            held = self._held_by_token()
-            self._cancel_ended(tokens)
-            if started := [token for token in tokens if token in held and not held[token].awaits_start]:
-                self._send(pb.TaskWorkResponse(started=started))
-
-        held = self._held_by_token()
-        proposed = [one for one in tokens if one in held and held[one].awaits_start and one not in self._proposing]
+        attempts = self._held_by_token()
+        unstarted = [token for token in tokens if token in attempts and attempts[token].awaits_start]
+        proposed = [token for token in unstarted if token not in self._proposing]
         if not proposed:
-            confirm()
+            self._confirm_starts(tokens)
             return
+
+        def done(_: Result) -> None:
+            self._proposing.difference_update(proposed)
+            self._confirm_starts(tokens)
+
         self._proposing.update(proposed)
         request = pb.TaskWorkRequest(worker=self._worker, starting=proposed, is_beat=True)
-        propose_as_member(self._server, pb.TaskCommand(work=request), confirm)
+        propose_as_member(self._server, pb.TaskCommand(work=request), done)
+
+    def _confirm_starts(self, tokens: list[int]) -> None:
+        if self._is_dropped:
+            return
+        attempts = self._held_by_token()
+        self._cancel_ended(tokens)
+        started = [token for token in tokens if token in attempts and not attempts[token].awaits_start]
+        if started:
+            self._send(pb.TaskWorkResponse(started=started))
 
     def _stop_run_timeouts(self, tokens: list[int]) -> None:
-        held = self._held_by_token()
-        if timed := {token for token in tokens if token in held and held[token].at} - self._proposing:
+        attempts = self._held_by_token()
+        timed = {token for token in tokens if token in attempts and attempts[token].at}
+        timed -= self._proposing
+        if timed:
             self._proposing |= timed
             command = pb.TaskCommand(work=pb.TaskWorkRequest(worker=self._worker, stalled=sorted(timed), is_beat=True))
             propose_as_member(self._server, command, lambda _: self._proposing.difference_update(timed))
 
     def _beat(self, beats: Sequence[pb.TaskBeat]) -> None:
         now = asyncio.get_running_loop().time()
-        held = self._held_by_token()
+        attempts = self._held_by_token()
         for beat in beats:
-            if beat.token not in held:
+            if beat.token not in attempts:
                 continue
             self._beats[beat.token] = now
             if beat.progress:
@@ -187,7 +201,7 @@ class WorkerStream:
         """Tell the worker to cancel attempts that have ended, in case it was disconnected when they ended."""
         holder = self._workers.cleanup.holder(self._worker, self._number)
         # `holder` is None if a newer stream has replaced this one. It is then unknown which attempts the worker holds.
-        if holder is not None and self._is_told and not self._is_dropped:
+        if holder is not None and self._is_active:
             self.cancel([token for token in tokens if token not in holder.held])
 
     def _register(self, request: pb.TaskWorkRequest) -> None:
@@ -198,6 +212,7 @@ class WorkerStream:
         except KvError as error:
             self._close(error)
             return
+
         if not self._worker and not request.queues:
             request.queues.append(DEFAULT_QUEUE)
         self._worker = request.worker
@@ -208,7 +223,7 @@ class WorkerStream:
         request.stream = self._number
         request.is_closed = False
         request.is_gone = False
-        self._wanted = request
+        self._registration = request
         self._server.features.when_enabled(TASKS, lambda: self._propose_registration(request), self._registered)
 
     def _has_limited_queue(self, request: pb.TaskWorkRequest) -> bool:
@@ -217,7 +232,9 @@ class WorkerStream:
         Such a worker must not prefetch, because prefetched tasks would start in bursts or use up the limit.
         """
         ledger = self._server.tasks.ledger
-        names = request.queues or (ledger.workers[self._worker].queues if self._worker in ledger.workers else ())
+        names = tuple(request.queues)
+        if not names and self._worker in ledger.workers:
+            names = ledger.workers[self._worker].queues
         rows = [ledger.queues[name].row for name in names if name in ledger.queues]
         return any(row.rate or row.concurrency for row in rows)
 
@@ -229,6 +246,7 @@ class WorkerStream:
         self._is_limited = self._has_limited_queue(request)
         if self._is_limited and request.prefetch < request.capacity:
             command.work.capacity -= request.prefetch
+
         try:
             who = self._login.identity()
             check_early(self._server.store, self._server.tasks.ledger, command, who)
@@ -243,20 +261,26 @@ class WorkerStream:
             self._close(result)
             return
         self.check_again()  # permissions may have changed in the same batch of entries
-        if not (self._is_told or self._is_dropped):
-            self._is_told = True
-            self._workers.connected(self._worker, self)
-            self._report_deleted_groups()
-            if held := self._held_by_token():
-                self.send_attempts(list(held.values()))
-            else:  # the first response confirms the registration
-                body = pb.TaskWorkResponse(is_missing=self._lacks_group()).SerializeToString()
-                self.stream.send([self._server.header(self._server.store.current_revision) + body])
-                self._send_unsent()
+        if self._is_confirmed or self._is_dropped:
+            return
+
+        self._is_confirmed = True
+        self._workers.connected(self._worker, self)
+        self._report_deleted_groups()
+        attempts = self._held_by_token()
+        if attempts:
+            self.send_attempts(list(attempts.values()))
+        else:  # the first response confirms the registration
+            body = pb.TaskWorkResponse(is_missing=self._lacks_group()).SerializeToString()
+            self.stream.send([self._server.header(self._server.store.current_revision) + body])
+            self._send_unsent()
 
     def _lacks_group(self) -> bool:
+        """Whether the worker has registered for a consumer group that does not exist."""
         holder = self._workers.cleanup.holder(self._worker, self._number)
-        return holder is not None and any(is_subscription(one) and one not in self._groups for one in holder.queues)
+        if holder is None:
+            return False
+        return any(is_subscription(queue) and queue not in self._groups for queue in holder.queues)
 
     def _held_by_token(self) -> dict[int, Delivery]:
         holder = self._workers.cleanup.holder(self._worker, self._number)
@@ -274,7 +298,8 @@ class WorkerStream:
             who = self._login.identity()
         except KvError:
             # The login is no longer valid. The worker may log in again and keep its tasks, unless its user was deleted.
-            self._close(LOGGED_OUT, is_denied=bool(self._login.user) and self._login.user not in table.users)
+            is_user_deleted = bool(self._login.user) and self._login.user not in table.users
+            self._close(LOGGED_OUT, is_denied=is_user_deleted)
             return
         holder = self._workers.cleanup.holder(self._worker, self._number)
         if holder is not None and refuse_work_isolated(table, holder.all_queues, who, ledger) is not None:
@@ -285,7 +310,8 @@ class WorkerStream:
         if refuse_work_isolated(store.auth, [delivery.queue], who, self._server.tasks.ledger) is not None:
             # The subscription now covers keys that this user may not read, so apply would refuse the completion.
             return False
-        return refuse_task(store.auth, who, read_options(TaskRows(store), delivery.item), store) is None
+        task = read_options(TaskRows(store), delivery.item)
+        return refuse_task(store.auth, who, task, store) is None
 
     # To the worker
 
@@ -308,18 +334,19 @@ class WorkerStream:
     def _send_some(self, encoder: AttemptEncoder) -> None:
         store = self._server.store
         holder = self._workers.cleanup.holder(self._worker, self._number)
-        held = {} if holder is None else holder.held
+        attempts = {} if holder is None else holder.held
         who = self._login.identity()  # this cannot fail, since `check_again` drops a stream without a valid login
         queues = () if holder is None else holder.queues
         ledger = self._server.tasks.ledger
         if store.auth.enabled and refuse_work_isolated(store.auth, queues, who, ledger) is not None:
             self._close(PERMISSION_DENIED, is_denied=True)  # a subscription's keys have changed since the last tick
             return
+
         parts = [self._server.header(store.current_revision)]
         cancelled: list[int] = []
         size = 0
         while self._unsent and size < MESSAGE_BYTES:
-            delivery = held.get(self._unsent.popleft())
+            delivery = attempts.get(self._unsent.popleft())
             if delivery is None:
                 continue
             if store.auth.enabled and not self._may_have(who, delivery):
@@ -330,6 +357,7 @@ class WorkerStream:
             size += len(attempt)
             if delivery.HasField("task") and delivery.task.is_cancelled:
                 cancelled.append(delivery.number)
+
         if size:
             self.stream.send([b"".join(parts)])
         if cancelled:
@@ -380,25 +408,34 @@ class WorkerStream:
             return
         self._report_deleted_groups()
         self._report_pause()
-        if self._wanted.prefetch and self._is_limited != self._has_limited_queue(self._wanted):
-            self._propose_registration(self._wanted)
-        held = dict(self._held_by_token())
-        self._beats = {token: at for token, at in self._beats.items() if token in held}
-        for token, delivery in held.items():
-            limit = delivery.task.heartbeat_ms / 1000
-            if limit and not delivery.awaits_start and now - self._beats.setdefault(token, now) > limit:
-                self._beats[token] = now
-                fail = pb.TaskFailRequest(
-                    id=delivery.item, token=token, error=f"the attempt sent no heartbeat for {limit:g} s"
-                )
-                self._propose(pb.TaskCommand(fail=fail))
-                self.cancel([token])
+        if self._registration.prefetch and self._is_limited != self._has_limited_queue(self._registration):
+            self._propose_registration(self._registration)
+
+        attempts = dict(self._held_by_token())
+        self._check_heartbeats(attempts, now)
         if self._progress and now - self._progress_at >= PROGRESS_SECONDS:
             self._progress_at = now
-            beats = [pb.TaskBeat(token=token, progress=text) for token, text in self._progress.items() if token in held]
-            self._progress = {}
-            if beats:
-                self._propose(pb.TaskCommand(work=pb.TaskWorkRequest(worker=self._worker, beats=beats, is_beat=True)))
+            self._propose_progress(attempts)
+
+    def _check_heartbeats(self, attempts: dict[int, Delivery], now: float) -> None:
+        self._beats = {token: time for token, time in self._beats.items() if token in attempts}
+        for token, delivery in attempts.items():
+            timeout = delivery.task.heartbeat_ms / 1000
+            if not timeout or delivery.awaits_start:
+                continue
+            last_beat = self._beats.setdefault(token, now)
+            if now - last_beat > timeout:
+                self._beats[token] = now
+                error = f"the attempt sent no heartbeat for {timeout:g} s"
+                self._propose(pb.TaskCommand(fail=pb.TaskFailRequest(id=delivery.item, token=token, error=error)))
+                self.cancel([token])
+
+    def _propose_progress(self, attempts: dict[int, Delivery]) -> None:
+        beats = [pb.TaskBeat(token=token, progress=text) for token, text in self._progress.items() if token in attempts]
+        self._progress = {}
+        if beats:
+            request = pb.TaskWorkRequest(worker=self._worker, beats=beats, is_beat=True)
+            self._propose(pb.TaskCommand(work=request))
 
     def _propose(self, command: pb.TaskCommand) -> None:
         """Propose a command without retries.
@@ -411,7 +448,7 @@ class WorkerStream:
     # The stream
 
     def drained(self) -> None:
-        if self._is_told:
+        if self._is_confirmed:
             self._send_unsent()
 
     def half_closed(self) -> None:
@@ -422,7 +459,7 @@ class WorkerStream:
         if self._worker and GATEWAY_ACCEPT in self.stream.metadata:
             return
         self._is_leaving = True
-        if self._is_told or not self._worker:
+        if self._is_confirmed or not self._worker:
             self._send_unsent()
 
     def closed(self) -> None:
@@ -439,6 +476,9 @@ class WorkerStream:
         self._is_dropped = True
         self._unsent.clear()
         self._workers.gone(self._worker, self)
-        if self._is_proposed:
-            cleanup = self._workers.cleanup
-            (cleanup.denied if is_denied else cleanup.closed)(self._worker, self._number)
+        if not self._is_proposed:
+            return
+        if is_denied:
+            self._workers.cleanup.denied(self._worker, self._number)
+        else:
+            self._workers.cleanup.closed(self._worker, self._number)

@@ -92,7 +92,7 @@ class Dispatcher:
         self._wake = asyncio.Event()
         self._polled = 0  # how many messages the full queue had at the last poll
         self._drained = 0  # how many messages left the queue between the last two polls
-        self._calm = 0  # polls still to skip before looking for keys to defer again
+        self._polls_to_skip = 0  # before looking for keys to defer again
         self._overflow = 0  # extra window space for messages queued behind another message with the same key
         self._is_over_quota = False
 
@@ -125,19 +125,31 @@ class Dispatcher:
         # With few dispatchers, read without yielding first, so that the messages make it into the next log entry.
         is_urgent = self._shared.count <= READS_MAX
         while begin < end:
-            found, begin = await self._find(self._bounds, self._source.place, begin, end, is_urgent=is_urgent)
+            changes, begin = await self._find(self._bounds, self._source.place, begin, end, is_urgent=is_urgent)
             is_urgent = False
-            while found:
+            while changes:
                 await self._wait_for_room()
                 async with self._proposing:
-                    if row_after(found[0].place) <= row_after(self._source.place):
-                        raise OFFSET_ADVANCED.fresh()
-                    deferred = {key.order for key in self._source.deferred}
-                    room = max(min(self._room(), self._batch_size()), 1)
-                    taken = [at for at, one in enumerate(found) if one.order not in deferred]
-                    count = taken[room] if len(taken) > room else len(found)
-                    await self._propose(found[count - 1].place, [found[at] for at in taken[:room]])
-                del found[:count]
+                    count = await self._propose_first(changes)
+                del changes[:count]
+
+    async def _propose_first(self, changes: list[Fed]) -> int:
+        """Propose as many changes as fit, skipping those of deferred keys. Returns how many the offset has passed."""
+        if row_after(changes[0].place) <= row_after(self._source.place):
+            raise OFFSET_ADVANCED.fresh()
+        deferred = {key.order for key in self._source.deferred}
+        room = max(min(self._room(), self._batch_size()), 1)
+
+        batch: list[Fed] = []
+        count = 0
+        for change in changes:
+            if change.order not in deferred:
+                if len(batch) == room:
+                    break
+                batch.append(change)
+            count += 1
+        await self._propose(changes[count - 1].place, batch)
+        return count
 
     async def _find(
         self, bounds: Bounds, after: Place, begin: bytes, end: bytes, *, is_urgent: bool = False
@@ -148,18 +160,21 @@ class Dispatcher:
                 await asyncio.sleep(0)  # yield, so that the subscriptions do not all read in one turn of the loop
             if after.revision:  # retention may have moved the offset, and pruned the revisions before it
                 begin = max(begin, row_after(after))
-            async with aclosing(events_of(self._server.store, *bounds, begin, end)) as lists:
-                async for events in lists:
-                    return self._wanted(events), events[-1][0] + b"\0"
+            async with aclosing(events_of(self._server.store, *bounds, begin, end)) as batches:
+                async for events in batches:
+                    last_row, _ = events[-1]
+                    return self._select(events), last_row + b"\0"
         return [], end
 
-    def _wanted(self, events: list[StoredEvent]) -> list[Fed]:
+    def _select(self, events: list[StoredEvent]) -> list[Fed]:
+        """Return the changes that the subscription wants among these events."""
         pattern = pattern_of(self._source)
         kind = self._source.kind
         keyed = [(row, event_key(event)) for row, event in events if is_of_kind(kind, event)]
         # The messages of a topic share few keys, so each key is matched and encoded once.
-        common = {key: _fed(self._queue, key) for key in {key for _, key in keyed} if is_wanted(pattern, key)}
-        return [_placed(common[key], row) for row, key in keyed if key in common]
+        keys = {key for _, key in keyed}
+        encoded = {key: _fed(self._queue, key) for key in keys if is_wanted(pattern, key)}
+        return [_placed(encoded[key], row) for row, key in keyed if key in encoded]
 
     async def _propose(
         self, place: Place, changes: Sequence[Fed] = (), deferred: Sequence[DeferredKey] | None = None
@@ -177,7 +192,10 @@ class Dispatcher:
             deferred=None if deferred is None else DeferredKeys(keys=deferred),
         )
         await self._server.propose_one(Op.TASK, TaskCommand(feed=feed).SerializeToString())
-        self._expected = feed.id, self._expected[1], feed.deferrals + (deferred is not None)
+
+        _, gaps, _ = self._expected
+        deferrals = feed.deferrals if deferred is None else feed.deferrals + 1
+        self._expected = feed.id, gaps, deferrals
 
     def _check_unchanged(self) -> None:
         """Raise KvError if a seek, a gap or an earlier dispatcher's late proposal has changed the subscription."""
@@ -196,6 +214,7 @@ class Dispatcher:
         return WINDOW + min(exempt, DEFERRED_MAX * WINDOW) - fed(self._ledger, self._queue)
 
     def _is_crowded(self) -> bool:
+        """Whether the store is nearly full."""
         return self._server.reserve.is_crowded(FED_MAX * (TASK_BYTES + KEY_BYTES_MAX))
 
     def _batch_size(self) -> int:
@@ -223,20 +242,26 @@ class Dispatcher:
         limits = limits_of(QuotaChanges(store.quotas), self._queue)
         if limits and not queue.listeners:
             return True
+
         was_over = self._is_over_quota
         self._is_over_quota = exceeded(self._ledger, limits) is not None
         if self._is_over_quota and not was_over:
-            log.warning("dispatch waits because dead letters exceed their quota", subscription=self._source.name)
+            log.warning(
+                "dispatch waits because dead letters exceed their quota; retry or delete them, or raise the quota",
+                subscription=self._source.name,
+            )
         return self._is_over_quota
 
     def _behind(self) -> int:
+        """Return how many queued messages wait for an earlier message with the same key."""
         queue = self._ledger.queues.get(self._queue)
         return 0 if queue is None else queue.row.behind
 
     async def _wait_for_room(self) -> None:
         if self._room() > 0:
             return
-        self._polled, self._overflow = 0, min(self._overflow, 2 * self._behind())
+        self._polled = 0
+        self._overflow = min(self._overflow, 2 * self._behind())
         self._shared.full[self._queue] = self
         try:
             while self._room() < WINDOW // 2:
@@ -260,12 +285,16 @@ class Dispatcher:
         queue = self._ledger.queues.get(self._queue)
         before = self._polled
         self._polled = fed(self._ledger, self._queue)
-        self._calm = max(self._calm - 1, 0)
-        if queue is not None and queue.listeners:
-            self.wake_if_room()  # a quota may have been raised, or freed by another subscription
-        if queue is None or not before or self._calm:
+        self._polls_to_skip = max(self._polls_to_skip - 1, 0)
+        if queue is None or not queue.listeners:
             return
-        if queue.listeners and not queue.row.paused and queue.row.waiting < _busy_min() <= queue.row.behind:
+        self.wake_if_room()  # a quota may have been raised, or freed by another subscription
+        if not before or self._polls_to_skip:
+            return
+
+        few_are_ready = queue.row.waiting < _busy_min()
+        many_are_blocked = queue.row.behind >= _busy_min()
+        if few_are_ready and many_are_blocked and not queue.row.paused:
             self._drained = before - self._polled
             self._wake.set()
 
@@ -274,10 +303,11 @@ class Dispatcher:
 
         The extra room doubles each time, so that few rounds are needed.
         """
-        if self._calm and self._drained < _busy_min() and self._room() < WINDOW // 2:
+        is_stuck = self._polls_to_skip > 0 and self._drained < _busy_min()
+        if is_stuck and self._room() < WINDOW // 2:
             self._overflow = 2 * self._behind()
             if self._room() > 0:
-                self._calm = 0
+                self._polls_to_skip = 0
 
     # Deferred keys
 
@@ -288,20 +318,22 @@ class Dispatcher:
         costs an extra pass over the history. With this threshold, fast groups avoid that cost.
         """
         store = self._server.store
-        self._calm = CALM_POLLS
+        self._polls_to_skip = CALM_POLLS
         if store.feature_level < schema.LEVEL_DELIVERY:
             return
         async with self._proposing:
             source = self._source
-            counts = Counter([one.order async for one in queued(store, source.name, store.budget()) if one.order])
-            known = {key.order for key in source.deferred}
-            least = max(self._drained, _busy_min())
-            busy = [order for order, count in counts.most_common() if count >= least and order not in known]
-            del busy[DEFERRED_MAX - len(known) :]
+            messages = queued(store, source.name, store.budget())
+            counts = Counter([message.order async for message in messages if message.order])
+            deferred = {key.order for key in source.deferred}
+            threshold = max(self._drained, _busy_min())
+            busy = [order for order, count in counts.most_common() if count >= threshold and order not in deferred]
+            del busy[DEFERRED_MAX - len(deferred) :]
+
             if busy:
                 added = [DeferredKey(order=order, place=source.place) for order in busy]
                 await self._propose(source.place, deferred=[*source.deferred, *added])
-                self._calm = 0
+                self._polls_to_skip = 0
             self._shares = {key.order: counts[key.order] for key in source.deferred}
         for order in busy:
             self._tasks.create_task(self._follow_key(order))
@@ -317,23 +349,27 @@ class Dispatcher:
             async with self._proposing:
                 self._check_unchanged()
                 after = next(key.place for key in source.deferred if key.order == order)
-            found, reached = await self._find_of_key(order, bounds, after)
-            if found:
-                bounds = _narrowed(self._bounds, found[0].key)
+            messages, reached = await self._find_of_key(order, bounds, after)
+            if messages:
+                bounds = _narrowed(self._bounds, messages[0].key)
+
             async with self._proposing:
                 # The group's offset may have advanced during the search, so search up to the new offset too. The lock
                 # keeps the offset from moving again.
-                if len(found) < FED_MAX:
-                    found += (await self._find_of_key(order, bounds, reached))[0]
-                is_behind = len(found) >= self._batch_size()
-                del found[self._batch_size() :]
-                others = [key for key in source.deferred if key.order != order]
-                own = [DeferredKey(order=order, place=found[-1].place)] if is_behind else []
-                await self._propose(source.place, found, [*others, *own])
+                if len(messages) < FED_MAX:
+                    newer, _ = await self._find_of_key(order, bounds, reached)
+                    messages += newer
+                is_behind = len(messages) >= self._batch_size()
+                del messages[self._batch_size() :]
+
+                deferred = [key for key in source.deferred if key.order != order]
+                if is_behind:
+                    deferred.append(DeferredKey(order=order, place=messages[-1].place))
+                await self._propose(source.place, messages, deferred)
                 if not is_behind:
                     self._shares.pop(order, None)
                     return
-                self._shares[order] = len(found)
+                self._shares[order] = len(messages)
             self.wake_if_room()
 
     async def _wait_until_finished(self, order: bytes) -> None:
@@ -352,21 +388,21 @@ class Dispatcher:
         The search stops at that offset, or once it has found FED_MAX messages.
         """
         head = Place(revision=self._source.place.revision, sub=self._source.place.sub)
-        found: list[Fed] = []
+        messages: list[Fed] = []
         begin = row_after(after)
         end = row_after(head)
-        while begin < end and len(found) < FED_MAX:
+        while begin < end and len(messages) < FED_MAX:
             changes, begin = await self._find(bounds, after, begin, end)
-            found += [one for one in changes if one.order == order]
-        return found, head
+            messages += [change for change in changes if change.order == order]
+        return messages, head
 
 
 def fed(ledger: Ledger, queue: str) -> int:
     """Return how many changes are in the queue and have not finished."""
-    known = ledger.queues.get(queue)
-    if known is None:
+    state = ledger.queues.get(queue)
+    if state is None:
         return 0
-    return known.row.waiting + known.row.behind + known.row.delayed + known.running
+    return state.row.waiting + state.row.behind + state.row.delayed + state.running
 
 
 def _busy_min() -> int:
@@ -384,8 +420,11 @@ def _narrowed(bounds: Bounds, key: bytes) -> Bounds:
     if len(key) == KEY_BYTES_MAX:
         return bounds
     # An ordering key that ends in a slash names an event stream, and is the prefix of all keys of that stream.
-    high = schema.after(order) if order.endswith(b"/") else order + b"\0"
-    return max(bounds[0], order), high if bounds[1] is None else min(bounds[1], high)
+    end = schema.after(order) if order.endswith(b"/") else order + b"\0"
+    low, high = bounds
+    if high is not None:
+        end = min(high, end)
+    return max(low, order), end
 
 
 def _fed(queue: str, key: bytes) -> bytes:
@@ -396,10 +435,13 @@ def _fed(queue: str, key: bytes) -> bytes:
 def order_digest(queue: str, key: bytes) -> bytes:
     """Return the digest of the ordering key of `key` (the `order` field of its tasks), or b"" if there is none."""
     order = order_of(key)
-    return blake2b(b"%b\0%b" % (queue.encode(), order), digest_size=16).digest() if order else b""
+    if not order:
+        return b""
+    return blake2b(b"%b\0%b" % (queue.encode(), order), digest_size=16).digest()
 
 
 def _placed(fed: bytes, row: bytes) -> Fed:
-    found = Fed.FromString(fed)
-    found.place.revision, found.place.sub = schema.split_event(row)
-    return found
+    """Decode the result of `_fed`, and give it the offset of an event's row."""
+    change = Fed.FromString(fed)
+    change.place.revision, change.place.sub = schema.split_event(row)
+    return change

@@ -50,16 +50,27 @@ class Dispatchers:
             self._leads = leads
             changed = {*ledger.sources, *self._dispatchers}
         for queue in sorted(changed):
-            source = ledger.sources.get(queue) if leads else None
-            id_, dispatcher = self._dispatchers.get(queue, (0, None))
-            if source is not None and source.is_ordered:
-                source = None  # an ordered subscriber reads the history itself
-            if dispatcher is not None and (source is None or source.id != id_):
-                dispatcher.cancel()
-                del self._dispatchers[queue]
-            if source is not None and queue not in self._dispatchers:
-                self._dispatchers[queue] = (source.id, self._background.start(self._dispatch(queue, source.id)))
+            source = ledger.sources.get(queue)
+            # An ordered subscriber reads the history itself.
+            if leads and source is not None and not source.is_ordered:
+                self._start(queue, source.id)
+            else:
+                self._stop(queue)
         self._shared.count = len(self._dispatchers)
+
+    def _start(self, queue: str, id_: int) -> None:
+        """Start a dispatcher, unless one is running for this version of the subscription."""
+        if queue in self._dispatchers:
+            running_id, _ = self._dispatchers[queue]
+            if running_id == id_:
+                return
+            self._stop(queue)
+        self._dispatchers[queue] = (id_, self._background.start(self._dispatch(queue, id_)))
+
+    def _stop(self, queue: str) -> None:
+        if queue in self._dispatchers:
+            _, task = self._dispatchers.pop(queue)
+            task.cancel()
 
     def _on_events(self, events: TaskEvents) -> None:
         if self._dispatchers or self._server.tasks.ledger.sources:
@@ -76,7 +87,11 @@ class Dispatchers:
         """Dispatch while the subscription exists. After a failure, start again from the offsets in the state."""
         wait = RETRY_SECONDS
         retention = self._server.history.subscriptions
-        while (source := self._server.tasks.ledger.sources.get(queue)) is not None and source.id == id_:
+        while True:
+            source = self._server.tasks.ledger.sources.get(queue)
+            if source is None or source.id != id_:
+                return
+
             before = _progress(source)
             try:
                 if retention.is_behind(source):
@@ -87,7 +102,9 @@ class Dispatchers:
                 log.info("restarting the dispatcher of a subscription", subscription=queue, reason=reason)
             except* Exception:  # this task has no caller that would log the error
                 log.exception("could not dispatch the changes of a subscription", subscription=queue)
-            wait = min(2 * wait, RETRY_SECONDS_MAX) if _progress(source) == before else RETRY_SECONDS
+
+            has_advanced = _progress(source) != before
+            wait = RETRY_SECONDS if has_advanced else min(2 * wait, RETRY_SECONDS_MAX)
             await asyncio.sleep(wait)
 
 

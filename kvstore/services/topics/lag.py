@@ -34,7 +34,9 @@ CONSUMER_LENGTH_MAX: Final = 128
 
 @dataclass(slots=True)
 class _Count:
-    of: tuple[object, object, bytes, bytes]  # the id, deferrals and offsets; if they change, counting restarts
+    """How far the unread changes of one subscription have been counted."""
+
+    basis: tuple[int, int, bytes, bytes]  # the id, deferrals and offsets; if they change, counting restarts
     next_row: bytes
     unread: int = 0
     time: float = 0.0  # when the count was last continued
@@ -51,63 +53,70 @@ class LagMeter:
         """Return the subscriptions of both kinds in order of their names, with their offset, backlog and consumers."""
         store = self._server.store
         ledger = self._server.tasks.ledger
-        sources = {one.name: one for one in await unregistered(store, ledger)}
-        sources.update({one.name: one for one in ledger.sources.values()})
+        sources = {source.name: source for source in await unregistered(store, ledger)}
+        sources.update({source.name: source for source in ledger.sources.values()})
         self._counts = {name: count for name, count in self._counts.items() if name in sources}
-        found: list[Subscription] = []
+
+        subscriptions: list[Subscription] = []
         lagging: list[Subscription] = []
         budget = store.budget()
         for name in sorted(filter(is_listed, sources))[:limit]:
             subscription = self._copy(sources[name])
-            found.append(subscription)
+            subscriptions.append(subscription)
             if subscription.is_ordered:
                 await self._add_subscribers(subscription)
             if self._may_have_unread(subscription):
                 lagging.append(subscription)
             await budget.pause_if_spent()
+
         async with self._measuring:
             await self._add_unread(lagging)
-        return found
+        return subscriptions
 
     def _copy(self, source: Subscription) -> Subscription:
-        one = Subscription()
+        subscription = Subscription()
         ledger = self._server.tasks.ledger
         queue = SUBSCRIPTION_QUEUE + source.name
-        one.CopyFrom(source)
-        one.place.CopyFrom(offset_of(self._server.store, source))
+        subscription.CopyFrom(source)
+        subscription.place.CopyFrom(offset_of(self._server.store, source))
         if queue in ledger.queues:
-            one.queue.CopyFrom(queue_info(ledger, queue))
-        return one
+            subscription.queue.CopyFrom(queue_info(ledger, queue))
+        return subscription
 
-    async def _add_subscribers(self, one: Subscription) -> None:
-        locks = await subscribers(self._server.store, one.name)
-        one.queue.workers = len(locks)
+    async def _add_subscribers(self, subscription: Subscription) -> None:
+        locks = await subscribers(self._server.store, subscription.name)
+        subscription.queue.workers = len(locks)
         if locks:
             text = locks[0].value.decode(errors="replace")[:CONSUMER_LENGTH_MAX]
-            one.active_consumer = text or f"lease {locks[0].lease:x}"
+            subscription.active_consumer = text or f"lease {locks[0].lease:x}"
 
-    def _may_have_unread(self, one: Subscription) -> bool:
+    def _may_have_unread(self, subscription: Subscription) -> bool:
         """Whether the subscription may have unread changes in the history.
 
         A consumer group with a short queue has none, since all its messages have been dispatched to that queue.
         """
-        if one.is_ordered:
-            return bool(one.key)
-        queued = dispatch.fed(self._server.tasks.ledger, SUBSCRIPTION_QUEUE + one.name)
-        return queued > dispatch.WINDOW // 2 or bool(one.deferred)
+        if subscription.is_ordered:
+            return bool(subscription.key)
+        queued = dispatch.fed(self._server.tasks.ledger, SUBSCRIPTION_QUEUE + subscription.name)
+        return queued > dispatch.WINDOW // 2 or bool(subscription.deferred)
 
-    async def _add_unread(self, found: Sequence[Subscription]) -> None:
+    async def _add_unread(self, subscriptions: Sequence[Subscription]) -> None:
+        """Count unread changes until the time is up, beginning with the counts that have waited longest."""
         now = asyncio.get_running_loop().time
         deadline = now() + MEASURE_SECONDS
         budget = self._server.store.budget()
-        for one in sorted(found, key=lambda one: self._counts[one.name].time if one.name in self._counts else 0):
-            one.has_more_unread = True
+        for subscription in sorted(subscriptions, key=self._last_counted):
+            subscription.has_more_unread = True
             if now() < deadline:
                 with suppress(KvError):  # the history was pruned meanwhile, so the next measurement starts again
-                    one.has_more_unread = not await self._count(one, deadline)
-            if count := self._counts.get(one.name):
-                one.unread = min(count.unread, UNREAD_MAX)
+                    subscription.has_more_unread = not await self._count(subscription, deadline)
+            if count := self._counts.get(subscription.name):
+                subscription.unread = min(count.unread, UNREAD_MAX)
             await budget.pause_if_spent()
+
+    def _last_counted(self, subscription: Subscription) -> float:
+        count = self._counts.get(subscription.name)
+        return 0 if count is None else count.time
 
     async def _count(self, source: Subscription, deadline: float) -> bool:
         """Continue the count, and return whether it is finished."""
@@ -116,25 +125,46 @@ class LagMeter:
         bounds = range_bounds(source.key, source.range_end)
         head = row_after(source.place)
         deferred = {key.order: row_after(key.place) for key in source.deferred}
-        start = min([max(head, schema.event_from(resume_revision(source, source.place))), *deferred.values()])
-        first = max(start, schema.event_from(max(store.horizon.highest(*bounds), 1)))
-        count = self._counts.get(source.name)
-        of = (source.id, source.deferrals, head, first)
-        if count is None or count.of != of:
-            count = self._counts[source.name] = _Count(of, first)
-        count.time, end = now(), schema.event_from(store.current_revision + 1)
-        while count.next_row < end and count.unread < UNREAD_MAX and now() < deadline:
-            # A stride begins at an event, because a restore may have skipped any number of revisions.
-            [following] = store.scan(count.next_row, end).keys(1) or [end + bytes(4)]
-            stop = min(end, schema.event_from(schema.split_event(following)[0] + STRIDE))
-            async with aclosing(events_of(store, *bounds, count.next_row, stop)) as lists:
-                async for events in lists:
+        count = self._resume_count(source, head, deferred)
+        count.time = now()
+
+        def must_stop() -> bool:
+            return count.unread >= UNREAD_MAX or now() >= deadline
+
+        end = schema.event_from(store.current_revision + 1)
+        while count.next_row < end and not must_stop():
+            stop = self._end_of_stride(count.next_row, end)
+            async with aclosing(events_of(store, *bounds, count.next_row, stop)) as batches:
+                async for events in batches:
                     count.unread += _unread_among(events, Records(store), source, head, deferred)
-                    count.next_row = events[-1][0] + b"\0"
-                    if count.unread >= UNREAD_MAX or now() >= deadline:
+                    last_row, _ = events[-1]
+                    count.next_row = last_row + b"\0"
+                    if must_stop():
                         return False
             count.next_row = stop
         return count.next_row >= end and count.unread <= UNREAD_MAX
+
+    def _resume_count(self, source: Subscription, head: bytes, deferred: dict[bytes, bytes]) -> _Count:
+        """Return the subscription's previous count if it is still valid, or else a new one."""
+        resume_row = max(head, schema.event_from(resume_revision(source, source.place)))
+        first_unread = min([resume_row, *deferred.values()])
+        horizon = self._server.store.horizon.highest(*range_bounds(source.key, source.range_end))
+        first_row = max(first_unread, schema.event_from(max(horizon, 1)))
+
+        basis = (source.id, source.deferrals, head, first_row)
+        count = self._counts.get(source.name)
+        if count is None or count.basis != basis:
+            count = _Count(basis, first_row)
+            self._counts[source.name] = count
+        return count
+
+    def _end_of_stride(self, start: bytes, end: bytes) -> bytes:
+        # A stride begins at an event, because a restore may have skipped any number of revisions.
+        rows = self._server.store.scan(start, end).keys(1)
+        if not rows:
+            return end
+        revision, _ = schema.split_event(rows[0])
+        return min(end, schema.event_from(revision + STRIDE))
 
 
 def _unread_among(
@@ -147,11 +177,12 @@ def _unread_among(
     pattern = pattern_of(source)
     queue = SUBSCRIPTION_QUEUE + source.name
     if pattern is not None:
-        events = [one for one in events if not is_reclaimed(records, *one)]
+        events = [(row, event) for row, event in events if not is_reclaimed(records, row, event)]
     keyed = [(row, event_key(event)) for row, event in events if is_of_kind(source.kind, event)]
-    firsts = {
-        key: deferred.get(dispatch.order_digest(queue, key), head) if deferred else head
-        for key in {key for _, key in keyed}
-        if is_wanted(pattern, key)
-    }
-    return sum([key in firsts and row >= firsts[key] for row, key in keyed])
+
+    first_rows: dict[bytes, bytes] = {}  # for each key that the subscription wants
+    for key in {key for _, key in keyed}:
+        if is_wanted(pattern, key):
+            first_rows[key] = deferred.get(dispatch.order_digest(queue, key), head) if deferred else head
+    unread = [row for row, key in keyed if key in first_rows and row >= first_rows[key]]
+    return len(unread)

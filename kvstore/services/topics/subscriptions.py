@@ -8,23 +8,19 @@ from kvstore.common.durations import DURATION_MS_MAX
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import (
-    BACKOFF_MAX_MS,
-    BACKOFF_MS,
     ERROR_LENGTH_MAX,
     NAME_BYTES_MAX,
-    RETRIES,
     message_prefixes,
     shorten,
 )
 from kvstore.common.topics import foreign_syntax, pattern_prefix
 from kvstore.errors import FUTURE_REVISION, NO_SPACE, KvError
 from kvstore.mvcc import schema
-from kvstore.mvcc.history.records import pruned_error, pruned_warning, revision_since, snapshot_warning
+from kvstore.mvcc.history.records import pruned_error, revision_since
 from kvstore.mvcc.history.time_corrections import read_offset
 from kvstore.mvcc.watch import EMPTY_RANGE
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.history_pb2 import Change
-from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.tasks_pb2 import Subscription, TaskCommand
 from kvstore.rpc.server.base import Call
 from kvstore.rpc.server.interface import RpcServer
@@ -32,16 +28,18 @@ from kvstore.server.members.features import CONSUMER_GROUPS
 from kvstore.server.requests.proposal import Answer, Proposal
 from kvstore.server.server import KvServer
 from kvstore.services.permissions import check, check_unchanged
-from kvstore.services.tasks.checks import bad_request, check_early, check_name, check_size
+from kvstore.services.tasks.checks import bad_request, check_name, check_size
+from kvstore.services.tasks.old_levels import check_early
 from kvstore.services.tasks.service import TaskService
 from kvstore.services.topics import dispatch
 from kvstore.services.topics.lag import LagMeter
+from kvstore.services.topics.warning import warning_for
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import Op
 from kvstore.state.tasks.admission.permissions import refuse, refuse_change, refuse_queue, refuse_work_isolated
 from kvstore.state.tasks.reads import list_tasks
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables.consumer_groups import NO_SUBSCRIPTION, OPTIONS, has_start, keys_of, updated
+from kvstore.state.tasks.tables.consumer_groups import NO_SUBSCRIPTION, OPTIONS, updated
 from kvstore.state.tasks.timer_rows import SECOND
 from kvstore.state.topics.gaps import has_open_gap, resume_revision, row_after
 from kvstore.state.topics.offsets import offset_of, stored_offset
@@ -50,17 +48,13 @@ from kvstore.state.topics.subscriptions import NO_KEYS
 SUBSCRIPTION_NAME_BYTES_MAX: Final = NAME_BYTES_MAX - len(SUBSCRIPTION_QUEUE)  # the name is part of a queue's name
 KEY_BYTES_MAX: Final = 4096  # bounded, because every member has all subscriptions in memory
 PAGE: Final = 500  # maximum number of subscriptions per response, and of tasks cancelled per batch
-SAMPLE_KEYS: Final = 16  # how many keys of a new subscription are checked for being older than the history
 SKEW_SECONDS: Final = 2  # how far a start time may lie in the future, since the client's clock may be ahead
 CLEARING_POLL_SECONDS: Final = 0.05
 CLEARING_POLLS: Final = 40  # maximum number of polls while waiting for old messages to be removed
 
 _ORDERED: Final = "ordered subscriptions"
-_DEFAULTS: Final = Subscription(
-    retries=RETRIES, backoff_ms=BACKOFF_MS, backoff_max_ms=BACKOFF_MAX_MS
-).SerializeToString()
 # The fields that a client may set
-_GIVEN: Final = frozenset(("name", "key", "range_end", "pattern", "kind", "is_ordered", *OPTIONS))
+_CLIENT_FIELDS: Final = frozenset(("name", "key", "range_end", "pattern", "kind", "is_ordered", *OPTIONS))
 
 
 @final
@@ -82,14 +76,15 @@ class SubscriptionService:
     async def _propose(self, call: Call, *commands: TaskCommand) -> list[AppliedResult]:
         """Propose the commands together. Raises the KvError of the first one that is refused."""
         who = self._server.auth.identify(call)
-        answers: list[asyncio.Future[Any]] = [asyncio.get_running_loop().create_future() for _ in commands]
-        self._server.propose(
-            [
-                Proposal(Op.TASK, command.SerializeToString(), Answer(answer), who.user, who.revision)
-                for command, answer in zip(commands, answers, strict=True)
-            ]
-        )
-        results = await asyncio.gather(*answers)
+        futures: list[asyncio.Future[Any]] = []
+        proposals = []
+        for command in commands:
+            future = asyncio.get_running_loop().create_future()
+            futures.append(future)
+            proposals.append(Proposal(Op.TASK, command.SerializeToString(), Answer(future), who.user, who.revision))
+        self._server.propose(proposals)
+
+        results = await asyncio.gather(*futures)
         for result in results:
             if isinstance(result, KvError):
                 raise result.fresh()
@@ -101,60 +96,38 @@ class SubscriptionService:
 
     async def _set(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
         server = self._server
-        wanted = request.subscription
+        requested = request.subscription
         request.DiscardUnknownFields()
-        fill_in(wanted)
-        if not (wanted.is_ordered and request.keep):
+        fill_in(requested)
+        is_from_subscriber = requested.is_ordered and request.keep
+        if not is_from_subscriber:
             await server.features.require(CONSUMER_GROUPS)
-        if request.from_time or request.from_revision or foreign_syntax(wanted.pattern) or not self._has_level:
+
+        depends_on_store = bool(request.from_time or request.from_revision or foreign_syntax(requested.pattern))
+        if depends_on_store or not self._has_level:
             await server.linearizable()
             self._check_against_store(call, request)
+
         if not self._has_level:
             # Ordered subscriptions cannot be registered below LEVEL_DELIVERY. Report success anyway, since
             # the subscriber works without a registration.
-            if wanted.is_ordered and request.keep:
+            if is_from_subscriber:
                 self._tasks.reply(call, pb.TaskSetSubscriptionResponse())
                 return
-            if wanted.is_ordered or (not request.keep and self._is_unregistered(wanted.name)):
-                await self._require_ordered(call, wanted.name)
+            changes_unregistered = not request.keep and self._is_unregistered(requested.name)
+            if requested.is_ordered or changes_unregistered:
+                await self._require_ordered(call, requested.name)
             else:
-                self._complete_for_older_members(request)
+                self._fill_in_omitted(request)
+
         command = TaskCommand(set_subscription=request)
         check_early(server.store, server.tasks.ledger, command, self._server.auth.identify(call))
-        warning = pb.TaskSetSubscriptionResponse(warning=self._warning(request)).SerializeToString()
+        text = warning_for(server.store, request, self._existing(requested.name))
+        warning = pb.TaskSetSubscriptionResponse(warning=text).SerializeToString()
         [result] = await self._propose(call, command)
-        await self._wait_cleared(wanted.name)
-        pause = self._pause_of(wanted.name) if result.body else b""
+        await self._wait_cleared(requested.name)
+        pause = self._pause_of(requested.name) if result.body else b""
         call.reply(server.header(result.revision) + result.body + pause + warning)
-
-    def _warning(self, request: pb.TaskSetSubscriptionRequest) -> str:
-        """Return how the effect of a request differs from what its caller may expect, or ""."""
-        wanted = request.subscription
-        known = self._known(request.subscription.name)
-        source = updated(known, wanted)
-        if known is not None and request.keep:
-            # An ordered subscription takes the options that it does not have yet.
-            given = [one for one in OPTIONS if known.HasField(one) or not known.is_ordered]
-            old, new = [Subscription.FromString(_DEFAULTS + one.SerializeToString()) for one in (known, source)]
-            others = [one.removesuffix("_ms") for one in given if getattr(old, one) != getattr(new, one)]
-            return (
-                f"the subscription {known.name} keeps its own {', '.join(others)}; set it to change that"
-                if others
-                else ""
-            )
-        if known is not None and not (has_start(request) or known.is_ordered or keys_of(source) == keys_of(known)):
-            return f"{known.name} reads its new topic or keys only from where it has read to; seek to choose the point"
-        if undated := snapshot_warning(self._server.store, 0, request.from_time):
-            return undated
-        if known is not None and has_start(request) and not self._has_level:
-            return f"below feature level 2, the messages that {known.name} has queued stay, and may arrive twice"
-        store = self._server.store
-        keys = range_bounds(source.key, source.range_end)
-        if known is None and not (source.pattern or request.from_revision or request.from_time or request.only_new):
-            sample = [KeyValue.FromString(row) for _, row in store.scan(*schema.latest_rows(*keys)).rows(SAMPLE_KEYS)]
-            if any(kv.mod_revision < store.pruned.highest(*range_bounds(kv.key, b"")) for kv in sample):
-                return f"{wanted.name} omits keys that are older than the history; `get` them, and give it a start"
-        return pruned_warning(store, request.from_revision, [keys])
 
     async def _require_ordered(self, call: Call, name: str) -> None:
         who = self._server.auth.identify(call)
@@ -173,26 +146,31 @@ class SubscriptionService:
     def _has_level(self) -> bool:
         return self._server.store.feature_level >= schema.LEVEL_DELIVERY
 
-    def _known(self, name: str) -> Subscription | None:
+    def _existing(self, name: str) -> Subscription | None:
         return self._server.tasks.ledger.sources.get(SUBSCRIPTION_QUEUE + name)
 
     def _is_unregistered(self, name: str) -> bool:
-        return self._known(name) is None and stored_offset(self._server.store, name) is not None
+        return self._existing(name) is None and stored_offset(self._server.store, name) is not None
 
     def _check_against_store(self, call: Call, request: pb.TaskSetSubscriptionRequest) -> None:
         """Check the pattern and the start position, and convert a start time to a revision. Raises KvError."""
         store = self._server.store
-        wanted = request.subscription
+        requested = request.subscription
         ledger = self._server.tasks.ledger
         if store.auth.enabled:  # check permissions first, because the errors below reveal something about the keys
             command = TaskCommand(set_subscription=request)
             check(refuse(store.auth, command, self._server.auth.identify(call), TaskRows(store), ledger))
-        known = self._known(wanted.name)
-        has_offset = stored_offset(store, wanted.name) is not None
-        is_new_pattern = not has_offset if known is None else known.pattern != wanted.pattern
-        if is_new_pattern and (error := foreign_syntax(wanted.pattern)) and not self._has_topic(wanted):
-            raise bad_request(error)
-        if request.keep and (has_offset if wanted.is_ordered else known is not None):
+
+        existing = self._existing(requested.name)
+        has_offset = stored_offset(store, requested.name) is not None
+        is_new_pattern = not has_offset if existing is None else existing.pattern != requested.pattern
+        if is_new_pattern:
+            problem = foreign_syntax(requested.pattern)
+            if problem and not self._has_topic(requested):
+                raise bad_request(problem)
+
+        has_position = has_offset if requested.is_ordered else existing is not None
+        if request.keep and has_position:
             # Ignore the requested start position: the subscription exists, and that position may be pruned by now.
             request.ClearField("from_revision")
             request.from_time = 0
@@ -202,29 +180,39 @@ class SubscriptionService:
             raise bad_request(f"from_revision cannot be negative, but is {request.from_revision}")
         if request.from_revision > store.current_revision + 1:
             raise FUTURE_REVISION.fresh()
-        if request.from_revision and not request.keep and (known is not None or has_offset):
-            source = updated(known, wanted)
-            first = store.horizon.highest(*range_bounds(source.key, source.range_end)) if source.key else 0
-            if max(request.from_revision, 2) < max(first, store.first_revision):
-                raise pruned_error(store, f"revision {request.from_revision}", first)
 
-    def _has_topic(self, wanted: Subscription) -> bool:
+        exists = existing is not None or has_offset
+        is_seek = request.from_revision > 0 and not request.keep
+        if exists and is_seek:
+            self._check_not_pruned(updated(existing, requested), request.from_revision)
+
+    def _check_not_pruned(self, source: Subscription, revision: int) -> None:
+        store = self._server.store
+        horizon = 0
+        if source.key:
+            horizon = store.horizon.highest(*range_bounds(source.key, source.range_end))
+        first_needed = max(revision, 2)  # revision 1 is the empty store, and has no change
+        if first_needed < max(horizon, store.first_revision):
+            raise pruned_error(store, f"revision {revision}", horizon)
+
+    def _has_topic(self, requested: Subscription) -> bool:
         """Whether there is a topic with exactly the name of the pattern."""
-        if not wanted.key.endswith(wanted.pattern.encode() + b"/"):
+        if not requested.key.endswith(requested.pattern.encode() + b"/"):
             return False
-        scan = self._server.store.scan_latest(wanted.key, wanted.range_end)
+        scan = self._server.store.scan_latest(requested.key, requested.range_end)
         # A scan stops early if it meets many keys of a revoked lease. Those keys also show that the topic exists.
         return bool(scan.rows(1)) or not scan.done
 
     def _revision_since(self, time: int) -> int:
-        ahead = (time - (self._server.log_time() - read_offset(self._server.store))) / SECOND
+        now = self._server.log_time() - read_offset(self._server.store)
+        ahead = (time - now) / SECOND
         if ahead > SKEW_SECONDS:
             raise KvError(FUTURE_REVISION.code, f"kvstore: the start lies {ahead:.0f} s in the future")
         return revision_since(self._server.store, time)
 
-    def _complete_for_older_members(self, request: pb.TaskSetSubscriptionRequest) -> None:
+    def _fill_in_omitted(self, request: pb.TaskSetSubscriptionRequest) -> None:
         """Fill in the settings that the request omits. Below LEVEL_DELIVERY, apply overwrites all settings."""
-        source = updated(self._known(request.subscription.name), request.subscription)
+        source = updated(self._existing(request.subscription.name), request.subscription)
         if not source.key:
             raise NO_KEYS.fresh()
         _clear_state(source)
@@ -248,6 +236,7 @@ class SubscriptionService:
         # Cancelling the others could affect a new subscription with the same name.
         state = pb.FAILED if self._has_level else pb.UNKNOWN
         await self._propose(call, TaskCommand(delete_subscription=request))
+
         store = self._server.store
         queue = SUBSCRIPTION_QUEUE + request.name
         budget = store.budget()
@@ -255,7 +244,8 @@ class SubscriptionService:
             after = ""
             while page := list_tasks(store, after, PAGE, prefix, state):
                 ids = [status.task.id for status in page if status.task.queue == queue]
-                await self._propose(call, *[TaskCommand(cancel=pb.TaskCancelRequest(id=id_)) for id_ in ids])
+                cancellations = [TaskCommand(cancel=pb.TaskCancelRequest(id=id_)) for id_ in ids]
+                await self._propose(call, *cancellations)
                 await budget.pause_if_spent()
                 after = page[-1].task.id
         await self._wait_cleared(request.name)
@@ -265,8 +255,10 @@ class SubscriptionService:
         check_name("the name of a subscription", request.name)
         if not 0 < request.place.revision < 10**18 or request.place.sub >= 10**9:
             raise bad_request("a dead letter needs the revision and position of its change")
+
         request.DiscardUnknownFields()
-        request.key, request.error = request.key[: dispatch.KEY_BYTES_MAX], shorten(request.error, ERROR_LENGTH_MAX)
+        request.key = request.key[: dispatch.KEY_BYTES_MAX]
+        request.error = shorten(request.error, ERROR_LENGTH_MAX)
         request.attempts = min(request.attempts, 2**31)
         if not self._server.quota.can_drain:
             raise NO_SPACE.fresh()
@@ -286,6 +278,7 @@ class SubscriptionService:
         source = ledger.sources.get(queue)
         if source is None or not source.is_ordered:
             raise NO_SUBSCRIPTION.fresh()
+
         retention = self._server.history.subscriptions
         if retention.is_behind(source):
             await retention.catch_up(queue)
@@ -298,50 +291,62 @@ class SubscriptionService:
         table = self._server.store.auth
         who = self._server.auth.identify(call)
         check(table.refuse_stale(who))
-        found = await self._lag.measure(
-            lambda name: name > request.after and refuse_queue(table, who, SUBSCRIPTION_QUEUE + name) is None, PAGE + 1
-        )
+
+        def is_listed(name: str) -> bool:
+            return name > request.after and refuse_queue(table, who, SUBSCRIPTION_QUEUE + name) is None
+
+        subscriptions = await self._lag.measure(is_listed, PAGE + 1)
         check_unchanged(self._server, table)
-        for one in found:
-            if table.refuse_read(who, one.key, one.range_end) is not None:
-                one.key = b""
-                one.range_end = b""
-                one.pattern = ""
-                one.unread = 0
-                one.has_more_unread = False
-                one.ClearField("deferred")  # this field holds digests of keys, from which the keys could be guessed
-        self._tasks.reply(call, pb.TaskSubscriptionsResponse(subscriptions=found[:PAGE], more=len(found) > PAGE))
+        for subscription in subscriptions:
+            if table.refuse_read(who, subscription.key, subscription.range_end) is not None:
+                _hide_keys(subscription)
+        response = pb.TaskSubscriptionsResponse(subscriptions=subscriptions[:PAGE], more=len(subscriptions) > PAGE)
+        self._tasks.reply(call, response)
 
 
-def fill_in(wanted: Subscription) -> None:
+def fill_in(subscription: Subscription) -> None:
     """Validate a client's subscription, and derive the keys of its topics. Raises KvError."""
-    check_name("the name of a subscription", wanted.name)
-    has_slash = "/" in wanted.name and not wanted.is_ordered  # an ordered subscription's name may have slashes
-    if has_slash or len(wanted.name.encode()) > SUBSCRIPTION_NAME_BYTES_MAX:
+    check_name("the name of a subscription", subscription.name)
+    has_slash = (
+        "/" in subscription.name and not subscription.is_ordered
+    )  # an ordered subscription's name may have slashes
+    if has_slash or len(subscription.name.encode()) > SUBSCRIPTION_NAME_BYTES_MAX:
         raise bad_request(
-            f"a subscription name can have at most {SUBSCRIPTION_NAME_BYTES_MAX} bytes and no slash: {wanted.name!r}"
+            f"a subscription name can have at most {SUBSCRIPTION_NAME_BYTES_MAX} bytes and no slash: "
+            f"{subscription.name!r}"
         )
     for name in ("backoff_ms", "backoff_max_ms", "run_timeout_ms"):
-        if not 0 <= getattr(wanted, name) <= DURATION_MS_MAX:
-            raise bad_request(f"{name} is {getattr(wanted, name)}: it must be from 0 to 100 years")
-    check_size("the key of a subscription", wanted.key, KEY_BYTES_MAX)
-    check_size("the range end of a subscription", wanted.range_end, KEY_BYTES_MAX)
-    _clear_state(wanted)
-    if wanted.pattern:
+        if not 0 <= getattr(subscription, name) <= DURATION_MS_MAX:
+            raise bad_request(f"{name} is {getattr(subscription, name)}: it must be from 0 to 100 years")
+    check_size("the key of a subscription", subscription.key, KEY_BYTES_MAX)
+    check_size("the range end of a subscription", subscription.range_end, KEY_BYTES_MAX)
+
+    _clear_state(subscription)
+    if subscription.pattern:
         try:
-            wanted.key = pattern_prefix(wanted.pattern)
+            subscription.key = pattern_prefix(subscription.pattern)
         except ValueError as error:
             raise bad_request(str(error)) from None
-        wanted.range_end = schema.after(wanted.key)
-        wanted.kind = Change.PUT
-    elif wanted.range_end and not wanted.key:
+        subscription.range_end = schema.after(subscription.key)
+        subscription.kind = Change.PUT
+    elif subscription.range_end and not subscription.key:
         raise bad_request("a subscription needs either a topic or a range of keys")
-    if wanted.range_end not in (b"", b"\0") and wanted.key >= wanted.range_end:
+    if subscription.range_end not in (b"", b"\0") and subscription.key >= subscription.range_end:
         raise bad_request(EMPTY_RANGE)
 
 
 def _clear_state(source: Subscription) -> None:
     """Clear the fields that only the cluster may set."""
     for field, _ in source.ListFields():
-        if field.name not in _GIVEN:
+        if field.name not in _CLIENT_FIELDS:
             source.ClearField(field.name)  # type: ignore[arg-type]
+
+
+def _hide_keys(subscription: Subscription) -> None:
+    """Clear all that would tell a user something about the subscribed keys."""
+    subscription.key = b""
+    subscription.range_end = b""
+    subscription.pattern = ""
+    subscription.unread = 0
+    subscription.has_more_unread = False
+    subscription.ClearField("deferred")  # this field holds digests of keys, from which the keys could be guessed

@@ -55,8 +55,8 @@ class Rows(Protocol):
 
 def read_alarms(rows: Rows) -> list[AlarmMember]:
     """All active alarms, by type and then by member."""
-    found = [_ROW.unpack_from(row, len(_ROWS)) for row, _ in rows.cluster_rows(_ROWS, _ROWS_END)]
-    return [AlarmMember(memberID=member, alarm=kind) for kind, member in found]
+    pairs = [_ROW.unpack_from(row, len(_ROWS)) for row, _ in rows.cluster_rows(_ROWS, _ROWS_END)]
+    return [AlarmMember(memberID=member, alarm=kind) for kind, member in pairs]
 
 
 def alarm_row(alarm: AlarmMember) -> bytes:
@@ -81,20 +81,29 @@ def check_alarm(request: AlarmRequest) -> None:
 def apply_alarm(group: WriteGroup, request: AlarmRequest) -> AppliedResult:
     """Apply an alarm request. The result's body is an AlarmResponse without its header."""
     check_alarm(request)
-    row = alarm_row(AlarmMember(memberID=request.memberID, alarm=request.alarm))
     if request.action == AlarmRequest.GET:
-        answer = of_type(read_alarms(group), request.alarm)
+        alarms = of_type(read_alarms(group), request.alarm)
     else:
-        wanted = request.action == AlarmRequest.ACTIVATE
-        known = group.get_cluster_row(row) is not None
-        answer = [AlarmMember(memberID=request.memberID, alarm=request.alarm)]
-        if request.alarm == AlarmType.NONE or not (wanted or known):
-            answer = []
-        elif wanted and not known:
+        alarms = _change_alarm(group, request)
+    return AppliedResult(group.current_revision, AlarmResponse(alarms=alarms).SerializeToString())
+
+
+def _change_alarm(group: WriteGroup, request: AlarmRequest) -> list[AlarmMember]:
+    """Raise or disarm an alarm. Returns the alarms to list in the response."""
+    if request.alarm == AlarmType.NONE:
+        return []
+    alarm = AlarmMember(memberID=request.memberID, alarm=request.alarm)
+    row = alarm_row(alarm)
+    is_active = group.get_cluster_row(row) is not None
+
+    if request.action == AlarmRequest.ACTIVATE:
+        if not is_active:
             group.put_cluster_row(row, b"")
-        elif not wanted:
-            group.delete_cluster_row(row)
-    return AppliedResult(group.current_revision, AlarmResponse(alarms=answer).SerializeToString())
+        return [alarm]
+    if is_active:
+        group.delete_cluster_row(row)
+        return [alarm]
+    return []
 
 
 def refusal(alarms: Raised, request: Request, txn: AnyTxn | None) -> KvError | None:
@@ -102,8 +111,15 @@ def refusal(alarms: Raised, request: Request, txn: AnyTxn | None) -> KvError | N
     op = request.WhichOneof("op")
     if AlarmType.CORRUPT in alarms and op in _WRITES:
         return errors.CORRUPT
-    # A worker gets its lease even if the store is full (from LEVEL_DELIVERY on).
-    if op == "lease_grant" and request.request_id == WORKER_LEASE:
-        return None
-    needs_space = op == "lease_grant" or (task_cost(request.task) if op == "task" else txn_cost(txn)) > 0
-    return errors.NO_SPACE if needs_space and AlarmType.NOSPACE in alarms else None
+    if AlarmType.NOSPACE in alarms and _needs_space(request, txn):
+        return errors.NO_SPACE
+    return None
+
+
+def _needs_space(request: Request, txn: AnyTxn | None) -> bool:
+    if request.HasField("lease_grant"):
+        # A worker gets its lease even if the store is full (from LEVEL_DELIVERY on).
+        return request.request_id != WORKER_LEASE
+    if request.HasField("task"):
+        return task_cost(request.task) > 0
+    return txn_cost(txn) > 0

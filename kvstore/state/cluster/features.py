@@ -18,7 +18,8 @@ def apply_feature_level(group: WriteGroup, request: FeatureLevel) -> AppliedResu
     if request.level > schema.LEVEL_NEWEST:
         raise UnknownRequest(f"feature level {request.level}, which this member does not know: upgrade this member")
     if request.level > group.feature_level:
-        if group.feature_level < schema.LEVEL_TRANSACTIONS <= request.level and group.current_revision > 1:
+        begins_recording_ttls = group.feature_level < schema.LEVEL_TRANSACTIONS <= request.level
+        if begins_recording_ttls and group.current_revision > 1:
             group.ttl_records.rows[schema.TTLS_UNRECORDED] = schema.pack_u64(group.current_revision)
         group.feature_level = request.level
         group.put_cluster_row(schema.FEATURE_LEVEL, schema.pack_u64(request.level))

@@ -86,7 +86,8 @@ class Member:
 
 def member_id(peer_urls: list[str], token: str) -> int:
     """Compute a member's id. `token` is the cluster token, or the current time for a member that is added later."""
-    digest = sha1(("".join(sorted(peer_urls)) + token).encode(), usedforsecurity=False).digest()
+    text = "".join(sorted(peer_urls)) + token
+    digest = sha1(text.encode(), usedforsecurity=False).digest()
     return int.from_bytes(digest[:8], "big")
 
 
@@ -100,7 +101,7 @@ def invited_id(token: str) -> int:
 
 
 def cluster_id(member_ids: list[int]) -> int:
-    joined = b"".join(schema.pack_u64(one) for one in sorted(member_ids))
+    joined = b"".join(schema.pack_u64(id_) for id_ in sorted(member_ids))
     return int.from_bytes(sha1(joined, usedforsecurity=False).digest()[:8], "big")
 
 
@@ -118,7 +119,7 @@ def _decode(row: bytes) -> Member:
 
 def _first_of(members: list[Member]) -> list[Member]:
     """Return the members as `bootstrap` wrote them, without the fields that log entries set later."""
-    return [Member(id=one.id, name=one.name, peer_urls=one.peer_urls) for one in members]
+    return [Member(id=member.id, name=member.name, peer_urls=member.peer_urls) for member in members]
 
 
 class ClusterTable:
@@ -198,11 +199,12 @@ def apply_publish(group: WriteGroup, publish: MemberPublish) -> AppliedResult | 
     row = group.get_cluster_row(_row(publish.member))
     if row is None:
         return errors.MEMBER_NOT_FOUND
-    known = _decode(row)
-    if known.instance not in {0, publish.instance}:
+    stored = _decode(row)
+    if stored.instance not in {0, publish.instance}:
         return OTHER_INSTANCE
-    changed = replace(known, name=publish.name, client_urls=tuple(publish.client_urls), instance=publish.instance)
-    group.put_cluster_row(_row(known.id), _encode(changed))
+
+    changed = replace(stored, name=publish.name, client_urls=tuple(publish.client_urls), instance=publish.instance)
+    group.put_cluster_row(_row(stored.id), _encode(changed))
     if publish.HasField("invitation"):
         _invite(group, publish.invitation)
     if publish.HasField("voters_wanted"):
@@ -213,11 +215,13 @@ def apply_publish(group: WriteGroup, publish: MemberPublish) -> AppliedResult | 
 
 
 def _change_timeline(group: WriteGroup, change: TimelineChange) -> None:
-    if (group.get_cluster_row(_TIMELINE) or b"") == change.replaces.encode():
+    current = group.get_cluster_row(_TIMELINE) or b""
+    if current == change.replaces.encode():
         group.put_cluster_row(_TIMELINE, change.name.encode())
 
 
 def _invite(group: WriteGroup, invitation: Invitation) -> None:
+    """Store an invitation, and delete those that have expired."""
     for row, until in group.cluster_rows(_INVITATIONS, _INVITATIONS_END):
         if schema.unpack_u64(until) <= invitation.made:
             group.delete_cluster_row(row)
@@ -226,14 +230,15 @@ def _invite(group: WriteGroup, invitation: Invitation) -> None:
 
 def apply_update(group: WriteGroup, request: rpc_pb2.MemberUpdateRequest) -> AppliedResult | KvError:
     members = _members(group)
-    known = members.get(request.ID)
-    if known is None:
+    stored = members.get(request.ID)
+    if stored is None:
         return errors.MEMBER_NOT_FOUND
-    taken = {url for member in members.values() if member.id != known.id for url in member.peer_urls}
-    if not taken.isdisjoint(request.peerURLs):
-        return errors.PEER_URL_EXISTS
+    for other in members.values():
+        if other.id != stored.id and set(other.peer_urls) & set(request.peerURLs):
+            return errors.PEER_URL_EXISTS
+
     _keep_first(group, members)
-    group.put_cluster_row(_row(known.id), _encode(replace(known, peer_urls=tuple(request.peerURLs))))
+    group.put_cluster_row(_row(stored.id), _encode(replace(stored, peer_urls=tuple(request.peerURLs))))
     return AppliedResult(group.current_revision, b"")
 
 
@@ -242,6 +247,7 @@ def apply_configuration(group: WriteGroup, data: bytes, context: bytes, joint: b
     group.put_cluster_row(schema.META_CONFIGURATION, data)
     if joint or not context:
         return
+
     change = MemberChange.FromString(context)
     members = _members(group)
     _keep_first(group, members)
@@ -278,8 +284,12 @@ def replace_members(
     else:
         ranges += [(_REMOVED, _REMOVED_END), (schema.META_SEEN, schema.after(schema.META_SEEN))]
         rows.append(_FIRST_ROW)
-    for row in rows + [row for low, high in ranges for row, _ in group.cluster_rows(low, high)]:
+
+    for low, high in ranges:
+        rows += [row for row, _ in group.cluster_rows(low, high)]
+    for row in rows:
         group.delete_cluster_row(row)
+
     group.put_cluster_row(_ID_ROW, schema.pack_u64(cluster))
     group.put_cluster_row(_LINEAGE, lineage.encode())
     for member in members:
@@ -292,6 +302,8 @@ def _members(group: WriteGroup) -> dict[int, Member]:
 
 
 def _keep_first(group: WriteGroup, members: dict[int, Member]) -> None:
+    """Save the members that the cluster began with, if this is the first change."""
     if group.get_cluster_row(_FIRST_ROW) is None:
-        first = rpc_pb2.MemberListResponse(members=[one.message() for one in _first_of(list(members.values()))])
+        messages = [member.message() for member in _first_of(list(members.values()))]
+        first = rpc_pb2.MemberListResponse(members=messages)
         group.put_cluster_row(_FIRST_ROW, first.SerializeToString(deterministic=True))

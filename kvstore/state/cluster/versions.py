@@ -36,20 +36,25 @@ class Versions(NamedTuple):
 
 def parse_minor(text: str) -> Minor | None:
     """Major and minor of a version, or None if the text is not a version."""
-    found = _SEMVER.fullmatch(text)
-    return None if found is None else (int(found[1]), int(found[2]))
+    match = _SEMVER.fullmatch(text)
+    if match is None:
+        return None
+    return int(match[1]), int(match[2])
 
 
-def short(minor: Minor) -> str:
-    return f"{minor[0]}.{minor[1]}"
+def short(version: Minor) -> str:
+    major, minor = version
+    return f"{major}.{minor}"
 
 
-def long(minor: Minor) -> str:
-    return f"{minor[0]}.{minor[1]}.0"
+def long(version: Minor) -> str:
+    return f"{short(version)}.0"
 
 
 def read_versions(get: Callable[[bytes], bytes | None]) -> Versions:
-    return Versions(*[parse_minor((get(row) or b"").decode()) for row in (_VERSION_ROW, _TARGET_ROW)])
+    cluster = get(_VERSION_ROW) or b""
+    target = get(_TARGET_ROW) or b""
+    return Versions(parse_minor(cluster.decode()), parse_minor(target.decode()))
 
 
 def check_downgrade(versions: Versions, request: DowngradeRequest) -> Minor | None:
@@ -60,13 +65,15 @@ def check_downgrade(versions: Versions, request: DowngradeRequest) -> Minor | No
         return None
     if request.action not in (DowngradeRequest.VALIDATE, DowngradeRequest.ENABLE):
         raise errors.UNKNOWN_METHOD.fresh()
+
     target = parse_minor(request.version)
     cluster = versions.cluster
     if target is None:
         raise errors.WRONG_DOWNGRADE_FORMAT.fresh()
     if cluster is None:
         raise errors.CLUSTER_VERSION_UNAVAILABLE.fresh()
-    if target != (cluster[0], cluster[1] - 1):
+    major, minor = cluster
+    if target != (major, minor - 1):
         raise errors.INVALID_DOWNGRADE_TARGET.fresh()
     if versions.target is not None:
         raise errors.DOWNGRADE_IN_PROCESS.fresh()
@@ -75,7 +82,8 @@ def check_downgrade(versions: Versions, request: DowngradeRequest) -> Minor | No
 
 def downgrade_body(versions: Versions) -> bytes:
     """An encoded DowngradeResponse without its header."""
-    return DowngradeResponse(version=short(versions.cluster) if versions.cluster else "").SerializeToString()
+    version = short(versions.cluster) if versions.cluster else ""
+    return DowngradeResponse(version=version).SerializeToString()
 
 
 def apply_downgrade(group: WriteGroup, request: DowngradeRequest) -> AppliedResult:
@@ -89,18 +97,18 @@ def apply_downgrade(group: WriteGroup, request: DowngradeRequest) -> AppliedResu
     return AppliedResult(group.current_revision, downgrade_body(versions))
 
 
-def may_become(versions: Versions, wanted: Minor) -> bool:
-    """Whether the cluster version may change to `wanted`: only upwards, or to the target of a downgrade.
+def may_become(versions: Versions, version: Minor) -> bool:
+    """Whether the cluster version may change to `version`: only upwards, or to the target of a downgrade.
 
     Apply repeats this check, since the leader may have proposed the change from an outdated state.
     """
     if versions.target is not None:
-        return wanted == versions.target != versions.cluster
-    return versions.cluster is None or wanted > versions.cluster
+        return version == versions.target and version != versions.cluster
+    return versions.cluster is None or version > versions.cluster
 
 
 def apply_cluster_version(group: WriteGroup, request: ClusterVersion) -> AppliedResult:
-    wanted = parse_minor(request.version)
-    if wanted is not None and may_become(read_versions(group.get_cluster_row), wanted):
-        group.put_cluster_row(_VERSION_ROW, long(wanted).encode())
+    version = parse_minor(request.version)
+    if version is not None and may_become(read_versions(group.get_cluster_row), version):
+        group.put_cluster_row(_VERSION_ROW, long(version).encode())
     return AppliedResult(group.current_revision, b"")

@@ -6,7 +6,7 @@
     u QUEUE KEY           -> ID                the unfinished task that has this unique key
     R ID                  -> BYTES             the room for the failure of a final task that waits for its group
 
-submission.py, attempts.py and timers.py build their commands from these steps.
+The modules in commands/ are built from these steps.
 """
 
 from collections.abc import Callable, Sequence
@@ -45,6 +45,7 @@ from kvstore.state.tasks.reads import (
     read_end,
     read_options,
     read_task,
+    read_unsuccessful_end,
 )
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables import finished
@@ -53,7 +54,7 @@ from kvstore.state.tasks.tables.consumer_groups import (
     KEEP_MESSAGE_MS,
     is_subscription,
 )
-from kvstore.state.tasks.tables.groups import Groups
+from kvstore.state.tasks.tables.groups import Groups, is_in_group
 from kvstore.state.tasks.tables.index import (
     PRUNABLE,
     TASK_BYTES,
@@ -113,12 +114,16 @@ class Lifecycle:
     def _release_successors(self, now: int) -> None:
         for delivery in self.gone:  # the list grows during the loop, since `end` appends each cancelled successor
             following = self.ledger.next_turn(delivery)
-            if following is not None and following.task.is_cancelled:
+            if following is None:
+                continue
+            if following.task.is_cancelled:
                 self.ledger.withdraw(following)
                 self.end(following, CANCELLED, now)
-            elif following is not None:
+            else:
                 self.ledger.offer(following, now)
         self.gone.clear()
+
+    # -- creating ------------------------------------------------------------------------------------
 
     def is_known(self, id_: str) -> bool:
         return self.rows.get(TASKS + id_.encode()) is not None
@@ -129,14 +134,20 @@ class Lifecycle:
 
     def replaces(self, task: Task) -> bool:
         """Whether the task would take over the id of a cancelled task. Tasks of groups are never replaced."""
-        if not self.has_transactions or task.then or task.waits_for or not self.is_known(task.id):
+        if not self.has_transactions or is_in_group(task):
             return False
-        delivery = self.ledger.find(task.id)
-        end = None if self.rows.get(UNSUCCESSFUL + task.id.encode()) is None else read_end(self.rows, task.id)
-        if not ((delivery is not None and delivery.task.is_cancelled) or (end is not None and end.state == CANCELLED)):
+        if not self.is_known(task.id) or not self._is_cancelled(task.id):
             return False
         old = read_options(self.rows, task.id)
-        return old.queue == task.queue and not (old.then or old.waits_for)
+        return old.queue == task.queue and not is_in_group(old)
+
+    def _is_cancelled(self, id_: str) -> bool:
+        """Whether the task has been cancelled, even if its attempt is still running."""
+        end = read_unsuccessful_end(self.rows, id_)
+        if end is not None and end.state == CANCELLED:
+            return True
+        delivery = self.ledger.find(id_)
+        return delivery is not None and delivery.task.is_cancelled
 
     def _create_once(self, task: Task, now: int) -> str:
         if self.is_known(task.id):
@@ -154,26 +165,29 @@ class Lifecycle:
         """Return the id of the task that currently owns this task's unique key, if any."""
         return self.rows.get(unique_row(task.queue, task.unique_key)) if task.unique_key else None
 
-    def new_among(self, wanted: Sequence[Task]) -> list[Task]:
+    def new_among(self, tasks: Sequence[Task]) -> list[Task]:
         """Return the tasks that `create_all` would create: those whose id and unique key are free."""
-        new = unknown_tasks(self.is_duplicate, wanted)
+        new = unknown_tasks(self.is_duplicate, tasks)
         return [task for task in new if not self.unique_key_owner(task)]
 
     def create_all(self, tasks: Sequence[Task], now: int) -> list[str]:
-        joining = [task for task in tasks if task.then and self.has_isolation and not self.is_known(task.id)]
+        """Create the tasks that do not exist. Returns an id for each task, as `create` does."""
+        joining = [task for task in tasks if task.then and not self.is_known(task.id)]
         ids = [self._create_once(task, now) for task in tasks]
-        for task in joining:
-            self.groups.bind(task.id, self.group_identity(task.then) or "")
+        if self.has_isolation:
+            for task in joining:
+                self.groups.bind(task.id, self.group_identity(task.then) or "")
         return ids
 
     def create(self, task: Task, now: int) -> str:
         """Create a task whose id is new. Returns that id, or the id of the existing task that owns its unique key."""
         id_ = task.id
         if task.unique_key:
-            other = self.unique_key_owner(task)
-            if other is not None:
-                return other.decode()
+            owner = self.unique_key_owner(task)
+            if owner is not None:
+                return owner.decode()
             self.rows.put(unique_row(task.queue, task.unique_key), id_.encode())
+
         totals = self.ledger.totals
         queue = task.queue
         is_indexed = self.has_index and not is_subscription(queue)
@@ -188,10 +202,15 @@ class Lifecycle:
             self.ledger.usage.add(queue, len(definition) + TASK_BYTES)
         if task.is_workflow:
             self.journals.open(id_, queue if is_indexed else "")
+
         if task.waits_for:
             self.block(task)
-            self.groups.open(task, f"\0{self.ledger.next_number()}" if self.has_transactions else "")
-        elif not (self.has_transactions and task.HasField("failure") and self._cancel_if_no_room(task, now)):
+            serial = f"\0{self.ledger.next_number()}" if self.has_transactions else ""
+            self.groups.open(task, serial)
+        elif self.has_transactions and task.HasField("failure"):  # the task is a failure handler
+            if not self._cancel_if_no_room(task, now):
+                self._begin(task, now)
+        else:
             self._begin(task, now)
         if queue in self.ledger.queues:  # a group's final task is not enqueued yet, so its queue may not exist
             self.ledger.queues[queue].submitted += 1
@@ -201,7 +220,10 @@ class Lifecycle:
         """Index a final task that waits for its group, and reserve the room for its failure."""
         listing = new_delivery(task).listing
         write_rows(self.rows, listing, task.queue, task.id, BLOCKED, b"")
-        if listing and self.has_finished_limit and (reserved := failure_bytes(task)):
+        if not listing or not self.has_finished_limit:
+            return
+        reserved = failure_bytes(task)
+        if reserved:
             self.rows.put(RESERVATIONS + task.id.encode(), pack_u64(reserved))
             self.ledger.totals.bytes += reserved
 
@@ -213,28 +235,37 @@ class Lifecycle:
             self.ledger.totals.bytes -= unpack_u64(reserved)
 
     def _begin(self, task: Task, now: int) -> None:
-        start = task.start_time_ms and task.start_time_ms * MILLISECOND + cluster_time.time_offset(self.rows)
+        """Enqueue a task, to start after its delay and not before its start time."""
+        start = 0
+        if task.start_time_ms:
+            start = task.start_time_ms * MILLISECOND + cluster_time.time_offset(self.rows)
         self.offer(task, now, max(now + task.delay_ms * MILLISECOND, start))
 
     def offer(self, task: Task, now: int, at: int) -> None:
+        """Enqueue a task that may start at the time `at`, and set the timers of its start timeout and deadline."""
         delivery = new_delivery(task)
         if not task.payload and delivery.listing:  # `read_options` may have left out a large one
             delivery.listing = listing_of(task, definition_bytes(self.rows, task.id), task.submitted)
         if task.waits_for:
             self._unblock(new_delivery(task))
+
         if task.start_timeout_ms:
             latest = max(now, at) + task.start_timeout_ms * MILLISECOND
             delivery.task.late = self.set_timer(latest, LATE, task.id)
         if task.deadline_ms and self.has_transactions:
             deadline = max(now, at) + task.deadline_ms * MILLISECOND
             delivery.task.deadline = timer_row(deadline, self.set_timer(deadline, DEADLINE, task.id))
-        if self.has_finished_limit and (reserved := failure_bytes(task)):
-            delivery.task.reserved_bytes = reserved
-            self.ledger.totals.bytes += reserved
+        if self.has_finished_limit:
+            reserved = failure_bytes(task)
+            if reserved:
+                delivery.task.reserved_bytes = reserved
+                self.ledger.totals.bytes += reserved
+
         delivery.at = at
         self.enter(delivery, now)
 
     def enter(self, delivery: Delivery, now: int) -> None:
+        """Pass a delivery to the ledger, behind the earlier tasks with its ordering key."""
         if delivery.order:
             self.ledger.line_up(delivery, now)
         else:
@@ -245,6 +276,8 @@ class Lifecycle:
         self.rows.put(timer_row(time, number), kind + id_.encode())
         return number
 
+    # -- retrying and finishing ----------------------------------------------------------------------
+
     def attempt_failed(
         self, delivery: Delivery, error: str, now: int, *, is_final: bool = False, delay_ms: int | None = None
     ) -> "TaskState.ValueType":
@@ -253,11 +286,14 @@ class Lifecycle:
         if delivery.task.is_cancelled:
             return self.end(delivery, CANCELLED, now, error=error)
         self.ledger.queues[delivery.queue].failed += 1
+
         counted = delivery.attempt - delivery.excused
         if is_final or counted > retries(task):
             return self.end(delivery, FAILED, now, error=error)
         self.set_error(delivery, error)
-        delivery.at = now + (backoff_ms(task, counted) if delay_ms is None else delay_ms) * MILLISECOND
+        if delay_ms is None:
+            delay_ms = backoff_ms(task, counted)
+        delivery.at = now + delay_ms * MILLISECOND
         self.ledger.offer(delivery, now)
         return DELAYED
 
@@ -281,22 +317,25 @@ class Lifecycle:
         error: str = "",
         unread_signals: int = 0,
     ) -> "TaskState.ValueType":
+        """Finish a task that has left the ledger: store its outcome, and notify whatever depends on it."""
         # Reading a field of a protobuf is slow, and most tasks have no `note`.
         note = delivery.task
         has_note = delivery.HasField("task")
         id_ = delivery.item
         queue = delivery.queue
-        keep = KEEP_MESSAGE_MS if state != FAILED and is_subscription(queue) else keep_ms(note, state)
+        is_message = is_subscription(queue)
+        keep = KEEP_MESSAGE_MS if is_message and state != FAILED else keep_ms(note, state)
         if delivery.order:
             self.gone.append(delivery)
         if has_note:
             self._release(queue, note)
+
         timer = self.set_timer(now + keep * MILLISECOND, DELETE, id_)
         end = TaskEnd(
             state=state, token=delivery.number, attempt=delivery.attempt, worker=delivery.holder, time=now, timer=timer
         )
-        if state != DONE and self.has_run_status and (head := self.journals.head(id_)) is not None:
-            unread_signals = max(head.signals - head.received_signals, 0)
+        if state != DONE and self.has_run_status:
+            unread_signals = self._unread_signals(id_)
         if unread_signals:
             end.unread_signals = unread_signals
         if result or error or delivery.error_bytes:
@@ -304,6 +343,7 @@ class Lifecycle:
             end.error = error
             end.error_size = len(error.encode()) if self.counts_errors else 0
             self.ledger.totals.bytes += len(result) + end.error_size - delivery.error_bytes
+
         if self.has_index:
             self._set_listing(queue, id_, delivery, end)
             self.index_end(queue, id_, end, is_kept=has_note and bool(note.keep_ms))
@@ -313,13 +353,24 @@ class Lifecycle:
         if state != DONE:
             self.rows.put(UNSUCCESSFUL + id_.encode(), b"")
         self.ended.append(id_)
-        if has_note and note.HasField("parent"):
-            self._tell_parent(id_, note.parent, end)
-        if has_note and note.then and self._is_same_group(id_, note.then):
-            self._one_ended(id_, note.then, state, now)
-        if state == FAILED and self.has_transactions and not is_subscription(queue):
+
+        if has_note:
+            self._notify_dependents(id_, note, end)
+        if state == FAILED and self.has_transactions and not is_message:
             self._submit_handler(read_options(self.rows, id_), end)
         return state
+
+    def _unread_signals(self, id_: str) -> int:
+        head = self.journals.head(id_)
+        if head is None:
+            return 0
+        return max(head.signals - head.received_signals, 0)
+
+    def _notify_dependents(self, id_: str, note: TaskDelivery, end: TaskEnd) -> None:
+        if note.HasField("parent"):
+            self._notify_parent(id_, note.parent, end)
+        if note.then and self._is_same_group(id_, note.then):
+            self._member_finished(id_, note.then, end.state, end.time)
 
     def _release(self, queue: str, note: TaskDelivery) -> None:
         """Give up what a task has only while it is unfinished."""
@@ -354,21 +405,29 @@ class Lifecycle:
         size = _outcome_bytes(queue, end)
         prunable = 0
         if state != FAILED and not is_kept:
-            head = self.journals.head(id_) if is_run(listing) else None
-            prunable = size + prunable_definition_bytes(listing) + (0 if head is None else journal_bytes(head))
+            prunable = size + prunable_definition_bytes(listing)
+            if is_run(listing):
+                head = self.journals.head(id_)
+                if head is not None:
+                    prunable += journal_bytes(head)
             if prunable < TASK_BYTES:
                 # A result is not given up for less space than its task would go on using. A cancelled task goes whole.
                 prunable = 0 if state == DONE else TASK_BYTES
             end.prunable_bytes = prunable
-        write_rows(self.rows, listing, queue, id_, state + (PRUNABLE if prunable else 0), b"")
+
+        index_state = state + PRUNABLE if prunable else int(state)
+        write_rows(self.rows, listing, queue, id_, index_state, b"")
         self.ledger.usage.add(queue, size, prunable)
         finished.count_task(self.rows, self.ledger, queue, id_, end, 1)
 
     def unindex_end(self, queue: str, id_: str, end: TaskEnd) -> None:
         if listing := end.listing:
-            write_rows(self.rows, listing, queue, id_, end.state + (PRUNABLE if end.prunable_bytes else 0), None)
+            index_state = end.state + PRUNABLE if end.prunable_bytes else int(end.state)
+            write_rows(self.rows, listing, queue, id_, index_state, None)
             self.ledger.usage.add(queue, -_outcome_bytes(queue, end), -end.prunable_bytes)
             finished.count_task(self.rows, self.ledger, queue, id_, end, -1)
+
+    # -- runs, failure handlers and groups -----------------------------------------------------------
 
     def notify(self, id_: str, head: JournalHead, entry: JournalEntry, now: int) -> None:
         """Append an entry to the journal of a workflow run, and wake the run if it is suspended."""
@@ -382,7 +441,8 @@ class Lifecycle:
             delivery.at = 0
             self.ledger.offer(delivery, now)
 
-    def _tell_parent(self, id_: str, parent: TaskParent, end: TaskEnd) -> None:
+    def _notify_parent(self, id_: str, parent: TaskParent, end: TaskEnd) -> None:
+        """Copy the outcome of a child to its parent's journal."""
         head = self.journals.head(parent.id)
         if head is None or head.serial != parent.serial:  # the parent has been deleted
             return
@@ -392,8 +452,10 @@ class Lifecycle:
         else:
             entry.state = FAILED
             entry.error = "the parent's journal has no room for the result of its child"
-        if end.state != DONE and (own := self.journals.head(id_)) is not None:
-            head.has_compensated |= own.has_compensated  # resuming the parent may resume this child
+        if end.state != DONE:
+            child_head = self.journals.head(id_)
+            if child_head is not None and child_head.has_compensated:
+                head.has_compensated = True  # resuming the parent may resume this child
         self.notify(parent.id, head, entry, end.time)
 
     def _submit_handler(self, task: Task, end: TaskEnd) -> None:
@@ -407,60 +469,69 @@ class Lifecycle:
 
     def counts_failure(self, id_: str, then: str) -> bool:
         """Whether the group's final task `then` is still waiting, and may run even if the task `id_` fails."""
-        is_waiting = self.has_transactions and self.groups.left(then) is not None
-        return is_waiting and read_options(self.rows, then).allow_failures and self._is_same_group(id_, then)
+        if not self.has_transactions or self.groups.left(then) is None:
+            return False
+        return read_options(self.rows, then).allow_failures and self._is_same_group(id_, then)
 
-    def group_identity(self, last: str) -> str | None:
-        """Return a unique identity for the group whose final task is `last`, since task ids can be reused."""
-        queue = queue_of(self.rows, last)
-        return None if queue is None else queue + self.groups.serial(last)
+    def group_identity(self, final_id: str) -> str | None:
+        """Return a unique identity for the group whose final task is `final_id`, since task ids can be reused."""
+        queue = queue_of(self.rows, final_id)
+        return None if queue is None else queue + self.groups.serial(final_id)
 
     def _is_same_group(self, id_: str, then: str) -> bool:
         """Whether `then` is still the final task of this task's group, and not a newer task that reuses the id."""
         bound = self.groups.bound_group(id_)
         return bound is None or bound == self.group_identity(then)
 
-    def _one_ended(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
+    def _member_finished(self, id_: str, then: str, state: "TaskState.ValueType", now: int) -> None:
         """Update the group whose final task is `then`, after its member task `id_` has finished."""
         if state != DONE and not self.counts_failure(id_, then):
             # Fail the group's final task through a timer. That task may itself belong to a group, so a direct call
             # could recurse without limit.
             self.set_timer(now, GROUP_FAILED, f"{then}\0{id_}")
         elif self.groups.one_done(then):
-            task = read_options(self.rows, then)
-            end = read_end(self.rows, then)
-            if end is None or end.state == FAILED:
-                if end is not None:
-                    self.delete_end(task, end)
-                if not self._cancel_if_no_room(task, now):
-                    self._begin(task, now)
+            self._begin_final_task(then, now)
+
+    def _begin_final_task(self, id_: str, now: int) -> None:
+        task = read_options(self.rows, id_)
+        end = read_end(self.rows, id_)
+        if end is not None:
+            if end.state != FAILED:
+                return
+            self.delete_end(task, end)  # it had failed with a task of its group, which has been retried since
+        if not self._cancel_if_no_room(task, now):
+            self._begin(task, now)
 
     def fail_group(self, ids: str, now: int) -> None:
+        """Fail a group's final task. `ids` has its id, a zero byte, and the id of the task that has failed."""
         then, _, id_ = ids.partition("\0")
         end = read_end(self.rows, id_)
-        has_failed = end is not None and end.state != DONE
-        if not has_failed or self.groups.left(then) is None or read_end(self.rows, then) is not None:
-            return
+        if end is None or end.state == DONE:
+            return  # the task has been retried since the timer was set
+        if self.groups.left(then) is None or read_end(self.rows, then) is not None:
+            return  # the final task no longer waits
+
         failed = read_options(self.rows, id_)
-        last = read_options(self.rows, then)
-        if self.has_isolation and not (failed.then == then and self._is_same_group(id_, then)):
+        final_task = read_options(self.rows, then)
+        is_member = failed.then == then and self._is_same_group(id_, then)
+        if self.has_isolation and not is_member:
             return  # another task has reused one of the two ids since the timer was set
-        if not self._cancel_if_no_room(last, now):
+        if not self._cancel_if_no_room(final_task, now):
             state = "was dead-lettered or cancelled" if self.has_index else "is dead"
             error = f"the task {id_} of its group {state}; retry that one, and this one follows"
-            self.end(new_delivery(last), FAILED, now, error=error)
+            self.end(new_delivery(final_task), FAILED, now, error=error)
 
-    def _cancel_if_no_room(self, last: Task, now: int) -> bool:
-        """Cancel the task if creating its queue would exceed the maximum number of queues. Returns True if so.
-
-        `last` is a group's final task or a failure handler.
-        """
-        if not self.has_isolation or has_room_later(self.ledger, last.queue):
+    def _cancel_if_no_room(self, task: Task, now: int) -> bool:
+        """Cancel a final task or a failure handler if its queue would be one too many. Returns True if so."""
+        if not self.has_isolation or has_room_later(self.ledger, task.queue):
             return False
-        self.end(new_delivery(last), CANCELLED, now, error="there are too many queues; retry it when there are fewer")
+        self.end(new_delivery(task), CANCELLED, now, error="there are too many queues; retry it when there are fewer")
         return True
 
+    # -- deleting ------------------------------------------------------------------------------------
+
     def delete_end(self, task: Task, end: TaskEnd) -> None:
+        """Delete the outcome of a finished task, so that the task can be retried or removed."""
         self.rows.delete_large(ENDS + task.id.encode(), end.ByteSize())
         self.ledger.totals.bytes -= len(end.result) + end.error_size
         self.unindex_end(task.queue, task.id, end)
@@ -470,13 +541,17 @@ class Lifecycle:
             self.rows.put(UNSUCCESSFUL + task.id.encode(), None)
 
     def remove(self, task: Task, end: TaskEnd, now: int) -> None:
+        """Delete a finished task with all its rows."""
         self.delete_end(task, end)
         if task.waits_for:
             self.groups.remove(task.id)
         if task.then:
             self.groups.unbind(task.id)
-        if task.is_workflow and (serial := self.journals.close(task.id)):
-            self.set_timer(now, JOURNAL, str(serial))
+        if task.is_workflow:
+            serial = self.journals.close(task.id)
+            if serial:
+                self.set_timer(now, JOURNAL, str(serial))
+
         size = self.rows.delete_large(TASKS + task.id.encode(), task.ByteSize())
         self.ledger.totals.bytes -= size + TASK_BYTES
         if task.submitted:
@@ -500,13 +575,17 @@ class Lifecycle:
 
 def _outcome_bytes(queue: str, end: TaskEnd) -> int:
     """Return what finishing adds to the usage of a task's queue. A message counts only once it is dead-lettered."""
-    return len(end.result) + end.error_size + (TASK_BYTES if is_subscription(queue) else 0)
+    size = len(end.result) + end.error_size
+    return size + TASK_BYTES if is_subscription(queue) else size
 
 
 def new_delivery(task: Task) -> Delivery:
+    """Return the ledger's record of a task. Setting fields is slow, so the options that most tasks lack are skipped."""
     delivery = Delivery(queue=task.queue, item=task.id)
     if task.priority or task.run_timeout_ms or task.order:
-        delivery.priority, delivery.hold_ms, delivery.order = task.priority, task.run_timeout_ms, task.order
+        delivery.priority = task.priority
+        delivery.hold_ms = task.run_timeout_ms
+        delivery.order = task.order
     if task.heartbeat_timeout_ms or task.keep_ms or task.unique_key or task.then:
         note = TaskDelivery(
             heartbeat_ms=task.heartbeat_timeout_ms, keep_ms=task.keep_ms, unique_key=task.unique_key, then=task.then
@@ -519,18 +598,22 @@ def new_delivery(task: Task) -> Delivery:
     return delivery
 
 
-def unknown_tasks(is_duplicate: Callable[[Task], bool], wanted: Sequence[Task]) -> list[Task]:
-    """Return the tasks whose ids are new, except those that share a unique key with an earlier one of `wanted`."""
-    firsts = first_by_unique_key(wanted)
-    return [
-        task
-        for task in wanted
-        if not is_duplicate(task) and firsts.get((task.queue, task.unique_key), task.id) == task.id
-    ]
+def unknown_tasks(is_duplicate: Callable[[Task], bool], tasks: Sequence[Task]) -> list[Task]:
+    """Return the tasks whose ids are new, except those that share a unique key with an earlier one of `tasks`."""
+    first_ids = first_by_unique_key(tasks)
+    unknown = []
+    for task in tasks:
+        if is_duplicate(task):
+            continue
+        first_id = first_ids.get((task.queue, task.unique_key), task.id)
+        if first_id == task.id:
+            unknown.append(task)
+    return unknown
 
 
-def first_by_unique_key(wanted: Sequence[Task]) -> dict[tuple[str, str], str]:
-    return {(task.queue, task.unique_key): task.id for task in reversed(wanted) if task.unique_key}
+def first_by_unique_key(tasks: Sequence[Task]) -> dict[tuple[str, str], str]:
+    """Return the id of the first task for each pair of a queue and a unique key."""
+    return {(task.queue, task.unique_key): task.id for task in reversed(tasks) if task.unique_key}
 
 
 def unique_row(queue: str, key: str) -> bytes:

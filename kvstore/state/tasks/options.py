@@ -13,11 +13,11 @@ _NOTE_BYTES: Final = 100  # room for an error or an id that the cluster writes i
 
 def with_handlers(tasks: Iterable[Task]) -> list[Task]:
     """Return the tasks, their failure handlers, and the handlers of those."""
-    found = list(tasks)
-    for task in found:
+    all_tasks = list(tasks)
+    for task in all_tasks:  # the list grows during the loop
         if task.HasField("on_failure"):
-            found.append(task.on_failure)
-    return found
+            all_tasks.append(task.on_failure)
+    return all_tasks
 
 
 def queues_of(tasks: Iterable[Task]) -> list[str]:
@@ -31,9 +31,13 @@ def failure_bytes(task: Task) -> int:
         handler = task.on_failure
         failure = len(task.id) + len(task.queue) + len(task.name) + 2 * _NOTE_BYTES
         return TASK_BYTES + handler.ByteSize() + failure + failure_bytes(handler)
-    return _NOTE_BYTES if task.start_timeout_ms or task.deadline_ms else 0
+    if task.start_timeout_ms or task.deadline_ms:
+        return _NOTE_BYTES
+    return 0
 
 
 def keep_ms(task: Task | TaskDelivery, state: "TaskState.ValueType") -> int:
     """Return how long a finished task is kept."""
-    return task.keep_ms or (KEEP_DEAD_LETTER_MS if state == FAILED else KEEP_MS)
+    if task.keep_ms:
+        return task.keep_ms
+    return KEEP_DEAD_LETTER_MS if state == FAILED else KEEP_MS

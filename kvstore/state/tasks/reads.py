@@ -1,6 +1,7 @@
 """Reading tasks and their status from the rows of lifecycle.py and assignment.py."""
 
-from typing import Final
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 from kvstore.errors import Code, KvError
 from kvstore.mvcc.store import EngineReader
@@ -25,7 +26,11 @@ PRUNED: Final = KvError(
     "kvstore: the task has completed, but its result was deleted early because a quota was nearly reached",
 )
 
-_ID, _QUEUE, _NAME, _PAYLOAD = 0x0A, 0x12, 0x1A, 0x22  # the tags of the first fields of a Task
+# The tags of the first fields of a Task. Its options follow them.
+_ID: Final = 0x0A
+_QUEUE: Final = 0x12
+_NAME: Final = 0x1A
+_PAYLOAD: Final = 0x22
 _FIELD_HEAD_BYTES: Final = 6  # a tag and a length
 
 # The row prefix to scan when listing the tasks in a given state. For any other state, all tasks are scanned.
@@ -41,9 +46,9 @@ _LISTED: Final = {
 
 def read_task(rows: TaskRows, id_: str) -> Task:
     """Read a task that is known to exist."""
-    found = rows.get_large(TASKS + id_.encode())
-    assert found is not None, f"task {id_} has no definition"
-    return Task.FromString(found)
+    encoded = rows.get_large(TASKS + id_.encode())
+    assert encoded is not None, f"task {id_} has no definition"
+    return Task.FromString(encoded)
 
 
 def read_options(rows: TaskRows, id_: str) -> Task:
@@ -53,14 +58,15 @@ def read_options(rows: TaskRows, id_: str) -> Task:
     assert first is not None, f"task {id_} has no definition"
     if len(first) < PIECE_BYTES:
         return Task.FromString(first)
+
     kept = b""
-    at = 0
-    while (head := rows.get_part(row, at, _FIELD_HEAD_BYTES)) and head[0] in (_ID, _QUEUE, _NAME, _PAYLOAD):
-        size, start = varint_at(head, 1)
-        if head[0] in (_ID, _QUEUE) or (head[0] == _NAME and size < PIECE_BYTES):
-            kept += rows.get_part(row, at, start + size)
-        at += start + size
-    return Task.FromString(kept + rows.get_part(row, at))
+    options_start = 0
+    for field in _first_fields(rows, row):
+        is_short_name = field.tag == _NAME and field.value_size < PIECE_BYTES
+        if field.tag in (_ID, _QUEUE) or is_short_name:
+            kept += rows.get_part(row, field.start, field.end - field.start)
+        options_start = field.end
+    return Task.FromString(kept + rows.get_part(row, options_start))
 
 
 def definition_bytes(rows: TaskRows, id_: str) -> int:
@@ -84,10 +90,29 @@ def exact_definition_bytes(rows: TaskRows, id_: str) -> int:
 
 def _options_start(rows: TaskRows, row: bytes) -> int:
     """Return the position of the fields that follow the payload in an encoded Task."""
-    at = 0
-    while (head := rows.get_part(row, at, _FIELD_HEAD_BYTES)) and head[0] in (_ID, _QUEUE, _NAME, _PAYLOAD):
-        at += sum(varint_at(head, 1))
-    return at
+    return max([field.end for field in _first_fields(rows, row)], default=0)
+
+
+class _Field(NamedTuple):
+    """The position of a field in an encoded Task."""
+
+    tag: int
+    start: int
+    end: int
+    value_size: int
+
+
+def _first_fields(rows: TaskRows, row: bytes) -> Iterator[_Field]:
+    """Yield the fields that precede a task's options, without reading their values."""
+    start = 0
+    while True:
+        head = rows.get_part(row, start, _FIELD_HEAD_BYTES)
+        if not head or head[0] not in (_ID, _QUEUE, _NAME, _PAYLOAD):
+            return
+        value_size, head_size = varint_at(head, 1)
+        end = start + head_size + value_size
+        yield _Field(head[0], start, end, value_size)
+        start = end
 
 
 def no_journal(rows: TaskRows, id_: str) -> KvError:
@@ -97,28 +122,54 @@ def no_journal(rows: TaskRows, id_: str) -> KvError:
 
 def queue_of(rows: TaskRows, id_: str) -> str | None:
     """Return the queue of a task, or None if there is no such task."""
-    return None if rows.get(TASKS + id_.encode()) is None else read_options(rows, id_).queue
+    if rows.get(TASKS + id_.encode()) is None:
+        return None
+    return read_options(rows, id_).queue
 
 
 def read_end(rows: TaskRows, id_: str) -> TaskEnd | None:
     """Return the outcome of a task, or None if the task has not finished."""
-    found = rows.get_large(ENDS + id_.encode())
-    return None if found is None else TaskEnd.FromString(found)
+    encoded = rows.get_large(ENDS + id_.encode())
+    return None if encoded is None else TaskEnd.FromString(encoded)
 
 
-def is_needed(rows: TaskRows, then: str) -> bool:
-    """Whether `then`, the final task of a group, may still read the results of the group's other tasks."""
-    end = read_end(rows, then)
-    return rows.get(TASKS + then.encode()) is not None and (end is None or end.state != TaskState.DONE)
+def has_finished(rows: TaskRows, id_: str) -> bool:
+    return rows.get(ENDS + id_.encode()) is not None
+
+
+def is_unsuccessful(rows: TaskRows, id_: str) -> bool:
+    return rows.get(UNSUCCESSFUL + id_.encode()) is not None
+
+
+def read_unsuccessful_end(rows: TaskRows, id_: str) -> TaskEnd | None:
+    """Return the outcome of a dead-lettered or cancelled task, or None. This never reads a large result."""
+    return read_end(rows, id_) if is_unsuccessful(rows, id_) else None
+
+
+def is_dead_letter(rows: TaskRows, id_: str) -> bool:
+    end = read_unsuccessful_end(rows, id_)
+    return end is not None and end.state == TaskState.FAILED
+
+
+def is_needed_by_group(rows: TaskRows, task: Task) -> bool:
+    """Whether the task belongs to a group whose final task may still read its result."""
+    if not task.then:
+        return False
+    end = read_end(rows, task.then)
+    if end is not None and end.state == TaskState.DONE:
+        return False
+    return rows.get(TASKS + task.then.encode()) is not None
 
 
 def read_status(store: EngineReader, id_: str, offset: int | None = None) -> TaskStatus | None:
-    """`offset` is the cluster's time offset, which a list reads only once."""
+    """Return the status of a task, or None. `offset` is the cluster's time offset, which a list reads only once."""
     rows = TaskRows(store)
-    found = rows.get_large(TASKS + id_.encode())
-    if found is None:
+    encoded = rows.get_large(TASKS + id_.encode())
+    if encoded is None:
         return None
-    return _status(rows, id_, Task.FromString(found), time_offset(rows) if offset is None else offset)
+    if offset is None:
+        offset = time_offset(rows)
+    return _status(rows, id_, Task.FromString(encoded), offset)
 
 
 def list_tasks(
@@ -131,19 +182,22 @@ def list_tasks(
     rows = TaskRows(store)
     kind = _LISTED.get(state, TASKS)
     low = max(after.encode() + b"\0", prefix.encode())
-    found = list[TaskStatus]()
+    statuses = list[TaskStatus]()
     offset = time_offset(rows)
     for row, _ in rows.scan(kind + low, kind + prefix.encode() + b"\xff", count):
         id_ = row[1:].decode()
-        found.append(_status(rows, id_, read_task(rows, id_), offset))
+        statuses.append(_status(rows, id_, read_task(rows, id_), offset))
         if rows.large_bytes >= PAGE_BYTES:
             break
-    return found
+    return statuses
 
 
 def _status(rows: TaskRows, id_: str, task: Task, offset: int) -> TaskStatus:
     status = _task_status(rows, id_, task, offset)
-    if status.task.is_workflow and (head := read_head(rows, id_)) is not None:
+    if not task.is_workflow:
+        return status
+    head = read_head(rows, id_)
+    if head is not None:
         status.status = read_run_status(rows, head)
         status.has_compensated = head.has_compensated and status.state in (TaskState.FAILED, TaskState.CANCELLED)
     return status
@@ -157,6 +211,8 @@ def _task_status(rows: TaskRows, id_: str, task: Task, offset: int) -> TaskStatu
 
     submitted_ms = unix_ms(task.submitted)
     if end is not None:
+        if end.listing and not submitted_ms:  # a dead-lettered message is listed by the time of its failure
+            submitted_ms = unix_ms(end.time)
         return TaskStatus(
             task=task,
             state=end.state,
@@ -166,16 +222,19 @@ def _task_status(rows: TaskRows, id_: str, task: Task, offset: int) -> TaskStatu
             result=end.result,
             unread_signals=end.unread_signals,
             time_ms=unix_ms(end.time),
-            submitted_ms=submitted_ms or unix_ms(end.time if end.listing else 0),
+            submitted_ms=submitted_ms,
             started_ms=unix_ms(end.started),
             is_pruned=end.is_pruned,
         )
+
     delivery = Ledger.read(rows, id_)
     if delivery is None:
         left = Groups(rows).left(id_)
         assert left is not None, f"task {id_} has neither a delivery nor an end"
         progress = f"{task.waits_for - left}/{task.waits_for}"
         return TaskStatus(task=task, state=TaskState.BLOCKED, progress=progress, submitted_ms=submitted_ms)
+
+    is_under_way = delivery.holder != 0 or is_run(delivery.listing)
     return TaskStatus(
         task=task,
         state=_state(delivery),
@@ -185,7 +244,7 @@ def _task_status(rows: TaskRows, id_: str, task: Task, offset: int) -> TaskStatu
         error=delivery.task.error,
         time_ms=unix_ms(delivery.at),
         submitted_ms=submitted_ms,
-        started_ms=unix_ms(delivery.started if delivery.holder or is_run(delivery.listing) else 0),
+        started_ms=unix_ms(delivery.started) if is_under_way else 0,
         is_suspended=delivery.task.is_suspended,
     )
 
@@ -193,4 +252,6 @@ def _task_status(rows: TaskRows, id_: str, task: Task, offset: int) -> TaskStatu
 def _state(delivery: Delivery) -> "TaskState.ValueType":
     if delivery.holder:
         return TaskState.RUNNING
-    return TaskState.DELAYED if delivery.at and not delivery.is_behind else TaskState.WAITING
+    if delivery.at and not delivery.is_behind:
+        return TaskState.DELAYED
+    return TaskState.WAITING

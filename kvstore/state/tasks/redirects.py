@@ -1,4 +1,4 @@
-"""Lets the id of a follow-up task that was skipped for its unique key lead to the task that had the key.
+"""Redirects: if a follow-up task is skipped because its unique key is taken, its id leads to the key's owner.
 
     B ID -> QUEUE 0x00 ID 0x00 SUBMITTED     kept for as long as that task exists; a later one may take its id
 
@@ -23,32 +23,48 @@ REDIRECTS: Final = b"B"
 
 def follow(rows: TaskRows, id_: str) -> str:
     """Return the id to which `id_` is redirected, or else `id_`."""
-    return _owner(rows, rows.get(REDIRECTS + id_.encode()) or b"") or id_
+    value = rows.get(REDIRECTS + id_.encode())
+    if value is None:
+        return id_
+    return _owner(rows, value) or id_
 
 
 def _owner(rows: TaskRows, value: bytes) -> str:
     """Return the id of the task that a redirect names, or "" if that task is gone."""
-    queue, id_, submitted = [*value.decode().split("\0"), "", ""][:3]
+    queue, _, rest = value.decode().partition("\0")
+    id_, _, submitted = rest.partition("\0")
     if not id_ or rows.get(TASKS + id_.encode()) is None:
         return ""
+
     task = read_options(rows, id_)
     # A task of an earlier level has no time of submission until it is indexed.
-    return id_ if task.queue == queue and int(submitted or 0) in (0, task.submitted) else ""
+    is_same_submission = int(submitted or 0) in (0, task.submitted)
+    if task.queue == queue and is_same_submission:
+        return id_
+    return ""
 
 
 def add(tasks: Lifecycle, skipped: Sequence[Task], now: int) -> None:
+    """Redirect the generated ids of skipped tasks to the owners of their unique keys."""
     for task in skipped:
-        row = REDIRECTS + task.id.encode()
         owner = tasks.unique_key_owner(task)
-        if owner and GENERATED_ID.fullmatch(task.id) and not tasks.is_known(task.id) and tasks.rows.get(row) is None:
-            submitted = read_options(tasks.rows, owner.decode()).submitted
-            tasks.rows.put(row, value := b"%b\0%b\0%d" % (task.queue.encode(), owner, submitted))
-            _count(tasks, row, value, 1)
-            tasks.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, task.id)
+        if not owner or not GENERATED_ID.fullmatch(task.id):
+            continue
+        row = REDIRECTS + task.id.encode()
+        if tasks.is_known(task.id) or tasks.rows.get(row) is not None:
+            continue
+
+        submitted = read_options(tasks.rows, owner.decode()).submitted
+        value = b"%b\0%b\0%d" % (task.queue.encode(), owner, submitted)
+        tasks.rows.put(row, value)
+        _count(tasks, row, value, 1)
+        tasks.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, task.id)
 
 
 def expire(tasks: Lifecycle, id_: str, now: int) -> None:
-    value = tasks.rows.get(row := REDIRECTS + id_.encode()) or b""
+    """Delete a redirect if its task is gone, or else check again later."""
+    row = REDIRECTS + id_.encode()
+    value = tasks.rows.get(row) or b""
     if _owner(tasks.rows, value):
         tasks.set_timer(now + CHECK_SECONDS * SECOND, REDIRECT, id_)
     else:

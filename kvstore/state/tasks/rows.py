@@ -47,7 +47,9 @@ class TaskRows:
         self.changes[row] = value
         if row in self._cached:
             del self._cached[row]
-        self.size_bytes += len(row) + len(value) if value else len(row)
+        self.size_bytes += len(row)
+        if value:
+            self.size_bytes += len(value)
 
     def put_indexes(self, heads: tuple[bytes, ...], tail: bytes, value: bytes | None) -> None:
         """Write or delete the empty row `head + tail` for each head. Such rows are never cached."""
@@ -64,14 +66,20 @@ class TaskRows:
     def scan(self, low: bytes, high: bytes, count: int) -> list[tuple[bytes, bytes]]:
         """Return the first `count` rows of [low, high)."""
         changed = {row: value for row, value in self.changes.items() if low <= row < high}
-        wanted = count + sum([value is None for value in changed.values()])
+        deleted = list(changed.values()).count(None)
+        needed = count + deleted  # each deletion may hide a stored row
+
         scan = self._store.scan(schema.TASK + low, schema.TASK + high)
-        found: list[tuple[bytes, bytes]] = []
-        while len(found) < wanted and (rows := scan.rows(wanted - len(found))):
-            found += [(row[1:], value) for row, value in rows]
+        stored: list[tuple[bytes, bytes]] = []
+        while len(stored) < needed:
+            page = scan.rows(needed - len(stored))
+            if not page:
+                break
+            stored += [(row[1:], value) for row, value in page]
         if not changed:
-            return found
-        merged = sorted({**dict(found), **changed}.items())
+            return stored
+
+        merged = sorted({**dict(stored), **changed}.items())
         return [(row, value) for row, value in merged if value is not None][:count]
 
     # Values that may be large are stored in pieces.
@@ -100,17 +108,23 @@ class TaskRows:
     def peek_large(self, row: bytes) -> bytes:
         """Read an existing value without adding to `large_bytes`, because that counter must match on all members."""
         piece = self.get(row)
-        return piece if piece is not None and len(piece) < PIECE_BYTES else self.get_part(row, 0)
+        if piece is not None and len(piece) < PIECE_BYTES:
+            return piece
+        return self.get_part(row, 0)
 
     def get_part(self, row: bytes, start: int, size: int | None = None) -> bytes:
         """Return part of an existing large value: `size` bytes from `start` on, or all the rest."""
         index, skipped = divmod(start, PIECE_BYTES)
         end = None if size is None else skipped + size
         pieces: list[bytes] = []
-        while not pieces or (len(pieces[-1]) == PIECE_BYTES and (end is None or len(pieces) * PIECE_BYTES < end)):
-            found = self.get(_piece(row, index) if index else row)
-            assert found is not None, f"a piece of {row!r} is gone"
-            pieces.append(found)
+        while True:
+            piece = self.get(_piece(row, index) if index else row)
+            assert piece is not None, f"a piece of {row!r} is gone"
+            pieces.append(piece)
+            is_last = len(piece) != PIECE_BYTES
+            has_enough = end is not None and len(pieces) * PIECE_BYTES >= end
+            if is_last or has_enough:
+                break
             index += 1
         return b"".join(pieces)[skipped:end]
 

@@ -22,22 +22,35 @@ def count_totals(rows: TaskRows) -> LedgerTotals:
 
     What cannot be derived from the other rows, such as the newest fencing token, is taken from the stored totals.
     """
-    schedules = [len(schedule) for schedule in _values(rows, SCHEDULES)]
-    size = sum(schedules)
-    size += sum(len(task) + TASK_BYTES for task in _values(rows, TASKS))
-    size += sum(len(part) + TASK_BYTES * len(TaskSubmitRequest.FromString(part).tasks) for part in _values(rows, PARTS))
-    size += sum(len(end.result) + end.error_size for end in map(TaskEnd.FromString, _values(rows, ENDS)))
+    schedule_sizes = [len(schedule) for schedule in _values(rows, SCHEDULES)]
+    totals = LedgerTotals.FromString(rows.get(TOTALS) or b"")
+    totals.bytes = sum(schedule_sizes) + _task_bytes(rows) + _staged_bytes(rows)
+    totals.schedules = len(schedule_sizes)
+    return totals
+
+
+def _task_bytes(rows: TaskRows) -> int:
+    size = sum(len(task) + TASK_BYTES for task in _values(rows, TASKS))
+    for value in _values(rows, ENDS):
+        end = TaskEnd.FromString(value)
+        size += len(end.result) + end.error_size
     for _, value in all_rows(rows, DELIVERIES):
         delivery = Delivery.FromString(value)
         size += delivery.error_bytes + delivery.task.reserved_bytes
     size += sum(schema.unpack_u64(reserved) for _, reserved in all_rows(rows, RESERVATIONS))
-    size += sum(StagedGroup.FromString(staged).reserved_bytes for _, staged in all_rows(rows, STAGED_GROUPS))
     size += sum(len(entry) + ENTRY_BYTES for entry in _values(rows, ENTRIES))
     size += sum(len(row + value) for row, value in all_rows(rows, REDIRECTS))
-    totals = LedgerTotals.FromString(rows.get(TOTALS) or b"")
-    totals.bytes = size
-    totals.schedules = len(schedules)
-    return totals
+    return size
+
+
+def _staged_bytes(rows: TaskRows) -> int:
+    size = 0
+    for value in _values(rows, PARTS):
+        part = TaskSubmitRequest.FromString(value)
+        size += len(value) + TASK_BYTES * len(part.tasks)
+    for _, value in all_rows(rows, STAGED_GROUPS):
+        size += StagedGroup.FromString(value).reserved_bytes
+    return size
 
 
 def _values(rows: TaskRows, kind: bytes) -> Iterator[bytes]:
@@ -51,12 +64,15 @@ def bump_tokens(store: MvccStore, bump: int) -> bool:
     Returns False if the store has tasks, but its feature level forbids that: each member restores the backup by itself,
     and one of an earlier release must arrive at the same state.
     """
+    if not bump:
+        return True
     stored = TaskRows(store).get(TOTALS)
-    if not bump or store.feature_level < schema.LEVEL_TASK_INDEX:
-        return not (bump and stored)
+    if store.feature_level < schema.LEVEL_TASK_INDEX:
+        return not stored
+
     totals = LedgerTotals.FromString(stored or b"")
-    batch = store.engine.batch()
     totals.number += bump
+    batch = store.engine.batch()
     batch.put(schema.TASK + TOTALS, totals.SerializeToString())
     store.write(batch)
     return True

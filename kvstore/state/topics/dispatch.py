@@ -1,59 +1,76 @@
 """Applies the leader's dispatch commands, which create a task for each change that a consumer group subscribes to."""
 
+from typing import Final
+
 from kvstore.mvcc.encoding import field
-from kvstore.pb.tasks_pb2 import Delivery, TasksFeed
+from kvstore.pb.tasks_pb2 import Delivery, Task, TasksFeed
 from kvstore.state.tasks.admission.ids import id_in_queue
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS
 from kvstore.state.tasks.tables.consumer_groups import OFFSET_ADVANCED, advance_offset
 from kvstore.state.tasks.tables.index import TASK_BYTES
 
+_ID_TAG: Final = b"\x0a"  # of Task.id, which is the first field
 
-def dispatch(tasks: Lifecycle, found: TasksFeed, now: int) -> None:
-    """Turn a subscription's changes into tasks. This is faster than `create_all`, since they share their options."""
-    source = tasks.ledger.sources.get(found.queue)
-    # Older members do not make these checks, so skip them below LEVEL_DELIVERY to keep all members in agreement.
-    if source is not None and tasks.has_delivery:
-        is_closed = source.is_ordered or tasks.ledger.queues[found.queue].row.clearing
-        if is_closed or source.deferrals != found.deferrals:
+
+def dispatch(tasks: Lifecycle, command: TasksFeed, now: int) -> None:
+    """Advance a consumer group's offset, and turn the changes up to there into tasks. Raises KvError."""
+    # Clearing, deferred keys and the definitions of ordered subscriptions exist from LEVEL_DELIVERY on.
+    source = tasks.ledger.sources.get(command.queue) if tasks.has_delivery else None
+    if source is not None:
+        is_closed = source.is_ordered or tasks.ledger.queues[command.queue].row.clearing != ""
+        if is_closed or source.deferrals != command.deferrals:
             raise OFFSET_ADVANCED.fresh()
-    task = advance_offset(tasks.ledger, found)
-    if source is not None and tasks.has_delivery and found.HasField("deferred"):
+
+    template = advance_offset(tasks.ledger, command)
+    if source is not None and command.HasField("deferred"):
         del source.deferred[:]
-        source.deferred.extend(found.deferred.keys)
+        source.deferred.extend(command.deferred.keys)
         source.deferrals += 1
-    prefix = task.id
-    hold_ms = task.run_timeout_ms
-    task.id = ""
-    # Cache of encoded tasks (without the id field), by key and ordering key
-    encoded: dict[tuple[bytes, bytes], bytes] = {}
+    _create_messages(tasks, command, template, now)
+
+
+def _create_messages(tasks: Lifecycle, command: TasksFeed, template: Task, now: int) -> None:
+    """Create a task for each change. This is faster than `create_all`, since the tasks share their options."""
+    queue = command.queue
+    hold_ms = template.run_timeout_ms
+    id_prefix = template.id
+    template.id = ""
+    encoded: dict[tuple[bytes, bytes], bytes] = {}  # the tasks without their ids, by key and ordering key
     unordered: list[str] = []  # consecutive messages without an ordering key, which are offered together
-    count = size = 0
-    for change in found.changes:
+    count = 0
+    size = 0
+
+    for change in command.changes:
         offset = change.place
-        key = change.key
-        order = change.order
-        id_ = f"{prefix}{offset.revision}.{offset.sub}"
+        id_ = f"{id_prefix}{offset.revision}.{offset.sub}"
         if tasks.is_known(id_):
-            id_ = id_in_queue(tasks.rows, found.queue, id_) if tasks.has_isolation else id_
+            if tasks.has_isolation:
+                id_ = id_in_queue(tasks.rows, queue, id_)
             if tasks.is_known(id_):
                 continue
-        rest = encoded.get((key, order))
-        if rest is None:
-            task.payload = key
-            task.order = order
-            rest = encoded[key, order] = task.SerializeToString()
-        definition = field(b"\x0a", id_.encode()) + rest  # Task.id is the first field
+
+        key = change.key
+        order = change.order
+        without_id = encoded.get((key, order))
+        if without_id is None:
+            template.payload = key
+            template.order = order
+            without_id = template.SerializeToString()
+            encoded[key, order] = without_id
+        definition = field(_ID_TAG, id_.encode()) + without_id
         tasks.rows.put_large(TASKS + id_.encode(), definition)
-        count = count + 1
-        size = size + len(definition)
+        count += 1
+        size += len(definition)
+
         if not order:
             unordered.append(id_)
             continue
         if unordered:
-            tasks.ledger.offer_new(found.queue, unordered, hold_ms, now)
+            tasks.ledger.offer_new(queue, unordered, hold_ms, now)
             unordered = []
-        tasks.enter(Delivery(queue=found.queue, item=id_, hold_ms=hold_ms, order=order, at=now), now)
-    tasks.ledger.offer_new(found.queue, unordered, hold_ms, now)
+        tasks.enter(Delivery(queue=queue, item=id_, hold_ms=hold_ms, order=order, at=now), now)
+
+    tasks.ledger.offer_new(queue, unordered, hold_ms, now)
     tasks.ledger.totals.bytes += size + count * TASK_BYTES
-    tasks.ledger.queues[found.queue].submitted += count
+    tasks.ledger.queues[queue].submitted += count

@@ -13,7 +13,7 @@ from kvstore.mvcc import schema
 from kvstore.pb.history_pb2 import Place
 from kvstore.pb.tasks_pb2 import Gap, Subscription, SubscriptionCheck, Task, TaskCancelRequest, TasksChecked
 from kvstore.state.tasks.admission.ids import id_in_queue
-from kvstore.state.tasks.commands.submission import cancel
+from kvstore.state.tasks.commands.cancellation import cancel
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.tables.consumer_groups import message_offset, next_revision
 
@@ -25,13 +25,18 @@ _GAP_PRIORITY: Final = 255
 
 def message_revision(id_: str) -> int | None:
     """Return the revision of the message with this task id, or None if the task is not a message."""
-    found = message_offset(id_)
-    return None if found is None or found[1] == GAP_SUB else found[0]
+    offset = message_offset(id_)
+    if offset is None:
+        return None
+    revision, sub = offset
+    return None if sub == GAP_SUB else revision
 
 
 def row_after(offset: Place) -> bytes:
     """Return the lowest event row that can follow an offset."""
-    return schema.event_row(next_revision(offset), 0 if offset.sub == END_OF_REVISION else offset.sub + 1)
+    if offset.sub == END_OF_REVISION:
+        return schema.event_row(offset.revision + 1, 0)
+    return schema.event_row(offset.revision, offset.sub + 1)
 
 
 def is_checked(source: Subscription, offset: Place) -> bool:
@@ -41,18 +46,21 @@ def is_checked(source: Subscription, offset: Place) -> bool:
 
 def resume_revision(source: Subscription, offset: Place) -> int:
     """Return the first revision that can have an unread change, or 0 to read from the start of the history."""
-    checked = source.checked.before_revision if is_checked(source, offset) else 0
-    return max(next_revision(offset) if offset.revision else 0, checked)
+    revision = next_revision(offset) if offset.revision else 0
+    checked_until = source.checked.before_revision if is_checked(source, offset) else 0
+    return max(revision, checked_until)
 
 
 def has_open_gap(source: Subscription, offset: Place) -> bool:
     """Whether an ordered subscriber at this offset has yet to be told that unread messages were pruned."""
-    return source.HasField("gap") and is_checked(source, offset) and next_revision(offset) <= source.gap.last_revision
+    if not source.HasField("gap") or not is_checked(source, offset):
+        return False
+    return next_revision(offset) <= source.gap.last_revision
 
 
-def apply_checks(tasks: Lifecycle, found: TasksChecked, now: int) -> None:
+def apply_checks(tasks: Lifecycle, command: TasksChecked, now: int) -> None:
     """Apply the leader's checks. A subscription that has changed meanwhile is skipped, and is checked again later."""
-    for check in found.checks:
+    for check in command.checks:
         source = tasks.ledger.sources.get(check.queue)
         if source is None or (source.id, source.gaps) != (check.id, check.gaps):
             continue
@@ -67,21 +75,34 @@ def apply_checks(tasks: Lifecycle, found: TasksChecked, now: int) -> None:
 
 
 def _advance(tasks: Lifecycle, source: Subscription, check: SubscriptionCheck, now: int) -> None:
+    """Store the result of a check, and move a consumer group past the changes that it covers."""
     after = check.checked.after
     if source.is_ordered and not has_open_gap(source, after):
         source.ClearField("gap")
     source.checked.CopyFrom(check.checked)
+
     if not source.is_ordered:
-        for offset in (source.place, *[key.place for key in source.deferred]):
-            is_covered = row_after(after) <= row_after(offset)
-            _move_past(offset, check.checked.before_revision - 1 if is_covered else check.gap.last_revision)
-    if not check.HasField("gap"):
-        return
+        deferred_offsets = [key.place for key in source.deferred]
+        for offset in [source.place, *deferred_offsets]:
+            if row_after(after) <= row_after(offset):
+                _move_past(offset, check.checked.before_revision - 1)
+            else:
+                _move_past(offset, check.gap.last_revision)
+
+    if check.HasField("gap"):
+        _record_gap(tasks, source, check, now)
+
+
+def _record_gap(tasks: Lifecycle, source: Subscription, check: SubscriptionCheck, now: int) -> None:
+    """Store a new gap. It includes the previous one, unless that has been reported."""
     gap = Gap(first_revision=check.gap.first_revision, last_revision=check.gap.last_revision)
-    if source.HasField("gap") and (source.is_ordered or _withdraw_report(tasks, check.queue, source.gap.task, now)):
-        gap.first_revision = min(gap.first_revision, source.gap.first_revision)
+    if source.HasField("gap"):
+        is_unreported = source.is_ordered or _withdraw_report(tasks, check.queue, source.gap.task, now)
+        if is_unreported:
+            gap.first_revision = min(gap.first_revision, source.gap.first_revision)
     if not source.is_ordered:
         gap.task = _report(tasks, source, check.queue, gap, now)
+
     source.gap.CopyFrom(gap)
     source.gaps += 1
     source.missed_revision = gap.last_revision + 1

@@ -23,43 +23,53 @@ def stored_offset(reader: Reader, name: str) -> Place | None:
 
 
 def _offset_in(kv: KeyValue) -> Place | None:
-    found = None if kv.lease else decode_offset(kv.value)
-    return None if found is None else Place(revision=found[0], sub=found[1])
+    if kv.lease:
+        return None  # the key is a subscriber's lock
+    offset = decode_offset(kv.value)
+    if offset is None:
+        return None
+    revision, sub = offset
+    return Place(revision=revision, sub=sub)
 
 
 def offset_of(reader: Reader, source: Subscription) -> Place:
     """Return the offset up to which changes were processed (ordered) or enqueued (group). Revision 0 is the start."""
     if not source.is_ordered:
         return source.place
-    found = stored_offset(reader, source.name)
-    return Place(sub=END_OF_REVISION) if found is None else found
+    offset = stored_offset(reader, source.name)
+    return Place(sub=END_OF_REVISION) if offset is None else offset
 
 
 async def subscribers(reader: Reader, name: str) -> list[KeyValue]:
     """Return the lock keys of an ordered subscription. The first is that of the active subscriber."""
     prefix = lock_prefix(name)
-    found = [kv for kv in await _read(reader, prefix, SUBSCRIBERS_MAX) if kv.key == b"%b%x" % (prefix, kv.lease)]
-    return sorted(found, key=lambda kv: kv.create_revision)
+    kvs = await _read(reader, prefix, SUBSCRIBERS_MAX)
+    locks = [kv for kv in kvs if kv.key == b"%b%x" % (prefix, kv.lease)]
+    return sorted(locks, key=lambda kv: kv.create_revision)
 
 
 async def unregistered(reader: Reader, ledger: Ledger) -> list[Subscription]:
     """Return the ordered subscriptions that have an offset key but no definition. Older clients create these."""
-    found: list[Subscription] = []
+    subscriptions: list[Subscription] = []
     for kv in await _read(reader, SUBSCRIPTION_KEYS, UNREGISTERED_MAX):
         offset = _offset_in(kv)
+        if offset is None:
+            continue
         suffix = kv.key.removeprefix(SUBSCRIPTION_KEYS)
         name = suffix.decode(errors="replace")
-        if offset is not None and name and name.encode() == suffix and SUBSCRIPTION_QUEUE + name not in ledger.sources:
-            found.append(Subscription(name=name, is_ordered=True, place=offset))
-    return found
+        is_valid_name = name != "" and name.encode() == suffix
+        if is_valid_name and SUBSCRIPTION_QUEUE + name not in ledger.sources:
+            subscriptions.append(Subscription(name=name, is_ordered=True, place=offset))
+    return subscriptions
 
 
 async def _read(reader: Reader, prefix: bytes, count: int) -> list[KeyValue]:
     """Return the first keys with a prefix."""
     scan = reader.scan_latest(prefix, schema.after(prefix))
     budget = reader.budget()
-    found: list[KeyValue] = []
-    while not scan.done and len(found) < count:
-        found += [KeyValue.FromString(kv) for _, kv in scan.rows(min(_CHUNK, count - len(found)))]
+    kvs: list[KeyValue] = []
+    while not scan.done and len(kvs) < count:
+        rows = scan.rows(min(_CHUNK, count - len(kvs)))
+        kvs += [KeyValue.FromString(kv) for _, kv in rows]
         await budget.pause_if_spent()
-    return found
+    return kvs

@@ -12,7 +12,7 @@ from kvstore.errors import quota_exceeded, rate_limited
 from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.mvcc.slices import Budget
 from kvstore.pb.quota_pb2 import PrefixQuota
-from kvstore.pb.tasks_pb2 import TaskCommand
+from kvstore.pb.tasks_pb2 import TaskCommand, TaskFailRequest
 from kvstore.state.prefix_quotas import RETRY_MS, backlog_limit, is_backlog_full, refusal, shown_prefix
 from kvstore.state.tasks.admission.permissions import permission_key
 from kvstore.state.tasks.ledger.assignment import Ledger
@@ -25,8 +25,8 @@ _QUEUES: Final = SUBSCRIPTION_QUEUE.encode()
 
 def limits_of(quotas: QuotaChanges, queue: str) -> list[PrefixQuota]:
     """Return the quotas that limit the bytes of a subscription's queue."""
-    found = map(quotas.quota, quotas.covering(permission_key(queue)))
-    return [quota for quota in found if quota.max_bytes and quota.prefix.startswith(SUBSCRIPTION_KEYS)]
+    covering = map(quotas.quota, quotas.covering(permission_key(queue)))
+    return [quota for quota in covering if quota.max_bytes and quota.prefix.startswith(SUBSCRIPTION_KEYS)]
 
 
 def dead_letter_bytes(ledger: Ledger, prefix: bytes) -> int:
@@ -35,40 +35,71 @@ def dead_letter_bytes(ledger: Ledger, prefix: bytes) -> int:
 
 async def backlogs(ledger: Ledger, prefixes: frozenset[bytes], budget: Budget) -> dict[bytes, int]:
     """Return the size of each prefix's dead letters, plus TASK_BYTES for each subscription and queued message."""
+    if not prefixes:
+        return {}
     sizes = {prefix: dead_letter_bytes(ledger, prefix) for prefix in prefixes}
     lengths = {len(prefix) for prefix in prefixes}
-    for queue in [ledger.queues[name] for name in ledger.sources] if prefixes else ():
+    queues = [ledger.queues[name] for name in ledger.sources]
+    for queue in queues:
+        messages = queue.row.waiting + queue.row.behind + queue.row.delayed + queue.running
         key = permission_key(queue.name)
-        row = queue.row
-        for prefix in prefixes & {key[:length] for length in lengths}:
-            sizes[prefix] += TASK_BYTES * (1 + row.waiting + row.behind + row.delayed + queue.running)
+        key_prefixes = {key[:length] for length in lengths}
+        for prefix in prefixes & key_prefixes:
+            sizes[prefix] += TASK_BYTES * (1 + messages)
         await budget.pause_if_spent()
     return sizes
 
 
 def exceeded(ledger: Ledger, limits: list[PrefixQuota], added: int = 0) -> PrefixQuota | None:
     """Return a quota whose limit the dead letters exceed, with `added` more bytes."""
-    return next((one for one in limits if dead_letter_bytes(ledger, one.prefix) + added > one.max_bytes), None)
+    for quota in limits:
+        if dead_letter_bytes(ledger, quota.prefix) + added > quota.max_bytes:
+            return quota
+    return None
 
 
 def check_command(ledger: Ledger, quotas: QuotaChanges, command: TaskCommand) -> None:
-    """Raises KvError."""
+    """Raise KvError if a subscription's quota has no room for the command, or cut the error of a failure."""
     if command.HasField("set_subscription"):
-        queue = SUBSCRIPTION_QUEUE + command.set_subscription.subscription.name
-        for quota in limits_of(quotas, queue) if queue not in ledger.sources else ():
-            if is_backlog_full(quota):
-                raise refusal(quotas, backlog_limit(quota))
+        _check_subscription(ledger, quotas, SUBSCRIPTION_QUEUE + command.set_subscription.subscription.name)
     elif command.HasField("add_dead_letter"):
-        if full := exceeded(ledger, limits_of(quotas, SUBSCRIPTION_QUEUE + command.add_dead_letter.name)):
-            quotas.count_refusal(full.prefix)
-            reason = f"the dead letters of {shown_prefix(full.prefix)} exceed its quota of {full.max_bytes} bytes"
-            raise rate_limited(f"{reason}; retry or delete them, or raise the quota", RETRY_MS)
-    elif len(command.complete.result) > TASK_BYTES and (held := ledger.held.get(command.complete.token)):
-        # The outcome of a message is kept for a minute, and is not counted.
-        if is_subscription(held.queue) and limits_of(quotas, held.queue):
-            raise quota_exceeded(f"under a quota, the result of a message may have {TASK_BYTES} bytes")
-    elif len(error := command.fail.error) > SHORT_ERROR_LENGTH and (held := ledger.held.get(command.fail.token)):
-        # The errors of messages that await a retry are not counted, so assume that all are as long as this one.
-        waiting = ledger.queues[held.queue].row.delayed * len(error.encode())
-        if is_subscription(held.queue) and exceeded(ledger, limits_of(quotas, held.queue), waiting):
-            command.fail.error = f"(cut, because the subscription is above its quota) {error[-SHORT_ERROR_LENGTH:]}"
+        _check_dead_letter(ledger, quotas, SUBSCRIPTION_QUEUE + command.add_dead_letter.name)
+    elif len(command.complete.result) > TASK_BYTES:
+        _check_large_result(ledger, quotas, command.complete.token)
+    elif len(command.fail.error) > SHORT_ERROR_LENGTH:
+        _cut_long_error(ledger, quotas, command.fail)
+
+
+def _check_subscription(ledger: Ledger, quotas: QuotaChanges, queue: str) -> None:
+    if queue in ledger.sources:
+        return
+    for quota in limits_of(quotas, queue):
+        if is_backlog_full(quota):
+            raise refusal(quotas, backlog_limit(quota))
+
+
+def _check_dead_letter(ledger: Ledger, quotas: QuotaChanges, queue: str) -> None:
+    quota = exceeded(ledger, limits_of(quotas, queue))
+    if quota is not None:
+        quotas.count_refusal(quota.prefix)
+        reason = f"the dead letters of {shown_prefix(quota.prefix)} exceed its quota of {quota.max_bytes} bytes"
+        raise rate_limited(f"{reason}; retry or delete them, or raise the quota", RETRY_MS)
+
+
+def _check_large_result(ledger: Ledger, quotas: QuotaChanges, token: int) -> None:
+    attempt = ledger.held.get(token)
+    if attempt is None or not is_subscription(attempt.queue):
+        return
+    # The outcome of a message is kept for a minute, and is not counted.
+    if limits_of(quotas, attempt.queue):
+        raise quota_exceeded(f"under a quota, the result of a message may have {TASK_BYTES} bytes")
+
+
+def _cut_long_error(ledger: Ledger, quotas: QuotaChanges, failure: TaskFailRequest) -> None:
+    attempt = ledger.held.get(failure.token)
+    if attempt is None or not is_subscription(attempt.queue):
+        return
+    # The errors of messages that await a retry are not counted, so assume that all are as long as this one.
+    uncounted_bytes = ledger.queues[attempt.queue].row.delayed * len(failure.error.encode())
+    if exceeded(ledger, limits_of(quotas, attempt.queue), uncounted_bytes):
+        failure.error = f"(cut, because the subscription is above its quota) {failure.error[-SHORT_ERROR_LENGTH:]}"

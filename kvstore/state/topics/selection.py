@@ -23,24 +23,35 @@ def is_wanted(pattern: re.Pattern[str] | None, key: bytes) -> bool:
     if pattern is None:
         return not key.startswith(SUBSCRIPTION_KEYS)
     message = split_key(key)
-    return message is not None and pattern.fullmatch(message[0]) is not None
+    if message is None:
+        return False
+    topic = message[0]
+    return pattern.fullmatch(topic) is not None
 
 
 def is_of_kind(kind: "Change.Kind.ValueType", event: bytes) -> bool:
-    return kind == Change.ANY or is_delete(event) == (kind == Change.DELETE)
+    if kind == Change.ANY:
+        return True
+    wants_deletes = kind == Change.DELETE
+    return is_delete(event) == wants_deletes
 
 
 def is_reclaimed(records: Records, row: bytes, event: bytes) -> bool:
     """Whether the cluster deleted this key to free space. Subscriptions to topics do not want such an event."""
     if not is_delete(event):
         return False
-    origin = records.of(schema.split_event(row)[0])[1]
+    revision, _ = schema.split_event(row)
+    _, origin = records.of(revision)
     return is_reclaim(origin.user, origin.request_id)
 
 
 def may_read(source: Subscription, prefix: bytes) -> bool:
     """Whether a subscription may want changes under a prefix of topics."""
     low, high = range_bounds(source.key, source.range_end)
-    if schema.after(prefix) <= low or (high is not None and high <= prefix):
+    if schema.after(prefix) <= low:
         return False
-    return not topic_prefix(prefix) or is_wanted(pattern_of(source), prefix)
+    if high is not None and high <= prefix:
+        return False
+    if not topic_prefix(prefix):
+        return True  # the prefix may cover several topics
+    return is_wanted(pattern_of(source), prefix)

@@ -3,6 +3,9 @@
 A consumer group has its offset in its queue's `source`. An ordered subscription has it in a key, which the subscriber
 advances with ordinary transactions. Changing an ordered subscription deletes the lock key of its active subscriber,
 which can then commit nothing until it has read the subscription again.
+
+A request with `keep` comes from a consumer or subscriber that connects. It creates a missing subscription, but does not
+replace the settings of an existing one. A request without `keep` changes the subscription or seeks it.
 """
 
 from typing import Final
@@ -57,72 +60,99 @@ async def set_subscription(tasks: Lifecycle, group: WriteGroup, request: TaskSet
     if not tasks.has_delivery:
         consumer_groups.replace_subscription(tasks.ledger, request, group.current_revision)
         return b""
-    wanted = request.subscription
-    known = tasks.ledger.sources.get(SUBSCRIPTION_QUEUE + wanted.name)
-    has_offset = stored_offset(group, wanted.name) is not None
-    is_ordered = (wanted.is_ordered or has_offset) if known is None else known.is_ordered
-    if wanted.is_ordered and not is_ordered:
+
+    requested = request.subscription
+    existing = tasks.ledger.sources.get(SUBSCRIPTION_QUEUE + requested.name)
+    has_offset = stored_offset(group, requested.name) is not None
+    is_ordered = requested.is_ordered or has_offset
+    if existing is not None:
+        is_ordered = existing.is_ordered
+
+    if requested.is_ordered and not is_ordered:
         if request.keep and has_offset:
             # Earlier releases let a consumer group and an ordered subscription share a name. Succeed without
             # registering the ordered one.
             return b""
         raise IS_GROUP.fresh()
-    if is_ordered and request.keep and not wanted.is_ordered:
+    is_from_consumer = request.keep and not requested.is_ordered
+    if is_ordered and is_from_consumer:
         raise IS_ORDERED.fresh()
-    if known is not None and request.request_id and known.set_by == request.request_id:
-        return b""  # a repeated request; seeking a second time would repeat or skip messages
-    if known is None and not wanted.key:
+
+    if _is_repeat(request, existing):
+        return b""  # seeking a second time would repeat or skip messages
+    if existing is None and not requested.key:
         await _seek_unregistered(group, request, has_offset)
         return b""
-    if is_ordered and known is None and not has_offset and tasks.has_transactions:
-        prefix_quotas.check_new_offset(group, wanted.name)
     if is_ordered:
-        return await _set_ordered(tasks.ledger, group, request, known, has_offset)
-    _set_group(tasks, group, request, known)
+        return await _set_ordered(tasks, group, request, existing, has_offset)
+    _set_group(tasks, group, request, existing)
     return b""
 
 
+def _is_repeat(request: TaskSetSubscriptionRequest, existing: Subscription | None) -> bool:
+    if existing is None or not request.request_id:
+        return False
+    return existing.set_by == request.request_id
+
+
 def _set_group(
-    tasks: Lifecycle, group: WriteGroup, request: TaskSetSubscriptionRequest, known: Subscription | None
+    tasks: Lifecycle, group: WriteGroup, request: TaskSetSubscriptionRequest, existing: Subscription | None
 ) -> None:
-    source = updated(known, request.subscription)
-    if known is not None and request.keep:
-        _check_keys(source, known)
-    elif known is None or has_start(request):
+    """Store a consumer group. A seek also removes the messages that it has queued."""
+    source = updated(existing, request.subscription)
+    if existing is not None and request.keep:
+        _check_keys(source, existing)
+    elif existing is None or has_start(request):
         source.place.CopyFrom(start_of(request, group.current_revision))
         _store(tasks.ledger, source, request, is_seek=True)
-        if known is not None:
+        if existing is not None:
             begin_clearing(tasks, SUBSCRIPTION_QUEUE + source.name, group.entry_time)
-    elif source != known:
+    elif source != existing:
         _store(tasks.ledger, source, request, is_seek=False)
 
 
 async def _set_ordered(
-    ledger: Ledger, group: WriteGroup, request: TaskSetSubscriptionRequest, known: Subscription | None, has_offset: bool
+    tasks: Lifecycle,
+    group: WriteGroup,
+    request: TaskSetSubscriptionRequest,
+    existing: Subscription | None,
+    has_offset: bool,
 ) -> bytes:
-    source = updated(known, request.subscription)
-    source.is_ordered, source.kind = True, Change.ANY
-    if known is not None and request.keep:
-        _check_keys(source, known)
-        source.MergeFrom(consumer_groups.options_of(known))  # a subscriber may only add options that are not set
-    # A subscriber that connects (`keep`) can set the start position only if no offset is stored.
-    if request.keep:
-        is_seek = has_start(request) and not has_offset and not await subscribers(group, source.name)
+    """Store an ordered subscription and its offset, and fence off its subscriber if either has changed."""
+    is_new = existing is None and not has_offset
+    if is_new and tasks.has_transactions:
+        prefix_quotas.check_new_offset(group, request.subscription.name)
+
+    source = updated(existing, request.subscription)
+    source.is_ordered = True
+    source.kind = Change.ANY
+    if existing is not None and request.keep:
+        _check_keys(source, existing)
+        source.MergeFrom(consumer_groups.options_of(existing))  # a subscriber may only add options that are not set
+
+    if not request.keep:
+        is_seek = has_start(request) or is_new
+    elif has_start(request) and not has_offset:
+        # A subscriber that connects (`keep`) sets the start only if there is no offset and no other subscriber.
+        is_seek = not await subscribers(group, source.name)
     else:
-        is_seek = has_start(request) or (known is None and not has_offset)
-    is_changed = known is not None and source != known
+        is_seek = False
+
     if is_seek:
         _put_offset(group, request)
-    if known is None or is_changed or is_seek:
-        _store(ledger, source, request, is_seek=is_seek)
+    is_changed = existing is not None and source != existing
     if is_changed or is_seek:
+        _store(tasks.ledger, source, request, is_seek=is_seek)
         await _interrupt(group, source.name, 1)
+    elif existing is None:
+        _store(tasks.ledger, source, request, is_seek=False)
     return TaskSetSubscriptionResponse(subscription=source).SerializeToString()
 
 
 async def _seek_unregistered(group: WriteGroup, request: TaskSetSubscriptionRequest, has_offset: bool) -> None:
     """Seek a subscription that has an offset but no definition. Options are refused, as its key range is unknown."""
-    if request.keep or not has_offset or not has_start(request):
+    is_seek = has_start(request) and not request.keep
+    if not is_seek or not has_offset:
         raise NO_KEYS.fresh()
     if consumer_groups.options_of(request.subscription).ByteSize():
         raise NO_KEYS.fresh()
@@ -130,8 +160,8 @@ async def _seek_unregistered(group: WriteGroup, request: TaskSetSubscriptionRequ
     await _interrupt(group, request.subscription.name, 1)
 
 
-def _check_keys(source: Subscription, known: Subscription) -> None:
-    if keys_of(source) != keys_of(known):
+def _check_keys(source: Subscription, existing: Subscription) -> None:
+    if keys_of(source) != keys_of(existing):
         raise OTHER_KEYS.fresh()
 
 
@@ -139,7 +169,9 @@ def _store(ledger: Ledger, source: Subscription, request: TaskSetSubscriptionReq
     if is_seek:
         for field in ("missed_revision", "deferred", "checked", "gap"):
             source.ClearField(field)
-    source.id, source.set_by = ledger.next_number(), request.request_id or source.set_by
+    source.id = ledger.next_number()
+    if request.request_id:
+        source.set_by = request.request_id
     ledger.set_source(SUBSCRIPTION_QUEUE + source.name, source)
 
 
@@ -153,58 +185,69 @@ def _put_offset(group: WriteGroup, request: TaskSetSubscriptionRequest) -> None:
 
 async def _interrupt(group: WriteGroup, name: str, count: int | None) -> None:
     """Fence off the first `count` subscribers (all if None) by deleting their lock keys. Older clients stop too."""
-    for kv in (await subscribers(group, name))[:count]:
+    locks = await subscribers(group, name)
+    for kv in locks[:count]:
         _delete_key(group, kv.key)
 
 
 def _delete_key(group: WriteGroup, key: bytes) -> None:
-    found = group.get_latest(key)
-    if found is not None:
-        group.delete(key, found)
+    kv = group.get_latest(key)
+    if kv is not None:
+        group.delete(key, kv)
 
 
 async def delete_subscription(tasks: Lifecycle, group: WriteGroup, name: str) -> None:
     """Delete a subscription. The member that serves the request then discards the dead letters. Raises KvError."""
     queue = SUBSCRIPTION_QUEUE + name
     ledger = tasks.ledger
-    known = ledger.sources.get(queue)
-    if known is None and (not tasks.has_delivery or stored_offset(group, name) is None):
-        raise NO_SUBSCRIPTION.fresh()
-    if known is None or (known.is_ordered and tasks.has_delivery):
-        _delete_key(group, offset_key(name))
-        _delete_key(group, attempts_key(name))
-        # Fence off the standby subscribers too, or one of them would take over and start from the first change.
-        await _interrupt(group, name, None)
-    if known is not None:
-        ledger.set_source(queue, None)
-        if tasks.has_delivery:
-            begin_clearing(tasks, queue, group.entry_time)
+    existing = ledger.sources.get(queue)
+    if existing is None:
+        if not tasks.has_delivery or stored_offset(group, name) is None:
+            raise NO_SUBSCRIPTION.fresh()
+        await _delete_ordered_keys(group, name)
+        return
+
+    if existing.is_ordered and tasks.has_delivery:
+        await _delete_ordered_keys(group, name)
+    ledger.set_source(queue, None)
+    if tasks.has_delivery:
+        begin_clearing(tasks, queue, group.entry_time)
 
 
-def add_dead_letter(tasks: Lifecycle, wanted: TaskAddDeadLetterRequest, now: int) -> None:
+async def _delete_ordered_keys(group: WriteGroup, name: str) -> None:
+    _delete_key(group, offset_key(name))
+    _delete_key(group, attempts_key(name))
+    # Fence off the standby subscribers too, or one of them would take over and start from the first change.
+    await _interrupt(group, name, None)
+
+
+def add_dead_letter(tasks: Lifecycle, request: TaskAddDeadLetterRequest, now: int) -> None:
     """Create a dead letter for a change of an ordered subscription. Raises KvError."""
-    queue = SUBSCRIPTION_QUEUE + wanted.name
+    queue = SUBSCRIPTION_QUEUE + request.name
     source = tasks.ledger.sources.get(queue)
-    if source is None or not source.is_ordered or source.id != wanted.id:
+    if source is None or not source.is_ordered or source.id != request.id:
         raise CHANGED.fresh()
+
     task = consumer_groups.message_template(source)
-    task.id = id_in_queue(tasks.rows, queue, f"{task.id}{wanted.place.revision}.{wanted.place.sub}")
+    task.id = id_in_queue(tasks.rows, queue, f"{task.id}{request.place.revision}.{request.place.sub}")
     if tasks.is_known(task.id):
         return
-    task.payload = wanted.key
+
+    task.payload = request.key
     definition = task.SerializeToString()
     tasks.rows.put_large(TASKS + task.id.encode(), definition)
     tasks.ledger.totals.bytes += len(definition) + TASK_BYTES
     delivery = new_delivery(task)
-    delivery.attempt = wanted.attempts
-    tasks.end(delivery, FAILED, now, error=wanted.error)
+    delivery.attempt = request.attempts
+    tasks.end(delivery, FAILED, now, error=request.error)
 
 
-def check_consumer(ledger: Ledger, group: WriteGroup, wanted: TaskWorkRequest) -> None:
+def check_consumer(ledger: Ledger, group: WriteGroup, request: TaskWorkRequest) -> None:
     """Raise KvError if a worker joins the queue of an ordered subscription without being one of its subscribers."""
-    for queue in wanted.queues:
+    for queue in request.queues:
         source = ledger.sources.get(queue)
         if source is None or not source.is_ordered:
             continue
-        if group.get_latest(b"%b%x" % (lock_prefix(source.name), wanted.worker)) is None:
+        lock_key = b"%b%x" % (lock_prefix(source.name), request.worker)
+        if group.get_latest(lock_key) is None:
             raise IS_ORDERED.fresh()

@@ -12,7 +12,7 @@ from kvstore.mvcc import schema
 from kvstore.pb import tasks_pb2 as pb
 from kvstore.pb.command_pb2 import FeatureLevel
 from kvstore.pb.tasks_pb2 import Task
-from kvstore.services.tasks import checks, lists, text_filter
+from kvstore.services.tasks import lists, old_levels, text_filter
 from kvstore.state.command import Op
 from kvstore.state.tasks.commands import indexing
 from kvstore.state.tasks.reads import list_tasks
@@ -183,7 +183,7 @@ async def test_tasks_from_before_the_upgrade_are_indexed_in_steps(member, client
     monkeypatch.setattr(lists, "POLL_SECONDS", 0)
     ids = await fill(member, client)
     await client.tasks.set_schedule("s", Task(queue="c"), every=10**6)
-    checks.warn_of_dropped_traces.cache_clear()
+    old_levels.warn_of_dropped_traces.cache_clear()
     with capture_logs() as logged:
         ids += (await client.tasks.submit([Task(trace_context=[{"name": "traceparent", "value": "1"}])])).ids
     assert any("trace context" in line["event"] for line in logged)

@@ -19,7 +19,8 @@ from kvstore.pb.tasks_pb2 import (
     TaskSubmitRequest,
     TaskSubmitResponse,
 )
-from kvstore.services.tasks.checks import check_early, check_submit
+from kvstore.services.tasks.checks import check_submit
+from kvstore.services.tasks.old_levels import check_early
 from kvstore.state.tasks.commands.staging import IDLE_SECONDS, PART_LOST, submit_part
 from kvstore.state.tasks.commands.submission import GROUP_TAKEN
 from kvstore.state.tasks.reads import list_tasks

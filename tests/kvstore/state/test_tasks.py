@@ -36,9 +36,8 @@ from kvstore.pb.tasks_pb2 import (
 from kvstore.state.applier import AppliedResult
 from kvstore.state.command import UnknownRequest
 from kvstore.state.tasks.commands.attempts import STALE_ATTEMPT
-from kvstore.state.tasks.commands.submission import NO_TASK
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.reads import list_tasks, read_status
+from kvstore.state.tasks.reads import NO_TASK, list_tasks, read_status
 from kvstore.state.tasks.tables.groups import NO_GROUP
 from kvstore.state.tasks.tables.schedules import NO_SCHEDULE, list_schedules
 from kvstore.state.tasks.timer_rows import MILLISECOND, SECOND, timers_until

@@ -25,39 +25,47 @@ from kvstore.state.tasks.admission.permissions import refuse_change, refuse_queu
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.redirects import follow
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.tables.aliases import read_aliases
+from kvstore.state.tasks.tables.aliases import FURTHER_QUEUES, read_aliases
 from kvstore.state.tasks.tables.schedules import SCHEDULES, has_schedule, read_schedule, stored_name
 
 MATCHES_MAX: Final = 10  # how many matches of an ambiguous name are read and reported
 
+Matches = dict[str, str]  # the stored ids or names that a user can mean, by queue
+
 
 def id_in_queue(rows: TaskRows, queue: str, id_: str) -> str:
     """Return the id that the task has or will get in this queue: `id_`, or a qualified id if `id_` is taken."""
-    other = qualified(queue, id_)
-    if queue_of(rows, other) == queue:  # the task keeps its qualified id even if the plain id is free again
-        return other
-    return id_ if queue_of(rows, id_) in (None, queue) else other
+    qualified_id = qualified(queue, id_)
+    if queue_of(rows, qualified_id) == queue:  # the task keeps its qualified id even if the plain id is free again
+        return qualified_id
+    return id_ if queue_of(rows, id_) in (None, queue) else qualified_id
 
 
 def isolate(rows: TaskRows, request: TaskSubmitRequest | TaskCompleteRequest) -> None:
     """Replace the ids of a request's tasks by `id_in_queue`, including the references in `then` and in signals."""
     tasks = request.tasks[:]
+    if not tasks:
+        return
+
     by_old_id = {task.id: task for task in tasks}
     for task in tasks:
         task.id = id_in_queue(rows, task.queue, task.id)
     for task in tasks:
         if task.then in by_old_id and by_old_id[task.then].waits_for:
             task.then = by_old_id[task.then].id
-    for signal in signals_in(all_ops(txn_of(request))) if tasks else ():
-        signal.id = by_old_id.get(signal.id, signal).id
+    for signal in signals_in(all_ops(txn_of(request))):
+        if signal.id in by_old_id:
+            signal.id = by_old_id[signal.id].id
 
 
 def id_to_change(rows: TaskRows, table: AuthTable, user: str, id_: str, must_be_unique: bool) -> str:
     """Return the stored id of the task that the user means. Raises KvError."""
-    found = _tasks(rows, table, user, id_, must_be_unique)
-    if not found and queue_of(rows, id_) is None:
+    matches = _matching_tasks(rows, table, user, id_, must_be_unique)
+    if not matches and queue_of(rows, id_) is None:
         return follow(rows, id_)
-    return id_ if id_ in found.values() and not must_be_unique else _only("task", id_, found)
+    if id_ in matches.values() and not must_be_unique:
+        return id_
+    return _single_match("task", id_, matches)
 
 
 def id_to_read(store: MvccStore, who: Identity, id_: str, must_be_unique: bool = False) -> str:
@@ -72,70 +80,93 @@ def id_to_read(store: MvccStore, who: Identity, id_: str, must_be_unique: bool =
 def resolve(rows: TaskRows, table: AuthTable, user: str, command: TaskCommand) -> None:
     """Replace the id or the name in a command by the stored one. Raises KvError."""
     kind = command.WhichOneof("command")
-    if kind in ("cancel", "retry") and not (request := getattr(command, kind)).is_exact:
-        request.id = id_to_change(rows, table, user, request.id, request.HasField("is_exact"))
+    if kind in ("cancel", "retry"):
+        request = getattr(command, kind)
+        if not request.is_exact:
+            request.id = id_to_change(rows, table, user, request.id, must_be_unique=request.HasField("is_exact"))
     elif kind == "delete_schedule":
-        name = command.delete_schedule.name
-        owner = command.delete_schedule.owner
-        found = _schedules(rows, table, user, name)
-        owned = {queue: one for queue, one in found.items() if owner and _schedule(rows, one).owner == owner}
-        command.delete_schedule.name = _only("schedule", name, owned or _changeable(table, user, found) or found)
+        deletion = command.delete_schedule
+        deletion.name = _schedule_to_delete(rows, table, user, deletion.name, deletion.owner)
     elif kind == "set_schedule":
-        wanted = command.set_schedule.schedule
-        wanted.name = _schedule_to_set(rows, table, user, wanted.name, wanted.task.queue)
-        wanted.creator = _schedule(rows, wanted.name).creator or (user if table.enabled else "")
+        schedule = command.set_schedule.schedule
+        schedule.name = _schedule_to_set(rows, table, user, schedule.name, schedule.task.queue)
+        schedule.creator = _schedule(rows, schedule.name).creator
+        if table.enabled and not schedule.creator:
+            schedule.creator = user
+
+
+def _schedule_to_delete(rows: TaskRows, table: AuthTable, user: str, name: str, owner: str) -> str:
+    """Among the schedules with this name, prefer those of the app `owner`, and then those that the user may change."""
+    matches = _matching_schedules(rows, table, user, name)
+    if owner:
+        owned = {queue: stored for queue, stored in matches.items() if _schedule(rows, stored).owner == owner}
+        if owned:
+            return _single_match("schedule", name, owned)
+    return _single_match("schedule", name, _changeable(table, user, matches) or matches)
 
 
 def _schedule_to_set(rows: TaskRows, table: AuthTable, user: str, name: str, queue: str) -> str:
     """Return the schedule of this queue, or else the one that the user moves to this queue, or else a free name."""
-    other = stored_name(name, queue)
-    if has_schedule(rows, other):
-        return other
-    found = _schedules(rows, table, user, name)
-    movable = _changeable(table, user, found)
-    for one, stored in list(movable.items()) if table.is_root(user) else ():
-        creator = _schedule(rows, stored).creator
-        if list(_changeable(table, creator, {one: "", queue: ""})) == [one]:
-            del movable[one]  # its team would lose it
-    if queue in found or movable:
-        return found.get(queue) or _only("schedule", name, movable)
-    return other if has_schedule(rows, name) else name
+    qualified_name = stored_name(name, queue)
+    if has_schedule(rows, qualified_name):
+        return qualified_name
+
+    matches = _matching_schedules(rows, table, user, name)
+    movable = _changeable(table, user, matches)
+    if table.is_root(user):
+        # Root may change every schedule, but must not move one out of its creator's reach.
+        for old_queue, stored in list(movable.items()):
+            creator = _schedule(rows, stored).creator
+            if _may_change(table, creator, old_queue) and not _may_change(table, creator, queue):
+                del movable[old_queue]
+
+    if queue in matches:
+        return matches[queue]
+    if movable:
+        return _single_match("schedule", name, movable)
+    return qualified_name if has_schedule(rows, name) else name
 
 
-def _changeable(table: AuthTable, user: str, found: dict[str, str]) -> dict[str, str]:
-    who = Identity(user, table.revision)
-    return {queue: stored for queue, stored in found.items() if refuse_change(table, who, queue) is None}
+def _changeable(table: AuthTable, user: str, matches: Matches) -> Matches:
+    return {queue: stored for queue, stored in matches.items() if _may_change(table, user, queue)}
 
 
 def _schedule(rows: TaskRows, stored: str) -> TaskSchedule:
     return read_schedule(rows, stored) or TaskSchedule()
 
 
-# The next two functions return the stored ids or names that the user can mean, keyed by queue.
-
-
-def _tasks(rows: TaskRows, table: AuthTable, user: str, id_: str, wants_all: bool) -> dict[str, str]:
-    found = _exact(table, user, id_, partial(queue_of, rows))
-    wants_all = wants_all and bool(found)  # to report an ambiguous id, never to select another task
+def _matching_tasks(rows: TaskRows, table: AuthTable, user: str, id_: str, must_be_unique: bool) -> Matches:
+    matches = _exact_match(table, user, id_, partial(queue_of, rows))
     prefix, holders = read_aliases(rows, id_)
+    if not holders:
+        return matches
+
+    # All matches are listed only to report an ambiguous id, never to select another task.
+    lists_all = must_be_unique and bool(matches)
     # If the plain id was in one of the user's own queues, a program may still hold it after it has expired.
-    own = {queue for queue in holders if not queue or _may_use(table, user, queue)}
-    for queue in _queues_under(rows, table, user, prefix) if holders else ():
-        if wants_all or own <= {queue}:
-            found[queue] = qualified(queue, id_)
-    return found
+    own_holders = {queue for queue in holders if queue == FURTHER_QUEUES or _may_use(table, user, queue)}
+    for queue in _queues_under(rows, table, user, prefix, MATCHES_MAX):
+        if lists_all or own_holders <= {queue}:
+            matches[queue] = qualified(queue, id_)
+    return matches
 
 
-def _schedules(rows: TaskRows, table: AuthTable, user: str, name: str) -> dict[str, str]:
-    given = asked_id(name)
-    found = _exact(table, user, name, lambda one: _schedule(rows, one).task.queue or None)
-    for queue in _queues_under(rows, table, user, SCHEDULES + stored_name(given, "").encode(), given != name):
-        if name in (given, qualified(queue, given)):
-            found[queue] = stored_name(given, queue)
-    return found
+def _matching_schedules(rows: TaskRows, table: AuthTable, user: str, name: str) -> Matches:
+    def queue_of_schedule(stored: str) -> str | None:
+        return _schedule(rows, stored).task.queue or None
+
+    matches = _exact_match(table, user, name, queue_of_schedule)
+    plain_name = asked_id(name)
+    prefix = SCHEDULES + stored_name(plain_name, "").encode()
+    # A qualified name means one particular queue, which need not be among the first.
+    count = MATCHES_MAX if name == plain_name else SCHEDULES_MAX
+    for queue in _queues_under(rows, table, user, prefix, count):
+        if name in (plain_name, qualified(queue, plain_name)):
+            matches[queue] = stored_name(plain_name, queue)
+    return matches
 
 
-def _exact(table: AuthTable, user: str, name: str, queue_by_name: Callable[[str], str | None]) -> dict[str, str]:
+def _exact_match(table: AuthTable, user: str, name: str, queue_by_name: Callable[[str], str | None]) -> Matches:
     """Find what is stored under this name. A qualified name also finds what has kept the plain name in its queue."""
     for stored in dict.fromkeys((name, asked_id(name))):
         queue = queue_by_name(stored)
@@ -145,27 +176,36 @@ def _exact(table: AuthTable, user: str, name: str, queue_by_name: Callable[[str]
 
 
 def _may_use(table: AuthTable, user: str, queue: str) -> bool:
-    who = Identity(user, table.revision)
-    return refuse_queue(table, who, queue) is None or refuse_change(table, who, queue) is None
+    may_read = refuse_queue(table, Identity(user, table.revision), queue) is None
+    return may_read or _may_change(table, user, queue)
 
 
-def _queues_under(rows: TaskRows, table: AuthTable, user: str, prefix: bytes, wants_all: bool = False) -> list[str]:
-    """Return the first queues that the user may use, among those whose names follow `prefix` in a row's key."""
-    found: list[str] = []
-    count = SCHEDULES_MAX if wants_all else MATCHES_MAX
+def _may_change(table: AuthTable, user: str, queue: str) -> bool:
+    return refuse_change(table, Identity(user, table.revision), queue) is None
+
+
+def _queues_under(rows: TaskRows, table: AuthTable, user: str, prefix: bytes, count: int) -> list[str]:
+    """Return about `count` queues that the user may use, among those whose names follow `prefix` in a row's key."""
+    queues: list[str] = []
     end = QUEUE_KEYS + b"\xff"
     for low, high in table.readable(user, QUEUE_KEYS, end, or_writable=True):
-        bounds = [prefix + key.removeprefix(QUEUE_KEYS) for key in (low, high or end)]
-        queues = [row.removeprefix(prefix).decode() for row, _ in rows.scan(bounds[0], bounds[1], count)]
-        found += [queue for queue in queues if _may_use(table, user, queue)]
-        if len(found) >= count:
+        low_row = prefix + low.removeprefix(QUEUE_KEYS)
+        high_row = prefix + (high or end).removeprefix(QUEUE_KEYS)
+        for row, _ in rows.scan(low_row, high_row, count):
+            queue = row.removeprefix(prefix).decode()
+            if _may_use(table, user, queue):
+                queues.append(queue)
+        if len(queues) >= count:
             break
-    return found
+    return queues
 
 
-def _only(what: str, name: str, found: dict[str, str]) -> str:
-    """Without a match, return the name. Its request then fails as denied or not found, as older workers expect."""
-    if len(found) > 1:
-        choices = ", ".join([f"{qualified(queue, name)} (queue {queue})" for queue in list(found)[:MATCHES_MAX]])
-        raise KvError(Code.FAILED_PRECONDITION, f"kvstore: several queues have a {what} {name}; use one of {choices}")
-    return next(iter(found.values()), name)
+def _single_match(noun: str, name: str, matches: Matches) -> str:
+    """Return the stored name of the only match. Raises KvError if there are several."""
+    if not matches:
+        return name  # the request then fails as denied or not found, as older workers expect
+    queues = list(matches)
+    if len(queues) > 1:
+        choices = ", ".join([f"{qualified(queue, name)} (queue {queue})" for queue in queues[:MATCHES_MAX]])
+        raise KvError(Code.FAILED_PRECONDITION, f"kvstore: several queues have a {noun} {name}; use one of {choices}")
+    return matches[queues[0]]

@@ -30,6 +30,7 @@ def _applies(tasks: Lifecycle) -> bool:
 
 
 def _is_above(tasks: Lifecycle, quotas: QuotaChanges, prefix: bytes, share: int, added: int = 0) -> bool:
+    """Whether the queues under a quota hold more than `share` times its limit, with `added` more bytes."""
     limit = share * quotas.quota(prefix).max_bytes
     if not limit or not prefix.startswith(QUEUE_KEYS):
         return False
@@ -53,10 +54,13 @@ def is_held_back(tasks: Lifecycle, group: WriteGroup, queue: str) -> bool:
 
 def exceeded_twice(tasks: Lifecycle, quotas: QuotaChanges, new: Sequence[Task]) -> Limit | None:
     """Return a limit under which these new tasks would be held back at once."""
-    totals = tasks.ledger.totals
-    is_exact = totals.is_indexed or (tasks.has_index and not totals.bytes)
-    if tasks.has_finished_limit or not is_exact:
+    if tasks.has_finished_limit:
         return None
+    totals = tasks.ledger.totals
+    is_new_store = tasks.has_index and not totals.bytes
+    if not (totals.is_indexed or is_new_store):
+        return None  # the usage of the queues is not known yet
+
     added: Counter[bytes] = Counter()
     for task in new:
         for prefix in quotas.covering(QUEUE_KEYS + task.queue.encode()):
@@ -72,6 +76,7 @@ def hold_back(tasks: Lifecycle, group: WriteGroup, queues: Iterable[str], share:
     prefix = _full_prefix(tasks, group, queues, share)
     if group.quotas is None or prefix is None:
         return
+
     group.quotas.count_refusal(prefix)
     limit = group.quotas.quota(prefix).max_bytes
     reason = f"the tasks of {shown_prefix(prefix)} have more than twice its quota of {limit} bytes"
@@ -94,18 +99,23 @@ def _check_completion(tasks: Lifecycle, group: WriteGroup, completion: TaskCompl
     attempt = tasks.ledger.held.get(completion.token)
     if attempt is None or attempt.item != completion.id:
         return
+
     queues = queues_of(completion.tasks)
     stores_data = completion.checkpoint.HasField("entry") or len(completion.result) > TASK_BYTES
     if stores_data and attempt.listing:
         queues.append(attempt.queue)
     if _full_prefix(tasks, group, queues, HELD_BACK_SHARE) is None:
         return
+
     attempts = tasks.ledger.workers[attempt.holder].held
-    has_older = any(token < completion.token and attempts[token].queue == attempt.queue for token in attempts)
-    hold_back(tasks, group, queues, HELD_BACK_SHARE if has_older else RESERVE_SHARE)
+    oldest_token = min(token for token, other in attempts.items() if other.queue == attempt.queue)
+    share = RESERVE_SHARE if completion.token == oldest_token else HELD_BACK_SHARE
+    hold_back(tasks, group, queues, share)
 
 
 def _cut_error(tasks: Lifecycle, group: WriteGroup, failure: TaskFailRequest) -> None:
     attempt = tasks.ledger.held.get(failure.token)
-    if attempt is not None and len(failure.error) > _SHORT_ERROR_LENGTH and is_held_back(tasks, group, attempt.queue):
+    if attempt is None or len(failure.error) <= _SHORT_ERROR_LENGTH:
+        return
+    if is_held_back(tasks, group, attempt.queue):
         failure.error = f"(cut, because the queue is far above its quota) {failure.error[-_SHORT_ERROR_LENGTH:]}"

@@ -7,6 +7,8 @@ share may go beyond it. For queues and schedules, a team is a prefix with a quot
 """
 
 from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -16,7 +18,7 @@ from kvstore.mvcc.quotas import QuotaChanges
 from kvstore.pb.tasks_pb2 import TaskCommand
 from kvstore.state.tasks.admission.permissions import is_job_queue, permission_key
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.options import with_handlers
+from kvstore.state.tasks.options import queues_of
 from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.schedules import has_schedule
@@ -25,6 +27,11 @@ QUEUES_ALL_MAX: Final = 10_000
 WORKERS_MAX: Final = 10_000
 SCHEDULES_MAX: Final = 10_000
 SHARE_PARTS: Final = 10  # a team's share is 1/SHARE_PARTS of a limit
+
+# How far a limit may be exceeded, as a multiple of it.
+_ACCEPTED_FACTOR: Final = 2  # by tasks that have already been accepted
+_SHARES_FACTOR: Final = 2.5  # by teams within their shares
+_JOBS_FACTOR: Final = 3  # by built-in jobs, so that backups still run when users have reached the limit
 
 
 def check_room(
@@ -35,62 +42,94 @@ def check_room(
     `quotas` and `user` identify the teams. Without them, nobody has a share.
     """
     kind = command.WhichOneof("command")
+    queues = _queues_used(command, kind, rows)
+    if not queues:
+        return
+
+    if kind == "work" and command.work.worker not in ledger.workers:
+        has_share = partial(_has_worker_share, ledger, user)
+        _check_limit("workers", len(ledger.workers) + 1, WORKERS_MAX, queues, has_share)
+
+    if kind == "set_schedule" and not has_schedule(rows, command.set_schedule.schedule.name):
+        has_share = partial(_has_schedule_share, ledger, quotas, queues[0])
+        _check_limit("schedules", ledger.totals.schedules + 1, SCHEDULES_MAX, queues, has_share)
+
+    new_queues = {name for name in queues if name not in ledger.queues}
+    if new_queues:
+        has_share = partial(_has_queue_share, ledger, quotas, new_queues)
+        _check_limit("queues", len(ledger.queues) + len(new_queues), QUEUES_ALL_MAX, queues, has_share)
+
+
+def _queues_used(command: TaskCommand, kind: str | None, rows: TaskRows) -> list[str]:
+    """Return the queues that the command creates unless they exist."""
     queues: list[str] = []
-    counts: list[tuple[int, int, str]] = []  # (resulting count, limit, what is counted)
     if kind in ("submit", "complete"):
-        queues = [task.queue for task in with_handlers(getattr(command, kind).tasks)]
+        queues = queues_of(getattr(command, kind).tasks)
     elif kind == "work":
         queues = list(command.work.queues)
-        if queues and command.work.worker not in ledger.workers:
-            counts.append((len(ledger.workers) + 1, WORKERS_MAX, "workers"))
-    elif kind == "retry" and (queue := queue_of(rows, command.retry.id)) is not None:
-        queues = [queue]
+    elif kind == "retry":
+        queue = queue_of(rows, command.retry.id)
+        if queue is not None:
+            queues = [queue]
     elif kind == "set_queue":
         queues = [command.set_queue.name]
     elif kind == "set_subscription":
         queues = [SUBSCRIPTION_QUEUE + command.set_subscription.subscription.name]
     elif kind == "set_schedule":
-        schedule = command.set_schedule.schedule
-        queues = [task.queue for task in with_handlers([schedule.task])]
-        if not has_schedule(rows, schedule.name):
-            counts.append((ledger.totals.schedules + 1, SCHEDULES_MAX, "schedules"))
-    if new := {name for name in queues if name not in ledger.queues}:
-        counts.append((len(ledger.queues) + len(new), QUEUES_ALL_MAX, "queues"))
-    for count, limit, what in counts:
-        # Built-in jobs may go up to three times the limit, so that backups still run when users have reached it.
-        if count > limit and not (count <= 3 * limit and all(map(is_job_queue, queues))):
-            # The shares reach beyond `has_room_later`, and leave room for the jobs.
-            teams = Counter([_team(quotas, queue) for queue in (new if what == "queues" else queues[:1])])
-            if 2 * count > 5 * limit or not _has_share(ledger, what, teams, user, limit // SHARE_PARTS):
-                raise KvError(Code.INVALID_ARGUMENT, f"kvstore: the limit of {limit} {what} has been reached")
+        queues = queues_of([command.set_schedule.schedule.task])
+    return queues
+
+
+def _check_limit(noun: str, count: int, limit: int, queues: list[str], has_share: Callable[[int], bool]) -> None:
+    """Raise KvError unless a command that uses these queues may bring a number up to `count`."""
+    if count <= limit:
+        return
+    if count <= _JOBS_FACTOR * limit and all(map(is_job_queue, queues)):
+        return
+    if count <= _SHARES_FACTOR * limit and has_share(limit // SHARE_PARTS):
+        return
+    raise KvError(Code.INVALID_ARGUMENT, f"kvstore: the limit of {limit} {noun} has been reached")
 
 
 def _team(quotas: QuotaChanges | None, queue: str) -> bytes | None:
     """Return the longest prefix of the queue's name that has a quota, or None."""
+    if quotas is None:
+        return None
     key = permission_key(queue)
-    prefix = max(quotas.covering(key), default=b"") if quotas is not None else b""
+    prefix = max(quotas.covering(key), default=b"")
     if not prefix.startswith((QUEUE_KEYS, SUBSCRIPTION_KEYS)):
         return None
     return queue.encode().removesuffix(key[len(prefix) :])
 
 
-def _has_share(ledger: Ledger, what: str, added: Counter[bytes | None], user: str, share: int) -> bool:
-    """Whether each team stays within its share. Counting stops there, so that a flood of refused requests is cheap."""
-    if what == "workers":
-        own = (one for one in ledger.workers.values() if one.row.user == user)
-        return bool(user) and len(list(islice(own, share))) < share
-    for team, count in added.items():
+def _has_worker_share(ledger: Ledger, user: str, share: int) -> bool:
+    if not user:
+        return False
+    workers = (worker for worker in ledger.workers.values() if worker.row.user == user)
+    return _count_up_to(share, workers) < share
+
+
+def _has_schedule_share(ledger: Ledger, quotas: QuotaChanges | None, queue: str, share: int) -> bool:
+    team = _team(quotas, queue)
+    return team is not None and ledger.schedule_counts.under(team) < share
+
+
+def _has_queue_share(ledger: Ledger, quotas: QuotaChanges | None, new_queues: set[str], share: int) -> bool:
+    added_by_team = Counter(_team(quotas, queue) for queue in new_queues)
+    for team, added in added_by_team.items():
         if team is None:
             return False
-        if what == "schedules":
-            known = ledger.schedule_counts.under(team)
-        else:
-            known = len(list(islice((one for one in ledger.queues if one.encode().startswith(team)), share)))
-        if known + count > share:
+        existing = (name for name in ledger.queues if name.encode().startswith(team))
+        if _count_up_to(share, existing) + added > share:
             return False
     return True
 
 
+def _count_up_to(limit: int, items: Iterable[object]) -> int:
+    """Count the items, but stop at the limit, so that a flood of refused requests is cheap."""
+    return len(list(islice(items, limit)))
+
+
 def has_room_later(ledger: Ledger, queue: str) -> bool:
     """Whether an already accepted task may use or create its queue. For such tasks the queue limit is doubled."""
-    return queue in ledger.queues or len(ledger.queues) < 2 * QUEUES_ALL_MAX
+    return queue in ledger.queues or len(ledger.queues) < _ACCEPTED_FACTOR * QUEUES_ALL_MAX

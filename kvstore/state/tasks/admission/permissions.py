@@ -2,6 +2,8 @@
 
 `refuse` has the rules of every feature level, and `refuse_isolated` those that were added with LEVEL_ISOLATION. What a
 request does to keys is checked as for any other request (state/auth.py).
+
+Each `refuse` function returns the error of the first rule that is violated, or None.
 """
 
 from collections.abc import Iterable
@@ -10,7 +12,7 @@ from kvstore.auth.table import AuthTable, Identity
 from kvstore.common.reserved import BACKUP_QUEUE, MEMBER_QUEUE, QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE
 from kvstore.errors import PERMISSION_DENIED, KvError
 from kvstore.mvcc.store import EngineReader
-from kvstore.pb.tasks_pb2 import JournalEntry, Task, TaskCommand
+from kvstore.pb.tasks_pb2 import JournalEntry, Subscription, Task, TaskCommand
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.options import with_handlers
 from kvstore.state.tasks.reads import queue_of
@@ -47,10 +49,11 @@ def refuse_task(table: AuthTable, who: Identity, task: Task, store: EngineReader
 
     A message is checked against its own key, since the subscription's keys may have changed after it was created.
     """
-    refused = refuse_queue(table, who, task.queue)
-    if refused is None and table.enabled and is_subscription(task.queue):
+    if error := refuse_queue(table, who, task.queue):
+        return error
+    if table.enabled and is_subscription(task.queue):
         return table.refuse_read(who, message_key(store, task))
-    return refused
+    return None
 
 
 # -- what a user may change --------------------------------------------------------------------------
@@ -65,53 +68,91 @@ def refuse(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows
     """Return an error if the command is forbidden. Changing tasks needs write access; running them, read access."""
     if command.HasField("set_queue"):
         return table.refuse_root(who)
-    refused = table.refuse_stale(who)
-    for queue in dict.fromkeys(_written(command, rows)):
-        refused = refused or table.refuse_write(who, permission_key(queue))
+    error = table.refuse_stale(who)
+    # The reads count towards the entry's work (`TaskRows.large_bytes`), also if the identity is stale.
+    queues = _written_queues(command, rows)
+    if error:
+        return error
+
+    for queue in dict.fromkeys(queues):
+        if error := table.refuse_write(who, permission_key(queue)):
+            return error
     if command.HasField("set_subscription"):
-        wanted = command.set_subscription.subscription
-        source = wanted if wanted.key else ledger.sources.get(SUBSCRIPTION_QUEUE + wanted.name)
-        if source is not None:
-            refused = refused or table.refuse_read(who, source.key, source.range_end)
-    return refused or refuse_work(table, _worked(command, ledger), who, ledger)
+        return _refuse_subscribing(table, who, command.set_subscription.subscription, ledger)
+    return refuse_work(table, _worked_queues(command, ledger), who, ledger)
+
+
+def _refuse_subscribing(table: AuthTable, who: Identity, subscription: Subscription, ledger: Ledger) -> KvError | None:
+    """Require read access to the subscribed keys. An update that names no keys keeps those that are stored."""
+    source = subscription if subscription.key else ledger.sources.get(SUBSCRIPTION_QUEUE + subscription.name)
+    if source is None:
+        return None
+    return table.refuse_read(who, source.key, source.range_end)
 
 
 def refuse_work(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
-    refused = None
+    """Require read access to the queues and, for a consumer, to the subscribed keys."""
     for queue in dict.fromkeys(queues):
-        refused = refused or table.refuse_read(who, permission_key(queue))
+        if error := table.refuse_read(who, permission_key(queue)):
+            return error
         source = ledger.sources.get(queue)
-        if source is not None:  # a consumer must be allowed to read the subscribed keys
-            refused = refused or table.refuse_read(who, source.key, source.range_end)
-    return refused
+        if source is None:
+            continue
+        if error := table.refuse_read(who, source.key, source.range_end):
+            return error
+    return None
 
 
 def refuse_isolated(
     table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows, ledger: Ledger
 ) -> KvError | None:
     """Like `refuse`, plus the rules that keep the users of one queue from affecting another queue."""
-    refused = refuse(table, command, who, rows, ledger)
+    if error := refuse(table, command, who, rows, ledger):
+        return error
+
     worker = ledger.workers.get(command.work.worker)
+    has_other_owner = worker is not None and worker.row.user not in ("", who.user)
     is_registration = not (command.work.is_beat or command.work.is_closed)
-    if worker is not None and is_registration and worker.row.user not in ("", who.user):
-        return refused or PERMISSION_DENIED  # even root is refused: a worker has exactly one owner
-    if refused is not None or table.is_root(who.user):
-        return refused
-    for queue in dict.fromkeys([*_written(command, rows), *_awaiting(command, rows)]):
-        refused = refused or refuse_change(table, who, queue)
-    for task in with_handlers([*_made(command), command.set_schedule.schedule.task]):
-        if task.HasField("on_failure") and (queue := task.on_failure.queue) != task.queue:
-            refused = refused or refuse_change(table, who, queue)
+    if is_registration and has_other_owner:
+        return PERMISSION_DENIED  # even root is refused: a worker has exactly one owner
+    if table.is_root(who.user):
+        return None
+
+    return (
+        _refuse_affected_queues(table, command, who, rows)
+        or _refuse_affected_worker(table, command, who, ledger)
+        or refuse_work_isolated(table, _worked_queues(command, ledger), who, ledger)
+    )
+
+
+def _refuse_affected_queues(table: AuthTable, command: TaskCommand, who: Identity, rows: TaskRows) -> KvError | None:
+    """Check the queues that the command changes, and those that it reaches through groups, handlers and children."""
+    new_tasks = _new_tasks(command)
+    for queue in dict.fromkeys([*_written_queues(command, rows), *_final_task_queues(new_tasks, rows)]):
+        if error := refuse_change(table, who, queue):
+            return error
+
+    for task in with_handlers([*new_tasks, command.set_schedule.schedule.task]):
+        if task.HasField("on_failure") and task.on_failure.queue != task.queue:
+            if error := refuse_change(table, who, task.on_failure.queue):
+                return error
             # The failure handler receives the task's error, so the user must be allowed to read the task's queue.
-            refused = refused or refuse_queue(table, who, task.queue)
+            if error := refuse_queue(table, who, task.queue):
+                return error
+
     if command.complete.checkpoint.entry.kind == JournalEntry.CHILD:  # the run receives the results of its children
         for task in command.complete.tasks:
-            refused = refused or refuse_queue(table, who, task.queue)
+            if error := refuse_queue(table, who, task.queue):
+                return error
+    return None
+
+
+def _refuse_affected_worker(table: AuthTable, command: TaskCommand, who: Identity, ledger: Ledger) -> KvError | None:
     if command.HasField("work"):
-        refused = refused or refuse_worker(table, who, command.work.worker, ledger)
+        return refuse_worker(table, who, command.work.worker, ledger)
     if command.fail.is_leaving and command.fail.token in ledger.held:  # leaving affects all the worker's queues
-        refused = refused or refuse_worker(table, who, ledger.held[command.fail.token].holder, ledger)
-    return refused or refuse_work_isolated(table, _worked(command, ledger), who, ledger)
+        return refuse_worker(table, who, ledger.held[command.fail.token].holder, ledger)
+    return None
 
 
 def refuse_work_isolated(table: AuthTable, queues: Iterable[str], who: Identity, ledger: Ledger) -> KvError | None:
@@ -120,18 +161,24 @@ def refuse_work_isolated(table: AuthTable, queues: Iterable[str], who: Identity,
     With the setting `workers_need_write`, so does every worker.
     """
     distinct = list(dict.fromkeys(queues))
-    refused = refuse_work(table, distinct, who, ledger)
+    if error := refuse_work(table, distinct, who, ledger):
+        return error
     for queue in distinct:
-        refused = refused or _refuse_jobs(table, who, queue)
+        if error := _refuse_jobs(table, who, queue):
+            return error
         if is_subscription(queue) or table.workers_need_write:
-            refused = refused or table.refuse_write(who, permission_key(queue))
-    return refused
+            error = table.refuse_write(who, permission_key(queue))
+            if error:
+                return error
+    return None
 
 
 def refuse_worker(table: AuthTable, who: Identity, lease: int, ledger: Ledger) -> KvError | None:
     """If the lease belongs to a worker that the user may not control, return the error. Otherwise return None."""
     worker = ledger.workers.get(lease)
-    if worker is None or worker.row.user == who.user or table.is_root(who.user):
+    if worker is None:
+        return None
+    if worker.row.user == who.user or table.is_root(who.user):
         return None
     if worker.row.user:
         return PERMISSION_DENIED
@@ -139,31 +186,56 @@ def refuse_worker(table: AuthTable, who: Identity, lease: int, ledger: Ledger) -
     return refuse_work_isolated(table, worker.all_queues, who, ledger)
 
 
-def _written(command: TaskCommand, rows: TaskRows) -> list[str]:
+# -- the queues that a command involves --------------------------------------------------------------
+# A command has one of its fields set. The others read as empty, and so contribute nothing.
+
+
+def _written_queues(command: TaskCommand, rows: TaskRows) -> list[str]:
     """Return the queues whose tasks, schedules or subscriptions the request changes."""
-    known = [queue_of(rows, id_) for id_ in (command.cancel.id, command.retry.id) if id_]
-    made = [task.queue for task in _made(command)]
-    changed = command.set_schedule.schedule
-    before = [read_schedule(rows, name) for name in (changed.name, command.delete_schedule.name) if name]
-    made += [schedule.task.queue for schedule in (changed, *before) if schedule is not None and schedule.name]
-    named = (command.set_subscription.subscription.name, command.delete_subscription.name, command.add_dead_letter.name)
-    made += [SUBSCRIPTION_QUEUE + name for name in named if name]
-    return [queue for queue in known if queue is not None] + made
+    queues = [task.queue for task in _new_tasks(command)]
+
+    task_id = command.cancel.id or command.retry.id
+    if task_id:
+        queues += _queues_of_existing([task_id], rows)
+
+    schedule = command.set_schedule.schedule
+    if schedule.name:
+        queues.append(schedule.task.queue)
+    schedule_name = schedule.name or command.delete_schedule.name
+    if schedule_name:
+        stored = read_schedule(rows, schedule_name)
+        if stored is not None:
+            queues.append(stored.task.queue)
+
+    for request in (command.set_subscription.subscription, command.delete_subscription, command.add_dead_letter):
+        if request.name:
+            queues.append(SUBSCRIPTION_QUEUE + request.name)
+    return queues
 
 
-def _awaiting(command: TaskCommand, rows: TaskRows) -> list[str]:
-    """If the request adds tasks to existing groups, return the queues of those groups' final tasks."""
-    tasks = _made(command)
-    named = {task.then for task in tasks if task.then} - {task.id for task in tasks if task.waits_for}
-    return [queue for id_ in sorted(named) if (queue := queue_of(rows, id_)) is not None]
+def _final_task_queues(tasks: list[Task], rows: TaskRows) -> list[str]:
+    """If the tasks join existing groups, return the queues of those groups' final tasks."""
+    joined_groups = {task.then for task in tasks if task.then}
+    new_groups = {task.id for task in tasks if task.waits_for}
+    return _queues_of_existing(sorted(joined_groups - new_groups), rows)
 
 
-def _made(command: TaskCommand) -> list[Task]:
+def _queues_of_existing(ids: list[str], rows: TaskRows) -> list[str]:
+    queues = [queue_of(rows, id_) for id_ in ids]
+    return [queue for queue in queues if queue is not None]
+
+
+def _new_tasks(command: TaskCommand) -> list[Task]:
     return [*command.submit.tasks, *command.complete.tasks]
 
 
-def _worked(command: TaskCommand, ledger: Ledger) -> list[str]:
+def _worked_queues(command: TaskCommand, ledger: Ledger) -> list[str]:
     """Return the queues from which the request takes tasks, and the queues of the attempts that it reports on."""
-    tokens = [command.complete.token, command.fail.token, *[beat.token for beat in command.work.beats]]
-    named = [SUBSCRIPTION_QUEUE + command.add_dead_letter.name] if command.HasField("add_dead_letter") else []
-    return [*command.work.queues, *named, *[ledger.held[token].queue for token in tokens if token in ledger.held]]
+    queues = list(command.work.queues)
+    if command.HasField("add_dead_letter"):
+        queues.append(SUBSCRIPTION_QUEUE + command.add_dead_letter.name)
+
+    tokens = [command.complete.token, command.fail.token]
+    tokens += [beat.token for beat in command.work.beats]
+    queues += [ledger.held[token].queue for token in tokens if token in ledger.held]
+    return queues

@@ -76,5 +76,7 @@ def check_schedule(tasks: Lifecycle, group: WriteGroup, schedule: TaskSchedule) 
         return
     task = schedule.task
     before = tasks.schedules.get(schedule.name)
-    if before is None or before.task.queue != task.queue or before.task.ByteSize() < task.ByteSize():
+    is_new_in_queue = before is None or before.task.queue != task.queue
+    has_grown = before is not None and before.task.ByteSize() < task.ByteSize()
+    if is_new_in_queue or has_grown:
         check_new(tasks, group, [task])

@@ -41,47 +41,55 @@ CHILD_EXISTS: Final = KvError(Code.FAILED_PRECONDITION, "kvstore: another task h
 
 
 async def apply_append(
-    tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool
+    tasks: Lifecycle, group: WriteGroup, request: TaskCompleteRequest, responds: bool
 ) -> bytes | KvError:
-    held, head = find_run(tasks, wanted)
-    if not wanted.checkpoint.HasField("entry"):
-        tasks.journals.drop(wanted.id, head, wanted.checkpoint.drop)
+    """Append an entry to a run's journal, or drop entries from it. Returns the encoded response. Raises KvError."""
+    attempt, head = find_run(tasks, request)
+    if not request.checkpoint.HasField("entry"):
+        tasks.journals.drop(request.id, head, request.checkpoint.drop)
         return TaskCompleteResponse(completed=True).SerializeToString()
-    if not is_new(tasks, head, wanted.checkpoint):
+    if not is_new(tasks, head, request.checkpoint):
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
-    check_following(tasks, group, wanted)
-    if wanted.checkpoint.entry.kind == JournalEntry.CHILD:
-        _adopt(tasks, wanted, head)
-    succeeded, done, ops = await run_txn(tasks, group, wanted, answer, "", ())
-    response = append(tasks, held, head, wanted, group.entry_time) if succeeded else TaskCompleteResponse()
+
+    check_following(tasks, group, request)
+    if request.checkpoint.entry.kind == JournalEntry.CHILD:
+        _adopt(tasks, request, head)
+    succeeded, txn_response, ops = await run_txn(tasks, group, request, responds, "", ())
+    response = TaskCompleteResponse()
+    if succeeded:
+        response = append(tasks, attempt, head, request, group.entry_time)
     signals.send(tasks, group, ops)
-    return with_txn(response, done)
+    return with_txn(response, txn_response)
 
 
-def find_run(tasks: Lifecycle, wanted: TaskCompleteRequest) -> tuple[Delivery, JournalHead]:
-    held = held_attempt(tasks, wanted.id, wanted.token)
-    if held is None or held.task.is_cancelled:
+def find_run(tasks: Lifecycle, request: TaskCompleteRequest) -> tuple[Delivery, JournalHead]:
+    """Return the request's attempt and the head of its run's journal. Raises KvError."""
+    attempt = held_attempt(tasks, request.id, request.token)
+    if attempt is None or attempt.task.is_cancelled:
         raise STALE_ATTEMPT.fresh()
-    if (head := tasks.journals.head(wanted.id)) is None:
+    if (head := tasks.journals.head(request.id)) is None:
         raise NOT_A_RUN.fresh()
-    return held, head
+    return attempt, head
 
 
-def is_new(tasks: Lifecycle, head: JournalHead, wanted: Checkpoint) -> bool:
+def is_new(tasks: Lifecycle, head: JournalHead, checkpoint: Checkpoint) -> bool:
     """Whether the entry is no repeat. Raises KvError if the journal has no room for it."""
-    entry = wanted.entry
-    if tasks.journals.last_with_key(head, entry.key) != wanted.after:
+    entry = checkpoint.entry
+    if tasks.journals.last_with_key(head, entry.key) != checkpoint.after:
         return False
     room = _CLOSING_ROOM if entry.kind in _CLOSING else 1
-    if head.records >= room * RECORDS_MAX or head.record_bytes + entry.ByteSize() > room * RECORD_BYTES_MAX:
+    size = head.record_bytes + entry.ByteSize()
+    if head.records >= room * RECORDS_MAX or size > room * RECORD_BYTES_MAX:
         raise JOURNAL_FULL.fresh()
     return True
 
 
 def append(
-    tasks: Lifecycle, held: Delivery, head: JournalHead, wanted: TaskCompleteRequest, now: int
+    tasks: Lifecycle, attempt: Delivery, head: JournalHead, request: TaskCompleteRequest, now: int
 ) -> TaskCompleteResponse:
-    entry = (checkpoint := wanted.checkpoint).entry
+    """Store the request's entry, and create its tasks. The request has passed all checks."""
+    checkpoint = request.checkpoint
+    entry = checkpoint.entry
     if entry.kind == JournalEntry.CONTINUED:
         head.is_cancelled = False
     if tasks.has_run_status:
@@ -90,29 +98,38 @@ def append(
             head.status = head.last + 1
         if entry.compensated_from:
             head.has_compensated = True
-    tasks.journals.append(wanted.id, head, entry, now)
+    tasks.journals.append(request.id, head, entry, now)
+
     response = TaskCompleteResponse(completed=True, number=entry.number, time_ms=entry.time_ms)
-    if wanted.tasks:
-        if entry.kind == JournalEntry.CHILD and wanted.tasks[0].id.startswith(QUALIFIED_ID):
-            response.child_id = wanted.tasks[0].id
-        response.duplicates.extend(create_following(tasks, wanted, now))
-    if held.losses or held.excused != held.attempt - 1 or held.task.late:
-        # The run has made progress, so its earlier failures and its start timeout no longer count.
-        held.losses, held.excused, held.task.late = 0, held.attempt - 1, 0
-        tasks.ledger.write(held)
+    if request.tasks:
+        if entry.kind == JournalEntry.CHILD and request.tasks[0].id.startswith(QUALIFIED_ID):
+            response.child_id = request.tasks[0].id
+        response.duplicates.extend(create_following(tasks, request, now))
+
+    # The run has made progress, so its earlier failures and its start timeout no longer count.
+    earlier_attempts = attempt.attempt - 1
+    has_failures = attempt.losses > 0 or attempt.excused != earlier_attempts
+    if has_failures or attempt.task.late:
+        attempt.losses = 0
+        attempt.excused = earlier_attempts
+        attempt.task.late = 0
+        tasks.ledger.write(attempt)
     return response
 
 
-def _adopt(tasks: Lifecycle, wanted: TaskCompleteRequest, head: JournalHead) -> None:
+def _adopt(tasks: Lifecycle, request: TaskCompleteRequest, head: JournalHead) -> None:
     """Make the request's tasks children of the run. Raises KvError if the run would never hear from one of them."""
-    depth = read_options(tasks.rows, wanted.id).parent.depth + 1
+    depth = read_options(tasks.rows, request.id).parent.depth + 1
     if depth > DEPTH_MAX:
         raise TOO_DEEP.fresh()
-    for task in wanted.tasks:
-        is_qualified = task.id.startswith(QUALIFIED_ID)
-        may_qualify = tasks.has_index and wanted.checkpoint.reads_child_id
-        if tasks.is_known(task.id) or (is_qualified and not may_qualify) or tasks.unique_key_owner(task):
+
+    entry = request.checkpoint.entry
+    may_qualify = tasks.has_index and request.checkpoint.reads_child_id
+    for task in request.tasks:
+        if tasks.is_known(task.id) or tasks.unique_key_owner(task):
             raise CHILD_EXISTS.fresh()
-        if is_qualified:
-            wanted.checkpoint.entry.data = task.id.encode()
-        task.parent.CopyFrom(TaskParent(id=wanted.id, serial=head.serial, key=wanted.checkpoint.entry.key, depth=depth))
+        if task.id.startswith(QUALIFIED_ID):
+            if not may_qualify:
+                raise CHILD_EXISTS.fresh()
+            entry.data = task.id.encode()
+        task.parent.CopyFrom(TaskParent(id=request.id, serial=head.serial, key=entry.key, depth=depth))

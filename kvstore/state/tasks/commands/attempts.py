@@ -17,6 +17,7 @@ from kvstore.pb.tasks_pb2 import (
     DONE,
     WAITING,
     Delivery,
+    JournalHead,
     Suspension,
     TaskBeat,
     TaskCompleteRequest,
@@ -50,31 +51,45 @@ STALE_ATTEMPT: Final = KvError(
 )
 
 
-async def work(tasks: Lifecycle, group: WriteGroup, wanted: TaskWorkRequest, who: Identity) -> None:
-    if wanted.is_beat:
-        _progress(tasks, wanted.beats)
-        for token in wanted.starting:
+async def work(tasks: Lifecycle, group: WriteGroup, request: TaskWorkRequest, who: Identity) -> None:
+    """Apply what has happened on a worker's stream: a heartbeat, its closing, or a registration."""
+    if request.is_beat:
+        _progress(tasks, request.beats)
+        for token in request.starting:
             tasks.ledger.start(token, group.entry_time)
         if tasks.has_transactions:
-            _stop_run_timeouts(tasks, wanted.stalled)
-        return
-    known = tasks.ledger.workers.get(wanted.worker)
-    if wanted.is_closed:
-        # Ignore the close if the worker has since registered on another stream, perhaps at another member.
-        if known is None or known.row.stream != wanted.stream:
-            return
-        if wanted.is_gone:
-            await worker_gone(tasks, group, wanted.worker)
-            if known.row.user:  # re-register without queues, so that the lease keeps its owner until it expires
-                tasks.ledger.join(wanted.worker, (), 0, wanted.stream, known.row.user)
-        else:
-            tasks.ledger.join(wanted.worker, known.queues, 0, wanted.stream)
-        return
-    if not group.has_lease(wanted.worker):
+            _stop_run_timeouts(tasks, request.stalled)
+    elif request.is_closed:
+        await _stream_closed(tasks, group, request)
+    else:
+        _register(tasks, group, request, who)
+
+
+def _register(tasks: Lifecycle, group: WriteGroup, request: TaskWorkRequest, who: Identity) -> None:
+    if not group.has_lease(request.worker):
         raise errors.LEASE_NOT_FOUND.fresh()
-    queues = dict.fromkeys(wanted.queues) or (known.queues if known is not None else ())
-    tasks.ledger.join(wanted.worker, queues, wanted.capacity, wanted.stream, who.user if tasks.isolates(group) else "")
-    tasks.ledger.workers[wanted.worker].row.reports_starts = wanted.reports_starts and tasks.has_delivery
+
+    queues = tuple(dict.fromkeys(request.queues))
+    worker = tasks.ledger.workers.get(request.worker)
+    if worker is not None and not queues:
+        queues = worker.queues
+    owner = who.user if tasks.isolates(group) else ""
+    tasks.ledger.join(request.worker, queues, request.capacity, request.stream, owner)
+    tasks.ledger.workers[request.worker].row.reports_starts = request.reports_starts and tasks.has_delivery
+
+
+async def _stream_closed(tasks: Lifecycle, group: WriteGroup, request: TaskWorkRequest) -> None:
+    worker = tasks.ledger.workers.get(request.worker)
+    # Ignore the close if the worker has since registered on another stream, perhaps at another member.
+    if worker is None or worker.row.stream != request.stream:
+        return
+    if not request.is_gone:
+        tasks.ledger.join(request.worker, worker.queues, capacity=0, stream=request.stream)
+        return
+
+    await worker_gone(tasks, group, request.worker)
+    if worker.row.user:  # re-register without queues, so that the lease keeps its owner until it expires
+        tasks.ledger.join(request.worker, (), capacity=0, stream=request.stream, user=worker.row.user)
 
 
 def _progress(tasks: Lifecycle, beats: Sequence[TaskBeat]) -> None:
@@ -105,61 +120,77 @@ async def worker_gone(tasks: Lifecycle, group: WriteGroup, lease: int) -> None:
         tasks.match(group.entry_time)
 
 
-def is_completed(rows: TaskRows, wanted: TaskCompleteRequest) -> bool:
+def is_completed(rows: TaskRows, request: TaskCompleteRequest) -> bool:
     """Whether this attempt has completed its task, so that the request is a repeat and changes nothing."""
-    end = read_end(rows, wanted.id)
-    return end is not None and end.token == wanted.token and end.state == DONE
+    end = read_end(rows, request.id)
+    if end is None:
+        return False
+    return end.token == request.token and end.state == DONE
 
 
-async def complete(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest, answer: bool) -> bytes | KvError:
-    if (held := held_attempt(tasks, wanted.id, wanted.token)) is None:
-        if not is_completed(tasks.rows, wanted):
+async def complete(
+    tasks: Lifecycle, group: WriteGroup, request: TaskCompleteRequest, responds: bool
+) -> bytes | KvError:
+    """Complete a task together with its txn and follow-up tasks. Returns the encoded response. Raises KvError."""
+    attempt = held_attempt(tasks, request.id, request.token)
+    if attempt is None:
+        if not is_completed(tasks.rows, request):
             raise STALE_ATTEMPT.fresh()
         return TaskCompleteResponse(completed=True, repeated=True).SerializeToString()
-    check_following(tasks, group, wanted)
-    succeeded, done, ops = await run_txn(tasks, group, wanted, answer, held.queue, ())
+
+    check_following(tasks, group, request)
+    succeeded, txn_response, ops = await run_txn(tasks, group, request, responds, attempt.queue, ())
     response = TaskCompleteResponse(completed=succeeded)
     if succeeded:
-        response.unread_signals = finish(tasks, wanted, group.entry_time)
-        response.duplicates.extend(create_following(tasks, wanted, group.entry_time))
+        response.unread_signals = finish(tasks, request, group.entry_time)
+        response.duplicates.extend(create_following(tasks, request, group.entry_time))
     signals.send(tasks, group, ops)
-    return with_txn(response, done)
+    return with_txn(response, txn_response)
 
 
-def check_following(tasks: Lifecycle, group: WriteGroup, wanted: TaskCompleteRequest) -> None:
+def check_following(tasks: Lifecycle, group: WriteGroup, request: TaskCompleteRequest) -> None:
     """Prepare the tasks that an attempt submits. Raises KvError."""
     if tasks.isolates(group):
-        isolate(tasks.rows, wanted)
-    check_replaced(tasks, wanted.tasks)
-    tasks.groups.check(wanted.tasks)
+        isolate(tasks.rows, request)
+    check_replaced(tasks, request.tasks)
+    tasks.groups.check(request.tasks)
 
 
 def create_following(tasks: Lifecycle, request: TaskCompleteRequest, now: int) -> list[int]:
     """Create the tasks that an attempt submits. Returns the positions of those that exist already."""
-    if not (wanted := request.tasks):
+    following = request.tasks
+    if not following:
         return []
-    new = unknown_tasks(tasks.is_duplicate, wanted)
-    skipped = duplicates(tasks, wanted, new)
-    tasks.create_all(new if tasks.has_transactions else wanted, now)
+
+    new = unknown_tasks(tasks.is_duplicate, following)
+    skipped = duplicates(tasks, following, new)
+    tasks.create_all(new if tasks.has_transactions else following, now)
     if request.stores_ids and tasks.has_index:
-        redirects.add(tasks, [wanted[at] for at in skipped], now)
+        redirects.add(tasks, [following[position] for position in skipped], now)
     return skipped
 
 
-def finish(tasks: Lifecycle, wanted: TaskCompleteRequest, now: int) -> int:
+def finish(tasks: Lifecycle, request: TaskCompleteRequest, now: int) -> int:
     """Complete a running attempt and store its result. Returns the number of signals that a run leaves unread."""
-    head = tasks.journals.head(wanted.id) if wanted.HasField("received_signals") and tasks.has_run_status else None
-    unread = 0 if head is None else max(head.signals - wanted.received_signals, 0)
-    delivery = tasks.ledger.settle(wanted.token)
-    _note_start(delivery, wanted, now)
+    unread = 0
+    if request.HasField("received_signals") and tasks.has_run_status:
+        head = tasks.journals.head(request.id)
+        if head is not None:
+            unread = max(head.signals - request.received_signals, 0)
+
+    delivery = tasks.ledger.settle(request.token)
+    _note_start(delivery, request, now)
     tasks.ledger.queues[delivery.queue].completed += 1
-    tasks.end(delivery, DONE, now, result=wanted.result, unread_signals=unread)
+    tasks.end(delivery, DONE, now, result=request.result, unread_signals=unread)
     return unread
 
 
 def _note_start(delivery: Delivery, report: TaskCompleteRequest | TaskFailRequest, now: int) -> None:
     """Correct the start of an attempt that has waited in its worker's buffer."""
-    if report.HasField("took_ms") and (listing := delivery.listing) and not is_run(listing):
+    if not report.HasField("took_ms"):
+        return
+    listing = delivery.listing
+    if listing and not is_run(listing):
         delivery.started = max(delivery.started, now - report.took_ms * MILLISECOND)
 
 
@@ -169,14 +200,21 @@ def acknowledge(
     """Complete attempts without a result. Acknowledged messages of a subscription are deleted at once."""
     now = group.entry_time
     ledger = tasks.ledger
-    held = {one.token: found for one in attempts if (found := held_attempt(tasks, one.id, one.token))}
+    deliveries: dict[int, Delivery] = {}  # by token, without the stale attempts
+    for attempt in attempts:
+        current = held_attempt(tasks, attempt.id, attempt.token)
+        if current is not None:
+            deliveries[attempt.token] = current
+
     if group.auth.table.enabled:
         rule = refuse_work_isolated if tasks.has_isolation else refuse_work
-        refused = rule(group.auth.table, [one.queue for one in held.values()], who, ledger)
+        queues = [delivery.queue for delivery in deliveries.values()]
+        refused = rule(group.auth.table, queues, who, ledger)
         if refused is not None:
             raise refused.fresh()
+
     freed = 0
-    for token, delivery in held.items():
+    for token, delivery in deliveries.items():
         ledger.settle(token)
         queue = delivery.queue
         id_ = delivery.item
@@ -193,29 +231,45 @@ def acknowledge(
     return AppliedResult(group.latest_revision, b"")
 
 
-def fail(tasks: Lifecycle, wanted: TaskFailRequest, now: int) -> bytes:
-    if held_attempt(tasks, wanted.id, wanted.token) is None:
+def fail(tasks: Lifecycle, request: TaskFailRequest, now: int) -> bytes:
+    """End an attempt that has not completed its task. Returns the encoded response. Raises KvError."""
+    if held_attempt(tasks, request.id, request.token) is None:
         raise STALE_ATTEMPT.fresh()
-    if wanted.is_leaving:
-        worker = tasks.ledger.workers[tasks.ledger.held[wanted.token].holder]
-        tasks.ledger.join(worker.id, worker.queues, 0, worker.row.stream)
-    delivery = tasks.ledger.settle(wanted.token)
-    _note_start(delivery, wanted, now)
-    error = wanted.error[:ERROR_LENGTH_MAX]
-    delay_ms = min(wanted.delay_ms, DURATION_MS_MAX) if tasks.has_delivery and wanted.HasField("delay_ms") else None
-    head = tasks.journals.head(wanted.id) if wanted.is_cancelled or wanted.HasField("suspension") else None
-    if head is not None and wanted.is_cancelled:
-        delivery.task.is_cancelled = True
-    if not wanted.is_released or delivery.task.is_cancelled:
-        state = tasks.attempt_failed(delivery, error, now, is_final=wanted.is_final, delay_ms=delay_ms)
-    elif head is not None:
-        if tasks.has_run_status and head.seen < wanted.suspension.seen <= head.last:
-            head.seen, head.received_signals = wanted.suspension.seen, wanted.suspension.received_signals
-            tasks.journals.write(wanted.id, head)
-        state = _suspend(tasks, delivery, wanted.suspension, head.last, now)
-    else:
-        state = _release(tasks, delivery, error, delay_ms, now)
+    if request.is_leaving:
+        worker = tasks.ledger.workers[tasks.ledger.held[request.token].holder]
+        tasks.ledger.join(worker.id, worker.queues, capacity=0, stream=worker.row.stream)
+
+    delivery = tasks.ledger.settle(request.token)
+    _note_start(delivery, request, now)
+    state = _after_attempt(tasks, delivery, request, now)
     return TaskFailResponse(state=state).SerializeToString()
+
+
+def _after_attempt(tasks: Lifecycle, delivery: Delivery, request: TaskFailRequest, now: int) -> "TaskState.ValueType":
+    """Fail, release or suspend a task, as its worker requests. Returns the task's new state."""
+    error = request.error[:ERROR_LENGTH_MAX]
+    delay_ms: int | None = None
+    if tasks.has_delivery and request.HasField("delay_ms"):
+        delay_ms = min(request.delay_ms, DURATION_MS_MAX)
+
+    # Only a workflow run can cancel or suspend itself.
+    head: JournalHead | None = None
+    if request.is_cancelled or request.HasField("suspension"):
+        head = tasks.journals.head(request.id)
+    if head is not None and request.is_cancelled:
+        delivery.task.is_cancelled = True
+
+    if not request.is_released or delivery.task.is_cancelled:
+        return tasks.attempt_failed(delivery, error, now, is_final=request.is_final, delay_ms=delay_ms)
+    if head is None:
+        return _release(tasks, delivery, error, delay_ms, now)
+
+    suspension = request.suspension
+    if tasks.has_run_status and head.seen < suspension.seen <= head.last:
+        head.seen = suspension.seen
+        head.received_signals = suspension.received_signals
+        tasks.journals.write(request.id, head)
+    return _suspend(tasks, delivery, suspension, head.last, now)
 
 
 def _release(tasks: Lifecycle, delivery: Delivery, error: str, delay_ms: int | None, now: int) -> "TaskState.ValueType":
@@ -230,16 +284,29 @@ def _release(tasks: Lifecycle, delivery: Delivery, error: str, delay_ms: int | N
     return DELAYED if delay_ms else WAITING
 
 
-def _suspend(tasks: Lifecycle, delivery: Delivery, wanted: Suspension, last: int, now: int) -> "TaskState.ValueType":
+def _suspend(
+    tasks: Lifecycle, delivery: Delivery, suspension: Suspension, last: int, now: int
+) -> "TaskState.ValueType":
     """Delay a workflow run until its time or until `Lifecycle.notify`. `last` is the newest entry of its journal."""
     # The run has reached a wait, so its earlier failures and its start timeout no longer count.
-    delivery.attempt = delivery.excused = delivery.losses = delivery.task.late = 0
+    delivery.attempt = 0
+    delivery.excused = 0
+    delivery.losses = 0
+    delivery.task.late = 0
     tasks.set_error(delivery, "")
-    until = min(max(wanted.until_ms, 0) * MILLISECOND, NEVER) if wanted.until_ms else NEVER
+
+    until = NEVER
+    if suspension.until_ms:
+        until = min(max(suspension.until_ms, 0) * MILLISECOND, NEVER)
     # An entry that the worker has not read may be what the run waits for.
-    is_suspended = delivery.task.is_suspended = last <= wanted.seen and until > now
-    delivery.at = until if is_suspended else 0
-    delivery.task.progress = wanted.reason[:PROGRESS_LENGTH_MAX] if is_suspended else ""
+    is_suspended = last <= suspension.seen and until > now
+    delivery.task.is_suspended = is_suspended
+    if is_suspended:
+        delivery.at = until
+        delivery.task.progress = suspension.reason[:PROGRESS_LENGTH_MAX]
+    else:
+        delivery.at = 0
+        delivery.task.progress = ""
     tasks.ledger.offer(delivery, now)
     return DELAYED if is_suspended else WAITING
 
@@ -247,4 +314,6 @@ def _suspend(tasks: Lifecycle, delivery: Delivery, wanted: Suspension, last: int
 def held_attempt(tasks: Lifecycle, id_: str, token: int) -> Delivery | None:
     """Return the task's Delivery if `token` is the fencing token of its current attempt, or else None."""
     delivery = tasks.ledger.held.get(token)
-    return delivery if delivery is not None and delivery.item == id_ else None
+    if delivery is None or delivery.item != id_:
+        return None
+    return delivery

@@ -9,7 +9,7 @@ from typing import Final
 from kvstore.common.reserved import SUBSCRIPTION_QUEUE
 from kvstore.common.task_rules import message_prefixes
 from kvstore.pb.tasks_pb2 import Delivery
-from kvstore.state.tasks.ledger.assignment import DELIVERIES
+from kvstore.state.tasks.ledger.assignment import DELIVERIES, Ledger
 from kvstore.state.tasks.ledger.queue_state import Queue
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import TASKS
@@ -33,28 +33,33 @@ def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
     queue = ledger.queues.get(name)
     if queue is None or not queue.row.clearing:
         return
+
     row = ledger.touch(name)
-    left = STEP_MAX
-    for token in sorted([token for token, held in ledger.held.items() if held.queue == name])[:left]:
-        tasks.cancelled.append((ledger.held[token].holder, token))
-        _remove(tasks, ledger.settle(token), now)
-        left -= 1
-    is_searched = False
-    while left > 0 and (row.waiting or (row.delayed and not is_searched)):
+    left = STEP_MAX - _remove_running(tasks, name, now)
+    has_scanned_all = False
+    while left > 0:
         if row.waiting:
             delivery = ledger.first_waiting(queue)
             ledger.withdraw(delivery)
             _remove(tasks, delivery, now)
             left -= 1
-        else:
+        elif row.delayed and not has_scanned_all:
             examined = _remove_delayed(tasks, queue, left, now)
-            left = left - examined
-            is_searched = not examined
+            left -= examined
+            has_scanned_all = examined == 0
+        else:
+            break
     tasks.rows.large_bytes += STEP_BYTES * (STEP_MAX - left)
-    if queue.running or row.waiting or (row.delayed and not is_searched):
+
+    has_delayed = row.delayed > 0 and not has_scanned_all
+    if queue.running or row.waiting or has_delayed:
         tasks.set_timer(now, CLEAR, name)
-        return
-    row.clearing = ""
+    else:
+        row.clearing = ""
+        _restart_dispatcher(ledger, name)
+
+
+def _restart_dispatcher(ledger: Ledger, name: str) -> None:
     source = ledger.sources.get(name)
     if source is not None and not source.is_ordered:
         # The dispatcher's proposals were refused during clearing, so change the subscription id to restart it.
@@ -62,19 +67,34 @@ def continue_clearing(tasks: Lifecycle, name: str, now: int) -> None:
         ledger.changed_sources.add(name)
 
 
+def _remove_running(tasks: Lifecycle, name: str, now: int) -> int:
+    """Take up to STEP_MAX messages from their consumers and remove them. Returns how many."""
+    ledger = tasks.ledger
+    running = [token for token, delivery in ledger.held.items() if delivery.queue == name]
+    tokens = sorted(running)[:STEP_MAX]
+    for token in tokens:
+        tasks.cancelled.append((ledger.held[token].holder, token))
+        _remove(tasks, ledger.settle(token), now)
+    return len(tokens)
+
+
 def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int:
     """Scan the next task ids for delayed messages and remove them. Returns how many ids were examined.
 
     A scan is needed because delayed messages are indexed only by their timers.
     """
-    for prefix in sorted([one.encode() for one in message_prefixes(queue.name.removeprefix(SUBSCRIPTION_QUEUE))]):
+    subscription = queue.name.removeprefix(SUBSCRIPTION_QUEUE)
+    for prefix in sorted(map(str.encode, message_prefixes(subscription))):
         low = max(queue.row.clearing.encode(), prefix)
         high = prefix + b"\xff"
-        rows = tasks.rows.scan(DELIVERIES + low, DELIVERIES + high, count) if low < high else []
+        if low >= high:
+            continue
+        rows = tasks.rows.scan(DELIVERIES + low, DELIVERIES + high, count)
         for _, value in rows:
             delivery = Delivery.FromString(value)
             queue.row.clearing = delivery.item + "\0"
-            if delivery.queue == queue.name and delivery.at and not delivery.is_behind:
+            is_delayed = delivery.at != 0 and not delivery.is_behind
+            if is_delayed and delivery.queue == queue.name:
                 tasks.ledger.withdraw(delivery)
                 _remove(tasks, delivery, now)
         if rows:
@@ -85,9 +105,12 @@ def _remove_delayed(tasks: Lifecycle, queue: Queue, count: int, now: int) -> int
 def _remove(tasks: Lifecycle, delivery: Delivery, now: int) -> None:
     """Delete a dequeued message. Enqueue the next message with the same ordering key, so that it is cleared too."""
     ledger = tasks.ledger
-    ledger.totals.bytes -= tasks.rows.delete_large(TASKS + delivery.item.encode()) + TASK_BYTES + delivery.error_bytes
+    size = tasks.rows.delete_large(TASKS + delivery.item.encode())
+    ledger.totals.bytes -= size + TASK_BYTES + delivery.error_bytes
     tasks.ended.append(delivery.item)
-    following = ledger.next_turn(delivery) if delivery.order else None
+    if not delivery.order:
+        return
+    following = ledger.next_turn(delivery)
     if following is not None:
         following.at = 0
         ledger.offer(following, now)

@@ -12,7 +12,15 @@ from kvstore.errors import Code, KvError
 from kvstore.pb.tasks_pb2 import CANCELLED, DONE, FAILED, Task, TaskCancelRequest, TaskEnd, TasksPrune, TaskState
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.options import keep_ms
-from kvstore.state.tasks.reads import ENDS, NO_TASK, TASKS, is_needed, read_end, read_options, read_task
+from kvstore.state.tasks.reads import (
+    ENDS,
+    NO_TASK,
+    TASKS,
+    is_needed_by_group,
+    read_end,
+    read_options,
+    read_task,
+)
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row
 
@@ -27,21 +35,25 @@ def _refusal(reason: str) -> KvError:
     return KvError(Code.FAILED_PRECONDITION, f"kvstore: the task cannot be deleted, because {reason}")
 
 
-def dismiss(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> "TaskState.ValueType":
+def dismiss(tasks: Lifecycle, request: TaskCancelRequest, now: int) -> "TaskState.ValueType":
     """Delete a finished task, and return the state to report. Raises KvError."""
-    id_ = wanted.id
-    end = read_end(tasks.rows, wanted.id)
+    id_ = request.id
+    end = read_end(tasks.rows, request.id)
     if not tasks.is_known(id_):
         raise NO_TASK.fresh()
+
+    expected_state = request.if_state if tasks.has_index else TaskState.UNKNOWN
+    is_unsuccessful = end is not None and end.state != DONE
     # Programs that dismiss dead letters rely on this refusal if one has been retried meanwhile.
-    if not (tasks.has_index and wanted.if_state) and (end is None or end.state == DONE):
+    if expected_state == TaskState.UNKNOWN and not is_unsuccessful:
         raise NOT_DISMISSIBLE.fresh()
     if end is None:
         raise _refusal("it has not finished; cancel it first")
-    if tasks.has_index and wanted.if_state not in (TaskState.UNKNOWN, end.state):
+    if expected_state not in (TaskState.UNKNOWN, end.state):
         raise _refusal("its state has changed")
+
     task = read_task(tasks.rows, id_)
-    if not (task.then and is_needed(tasks.rows, task.then)):
+    if not is_needed_by_group(tasks.rows, task):
         _delete(tasks, task, end, now)
     elif end.state == DONE:
         raise _refusal("its group has not completed")
@@ -56,7 +68,8 @@ def dismiss(tasks: Lifecycle, wanted: TaskCancelRequest, now: int) -> "TaskState
 
 def _delete(tasks: Lifecycle, task: Task, end: TaskEnd, now: int) -> None:
     if tasks.has_index:
-        tasks.rows.drop(timer_row(end.time + keep_ms(task, end.state) * MILLISECOND, end.timer))
+        expiry = end.time + keep_ms(task, end.state) * MILLISECOND
+        tasks.rows.drop(timer_row(expiry, end.timer))
     tasks.remove(task, end, now)
 
 
@@ -66,13 +79,14 @@ def may_prune(rows: TaskRows, id_: str, end: TaskEnd) -> bool:
     task = read_options(rows, id_)
     if end.state == CANCELLED:
         return not (task.then or task.waits_for)  # the ids of a group stay taken
-    return not (task.then and is_needed(rows, task.then))
+    return not is_needed_by_group(rows, task)
 
 
-def prune(tasks: Lifecycle, wanted: TasksPrune, now: int) -> None:
-    enough = tasks.rows.large_bytes + PRUNED_BYTES_MAX
-    for id_ in wanted.ids:
-        if tasks.rows.large_bytes >= enough:
+def prune(tasks: Lifecycle, request: TasksPrune, now: int) -> None:
+    """Prune the tasks that the leader has chosen, if they still qualify."""
+    bytes_limit = tasks.rows.large_bytes + PRUNED_BYTES_MAX
+    for id_ in request.ids:
+        if tasks.rows.large_bytes >= bytes_limit:
             break
         end = read_end(tasks.rows, id_)
         if end is None or not may_prune(tasks.rows, id_, end):
@@ -86,14 +100,16 @@ def prune(tasks: Lifecycle, wanted: TasksPrune, now: int) -> None:
 
 
 def _keep_only_id(tasks: Lifecycle, task: Task, end: TaskEnd) -> None:
+    """Strip a completed task of its data. The rows that remain keep its id taken."""
     row = task.id.encode()
     tasks.delete_end(task, end)
-    before = tasks.rows.delete_large(TASKS + row, task.ByteSize())
+    size_before = tasks.rows.delete_large(TASKS + row, task.ByteSize())
     for name in ("payload", "headers", "trace_context", "on_failure"):
         task.ClearField(name)
     tasks.rows.put_large(TASKS + row, task.SerializeToString())
-    tasks.ledger.totals.bytes += task.ByteSize() - before
-    tasks.ledger.usage.add(task.queue, task.ByteSize() - before)
+    tasks.ledger.totals.bytes += task.ByteSize() - size_before
+    tasks.ledger.usage.add(task.queue, task.ByteSize() - size_before)
+
     end.result = b""
     end.prunable_bytes = 0
     end.is_pruned = True

@@ -7,7 +7,18 @@ queues. Then the finished tasks that are older than LEVEL_FINISHED_LIMIT are cou
 from typing import Final
 
 from kvstore.mvcc import schema
-from kvstore.pb.tasks_pb2 import BLOCKED, DELAYED, FAILED, WAITING, LedgerTotals, TaskSchedule, TasksIndex
+from kvstore.pb.tasks_pb2 import (
+    BLOCKED,
+    DELAYED,
+    FAILED,
+    WAITING,
+    Delivery,
+    LedgerTotals,
+    Task,
+    TaskEnd,
+    TaskSchedule,
+    TasksIndex,
+)
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.tasks.reads import ENDS, TASKS, read_end, read_options, read_task
 from kvstore.state.tasks.redirects import REDIRECTS, queue_in
@@ -23,7 +34,9 @@ STEP_BYTES_MAX: Final = 8 << 20
 
 def has_index(totals: LedgerTotals, level: int) -> bool:
     """Whether all tasks are in the index."""
-    return level >= schema.LEVEL_TASK_INDEX and (totals.is_indexed or not totals.bytes)
+    if level < schema.LEVEL_TASK_INDEX:
+        return False
+    return totals.is_indexed or not totals.bytes
 
 
 def needs_step(totals: LedgerTotals, level: int) -> bool:
@@ -46,7 +59,7 @@ def index_more(tasks: Lifecycle, _: TasksIndex, now: int) -> None:
 def _count_finished(tasks: Lifecycle) -> None:
     """Count the next redirects, or after those the next finished tasks."""
     ledger = tasks.ledger
-    enough = tasks.rows.large_bytes + STEP_BYTES_MAX
+    bytes_limit = tasks.rows.large_bytes + STEP_BYTES_MAX
     kind = ENDS if ledger.totals.counted_until >= ENDS else REDIRECTS
     rows = tasks.rows.scan(max(ledger.totals.counted_until, kind), schema.after(kind), STEP_ROWS)
     for row, value in rows:
@@ -55,7 +68,7 @@ def _count_finished(tasks: Lifecycle) -> None:
             finished.count_row(ledger, row, queue_in(value), len(row + value))
         else:
             _count_task(tasks, row[1:].decode())
-        if tasks.rows.large_bytes >= enough:
+        if tasks.rows.large_bytes >= bytes_limit:
             return
     if len(rows) < STEP_ROWS:
         ledger.totals.counted_until = ENDS if kind == REDIRECTS else finished.ALL_COUNTED
@@ -68,48 +81,54 @@ def _count_task(tasks: Lifecycle, id_: str) -> None:
 
 
 def _index_rows(tasks: Lifecycle, now: int) -> None:
+    """Index the next tasks, or after those the next schedules."""
     totals = tasks.ledger.totals
-    enough = tasks.rows.large_bytes + STEP_BYTES_MAX
+    bytes_limit = tasks.rows.large_bytes + STEP_BYTES_MAX
     kind = SCHEDULES if totals.indexed_until >= SCHEDULES else TASKS
-    found = tasks.rows.scan(max(totals.indexed_until, kind), schema.after(kind), STEP_ROWS)
-    for row, _value in found:
+    rows = tasks.rows.scan(max(totals.indexed_until, kind), schema.after(kind), STEP_ROWS)
+    for row, _value in rows:
         if kind == TASKS:
             _index_task(tasks, row[1:].decode(), now)
         else:
-            schedule = tasks.rows.get_large(row) or b""
-            queue = TaskSchedule.FromString(schedule).task.queue
-            tasks.ledger.usage.add(queue, len(schedule))
-            tasks.ledger.schedule_counts.add(queue, 1)
+            _count_schedule(tasks, row)
         totals.indexed_until = row + b"\0"
-        if tasks.rows.large_bytes >= enough:
+        if tasks.rows.large_bytes >= bytes_limit:
             break
-    if len(found) < STEP_ROWS and tasks.rows.large_bytes < enough:  # new tasks may keep arriving behind the last one
+
+    # A short page ends the scan. An empty one might never come, since new tasks may keep arriving.
+    if len(rows) < STEP_ROWS and tasks.rows.large_bytes < bytes_limit:
         totals.is_indexed = kind == SCHEDULES
         totals.indexed_until = SCHEDULES
     tasks.ledger.write_totals()
 
 
+def _count_schedule(tasks: Lifecycle, row: bytes) -> None:
+    encoded = tasks.rows.get_large(row) or b""
+    queue = TaskSchedule.FromString(encoded).task.queue
+    tasks.ledger.usage.add(queue, len(encoded))
+    tasks.ledger.schedule_counts.add(queue, 1)
+
+
 def _index_task(tasks: Lifecycle, id_: str, now: int) -> None:
     options = read_options(tasks.rows, id_)
     if options.submitted:
-        return
+        return  # the task was indexed when it was created
     queue = options.queue
+    if is_subscription(queue):
+        _index_message(tasks, id_, options)
+        return
+
     end = read_end(tasks.rows, id_)
     delivery = tasks.ledger.find(id_)
-    if is_subscription(queue):
-        if end is not None and end.state == FAILED and not end.listing:
-            end.listing = listing_of(options, 0, end.time)
-            tasks.index_end(queue, id_, end)
-            tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
-        return
     task = read_task(tasks.rows, id_)
     size = task.ByteSize()
     count_alias(tasks.rows, task, 1)
-    task.submitted = (end.time if end is not None else delivery.since if delivery is not None else 0) or now
+    task.submitted = _known_time(end, delivery) or now
     definition = task.SerializeToString()
     tasks.rows.put_large(TASKS + id_.encode(), definition)
     tasks.ledger.totals.bytes += len(definition) - size
     tasks.ledger.usage.add(queue, len(definition) + TASK_BYTES)
+
     listing = listing_of(task, len(definition), task.submitted)
     if task.is_workflow:
         tasks.journals.count_in(id_, queue)
@@ -125,3 +144,23 @@ def _index_task(tasks: Lifecycle, id_: str, now: int) -> None:
             write_rows(tasks.rows, listing, queue, id_, DELAYED if delivery.at else WAITING, b"")
     else:
         write_rows(tasks.rows, listing, queue, id_, BLOCKED, b"")
+
+
+def _index_message(tasks: Lifecycle, id_: str, message: Task) -> None:
+    """Index a subscription's message if it is a dead letter."""
+    end = read_end(tasks.rows, id_)
+    if end is None or end.state != FAILED:
+        return
+    if not end.listing:
+        end.listing = listing_of(message, 0, end.time)
+        tasks.index_end(message.queue, id_, end)
+        tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
+
+
+def _known_time(end: TaskEnd | None, delivery: Delivery | None) -> int:
+    """Return a substitute for the time of submission, which older tasks lack, or 0 if there is none."""
+    if end is not None:
+        return end.time
+    if delivery is not None:
+        return delivery.since
+    return 0

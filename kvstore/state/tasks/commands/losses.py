@@ -26,8 +26,10 @@ TASK_LOSSES: Final = 2
 
 
 def is_suspect(delivery: Delivery) -> bool:
-    losses = delivery.losses
-    return losses > 0 and losses >= (MESSAGE_LOSSES if is_subscription(delivery.queue) else TASK_LOSSES)
+    if not delivery.losses:
+        return False
+    threshold = MESSAGE_LOSSES if is_subscription(delivery.queue) else TASK_LOSSES
+    return delivery.losses >= threshold
 
 
 def attempt_lost(tasks: Lifecycle, delivery: Delivery, reports_starts: bool, now: int) -> None:
@@ -38,6 +40,7 @@ def attempt_lost(tasks: Lifecycle, delivery: Delivery, reports_starts: bool, now
     if not reports_starts or delivery.task.is_cancelled:
         tasks.attempt_failed(delivery, WORKER_GONE, now)
         return
+
     task = read_options(tasks.rows, delivery.item)
     was_suspect = is_suspect(delivery)
     if delivery.awaits_start and needs_start(task, was_suspect):

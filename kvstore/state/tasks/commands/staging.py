@@ -40,71 +40,95 @@ PARTS: Final = b"c"
 _OFFSET: Final = Struct(">I")
 
 
-def submit_part(tasks: Lifecycle, group: WriteGroup, wanted: TaskSubmitRequest, user: str) -> bytes | KvError | None:
+def submit_part(tasks: Lifecycle, group: WriteGroup, request: TaskSubmitRequest, user: str) -> bytes | KvError | None:
     """Store a part of a group, or create the tasks of a committed group's next part.
 
     Returns None if the part is not the first and no earlier part is stored.
     """
     # The key includes the user, so that no user can add to another user's group.
-    key = blake2b(f"{user}\0{wanted.part.group}".encode(), digest_size=16).hexdigest()
-    offset = wanted.part.offset
+    key = blake2b(f"{user}\0{request.part.group}".encode(), digest_size=16).hexdigest()
+    offset = request.part.offset
     staged = _read(tasks, key)
     if staged is None:
-        if not wanted.tasks:
+        if not request.tasks:
             return b""  # timers have already created the remaining tasks
         if offset:
             return None
-        staged = StagedGroup(
-            size=wanted.tasks[0].waits_for + 1, queue=wanted.tasks[0].queue, is_counted=tasks.has_index
-        )
-    if offset > staged.stored or offset + len(wanted.tasks) > staged.size or (staged.is_discarded and not staged.id):
+        final_task = request.tasks[0]
+        staged = StagedGroup(size=final_task.waits_for + 1, queue=final_task.queue, is_counted=tasks.has_index)
+
+    fits = offset <= staged.stored and offset + len(request.tasks) <= staged.size
+    if not fits or _is_abandoned(staged):
         raise PART_LOST.fresh()
+
     is_repeated = offset < staged.stored
     isolates = tasks.isolates(group)
-    now = group.entry_time
-    if wanted.tasks and not is_repeated:
-        check_new(tasks, group, wanted.tasks, staged.stored_bytes)
-        _check_ids(tasks, key, wanted, isolates)
-        part = TaskSubmitRequest(tasks=wanted.tasks).SerializeToString()
-        tasks.rows.put_large(_part_row(key, offset), part)
-        tasks.note_if_empty()
-        _count(tasks, staged, wanted.tasks, 1)
-        tasks.ledger.totals.bytes += len(part) + TASK_BYTES * len(wanted.tasks)
-        staged.stored += len(wanted.tasks)
-        if tasks.has_finished_limit:
-            staged.stored_bytes += sum([task.ByteSize() + TASK_BYTES for task in wanted.tasks])
-            _reserve(tasks, staged, sum(map(failure_bytes, wanted.tasks)))
-    has_advanced = staged.stored == staged.size and _take_part(tasks, key, staged, isolates, now)
-    _write(tasks, key, staged, has_advanced, now)
-    if staged.is_discarded and not staged.id:
+    if request.tasks and not is_repeated:
+        check_new(tasks, group, request.tasks, staged.stored_bytes)
+        _check_ids(tasks, key, request, isolates)
+        _store_part(tasks, key, staged, request.tasks)
+
+    has_advanced = False
+    if staged.stored == staged.size:
+        has_advanced = _take_part(tasks, key, staged, isolates, group.entry_time)
+    _write(tasks, key, staged, has_advanced, group.entry_time)
+    if _is_abandoned(staged):
         return NO_ROOM
-    pending = staged.size - staged.taken if has_advanced else 0
-    duplicates = range(len(wanted.tasks) if staged.is_discarded and tasks.has_transactions else 0)
-    response = TaskSubmitResponse(repeated=is_repeated, group=staged.id, pending=pending, duplicates=duplicates)
+
+    response = TaskSubmitResponse(repeated=is_repeated, group=staged.id)
+    if has_advanced:
+        response.pending = staged.size - staged.taken
+    if staged.is_discarded and tasks.has_transactions:
+        response.duplicates.extend(range(len(request.tasks)))
     return response.SerializeToString()
 
 
-def _check_ids(tasks: Lifecycle, key: str, wanted: TaskSubmitRequest, isolates: bool) -> None:
+def _is_abandoned(staged: StagedGroup) -> bool:
+    """Whether the group was discarded before it had a final task."""
+    return staged.is_discarded and not staged.id
+
+
+def _store_part(tasks: Lifecycle, key: str, staged: StagedGroup, part: Sequence[Task]) -> None:
+    encoded = TaskSubmitRequest(tasks=part).SerializeToString()
+    tasks.rows.put_large(_part_row(key, staged.stored), encoded)
+    tasks.note_if_empty()
+    _count(tasks, staged, part, 1)
+    tasks.ledger.totals.bytes += len(encoded) + TASK_BYTES * len(part)
+    staged.stored += len(part)
+    if tasks.has_finished_limit:
+        staged.stored_bytes += sum([task.ByteSize() + TASK_BYTES for task in part])
+        _reserve(tasks, staged, sum(map(failure_bytes, part)))
+
+
+def _check_ids(tasks: Lifecycle, key: str, request: TaskSubmitRequest, isolates: bool) -> None:
     """Raise KvError if a task id in this part is taken, unless the whole group is a retry of an earlier submission."""
 
     def exists(task: Task) -> bool:
-        return tasks.is_known(id_in_queue(tasks.rows, task.queue, task.id) if isolates else task.id)
+        id_ = id_in_queue(tasks.rows, task.queue, task.id) if isolates else task.id
+        return tasks.is_known(id_)
 
-    if any(map(exists, wanted.tasks)):
-        first = tasks.rows.get_large(_part_row(key, 0))
-        if not exists((wanted if first is None else TaskSubmitRequest.FromString(first)).tasks[0]):
-            raise GROUP_TAKEN.fresh()
+    if not any(map(exists, request.tasks)):
+        return
+    encoded = tasks.rows.get_large(_part_row(key, 0))
+    first_part = request if encoded is None else TaskSubmitRequest.FromString(encoded)
+    final_task = first_part.tasks[0]
+    if not exists(final_task):
+        raise GROUP_TAKEN.fresh()
 
 
 def timer_fired(tasks: Lifecycle, key: str, now: int) -> None:
+    """Create or discard the group's next part, or delete its row if no part is left."""
     staged = _read(tasks, key)
     assert staged is not None, f"the timer of the staged group {key} has outlived it"
     staged.timer = b""
     if staged.taken == staged.stored:
         tasks.rows.put(STAGED_GROUPS + key.encode(), None)
         return
-    staged.is_discarded = staged.is_discarded or staged.stored < staged.size
-    _write(tasks, key, staged, _take_part(tasks, key, staged, True, now), now)
+
+    if staged.stored < staged.size:
+        staged.is_discarded = True  # the submitter has stopped before the last part
+    has_advanced = _take_part(tasks, key, staged, isolates=True, now=now)
+    _write(tasks, key, staged, has_advanced, now)
 
 
 def _take_part(tasks: Lifecycle, key: str, staged: StagedGroup, isolates: bool, now: int) -> bool:
@@ -115,15 +139,19 @@ def _take_part(tasks: Lifecycle, key: str, staged: StagedGroup, isolates: bool, 
         return False
     part = TaskSubmitRequest.FromString(encoded).tasks
     tasks.rows.large_bytes += STEP_BYTES * len(part)
+
     if staged.id and tasks.group_identity(staged.id) != staged.queue:
         staged.is_discarded = True  # the group's final task was cancelled and has been deleted
-    if not (staged.is_discarded or all(has_room_later(tasks.ledger, task.queue) for task in part)):
+    has_room = all(has_room_later(tasks.ledger, task.queue) for task in part)
+    if not has_room and not staged.is_discarded:
         if staged.id:
             return False
         staged.is_discarded = True
+
     _count(tasks, staged, part, -1)
     # The parts that arrived at an earlier feature level have reserved nothing.
-    _reserve(tasks, staged, -min(sum(map(failure_bytes, part)), staged.reserved_bytes))
+    reserved = min(sum(map(failure_bytes, part)), staged.reserved_bytes)
+    _reserve(tasks, staged, -reserved)
     if not staged.is_discarded:
         _create(tasks, staged, part, isolates, now)
     tasks.rows.delete_large(row, len(encoded))
@@ -138,7 +166,10 @@ def _reserve(tasks: Lifecycle, staged: StagedGroup, size: int) -> None:
 
 
 def _count(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], sign: int) -> None:
-    for task in part if staged.is_counted else ():
+    """Add a part to the usage of its queues, or with a `sign` of -1 subtract it."""
+    if not staged.is_counted:
+        return
+    for task in part:
         tasks.ledger.usage.add(task.queue, sign * (task.ByteSize() + TASK_BYTES))
 
 
@@ -153,25 +184,32 @@ def _create(tasks: Lifecycle, staged: StagedGroup, part: Sequence[Task], isolate
         return
     for task in part:
         task.then = "" if task.waits_for else staged.id
-    taken = next((task.id for task in part if tasks.is_known(task.id)), None)
+    taken_ids = [task.id for task in part if tasks.is_known(task.id)]
     tasks.create_all(part, now)
     if not staged.taken:
         staged.queue += tasks.groups.serial(staged.id)
-    if taken is not None and tasks.groups.left(staged.id) is not None and read_end(tasks.rows, staged.id) is None:
-        error = f"another task took the id {taken} while the group was being submitted, so it cannot complete"
-        tasks.end(new_delivery(read_options(tasks.rows, staged.id)), FAILED, now, error=error)
+    if taken_ids:
+        _fail_final_task(tasks, staged.id, taken_ids[0], now)
+
+
+def _fail_final_task(tasks: Lifecycle, id_: str, taken_id: str, now: int) -> None:
+    is_waiting = tasks.groups.left(id_) is not None and read_end(tasks.rows, id_) is None
+    if is_waiting:
+        error = f"another task took the id {taken_id} while the group was being submitted, so it cannot complete"
+        tasks.end(new_delivery(read_options(tasks.rows, id_)), FAILED, now, error=error)
 
 
 def _read(tasks: Lifecycle, key: str) -> StagedGroup | None:
-    found = tasks.rows.get(STAGED_GROUPS + key.encode())
-    return None if found is None else StagedGroup.FromString(found)
+    encoded = tasks.rows.get(STAGED_GROUPS + key.encode())
+    return None if encoded is None else StagedGroup.FromString(encoded)
 
 
 def _write(tasks: Lifecycle, key: str, staged: StagedGroup, has_advanced: bool, now: int) -> None:
     """Store the group, and move its timer."""
     if staged.timer:
         tasks.rows.drop(staged.timer)
-    time = now if has_advanced and staged.taken < staged.stored else now + IDLE_SECONDS * SECOND
+    continues_at_once = has_advanced and staged.taken < staged.stored
+    time = now if continues_at_once else now + IDLE_SECONDS * SECOND
     staged.timer = timer_row(time, tasks.set_timer(time, STAGED, key))
     tasks.rows.put(STAGED_GROUPS + key.encode(), staged.SerializeToString())
 

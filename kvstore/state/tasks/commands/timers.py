@@ -21,7 +21,16 @@ from kvstore.state.tasks.admission.permissions import is_job_queue
 from kvstore.state.tasks.commands import staging, submission
 from kvstore.state.tasks.commands.clearing import continue_clearing
 from kvstore.state.tasks.lifecycle import Lifecycle
-from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, is_needed, read_end, read_options, read_task
+from kvstore.state.tasks.reads import (
+    ENDS,
+    has_finished,
+    is_needed_by_group,
+    is_unsuccessful,
+    read_end,
+    read_options,
+    read_task,
+    read_unsuccessful_end,
+)
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables import schedules
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
@@ -50,6 +59,7 @@ DUE_BYTES_MAX: Final = 16 << 20
 
 
 def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> AppliedResult:
+    """Correct the cluster's time, or move a schedule's next run."""
     if command.HasField("correct_to"):
         cluster_time.correct(tasks.rows, group.current_revision, group.entry_time, command.correct_to)
     else:
@@ -61,16 +71,18 @@ def change_time(tasks: Lifecycle, group: WriteGroup, command: TimeCommand) -> Ap
     return AppliedResult(group.latest_revision, b"")
 
 
-def fire(tasks: Lifecycle, group: WriteGroup, found: TasksDue) -> None:
+def fire(tasks: Lifecycle, group: WriteGroup, due: TasksDue) -> None:
+    """Fire the timers that the leader has found due. Each is checked again, since the state may have changed."""
     now = group.entry_time
-    enough = tasks.rows.large_bytes + DUE_BYTES_MAX
-    for timer in found.timers:
-        if tasks.has_isolation and tasks.rows.large_bytes >= enough:
+    bytes_limit = tasks.rows.large_bytes + DUE_BYTES_MAX
+    for timer in due.timers:
+        if tasks.has_isolation and tasks.rows.large_bytes >= bytes_limit:
             break
         value = tasks.rows.get(timer)
         if value is None or timer_time(timer) > now:
             continue
         tasks.rows.drop(timer)
+
         kind = value[:1]
         id_ = value[1:].decode()
         if kind == DELIVERY:
@@ -80,25 +92,33 @@ def fire(tasks: Lifecycle, group: WriteGroup, found: TasksDue) -> None:
         elif kind == LATE:
             _start_timed_out(tasks, id_, timer_number(timer), now)
         elif kind == schedules.TIMER:
-            _scheduled(tasks, group, timer, id_, found)
+            _scheduled(tasks, group, timer, id_, due)
         elif kind in _BY_NAME:
             _BY_NAME[kind](tasks, id_, now)
+
     if tasks.has_delivery and not tasks.has_index:
-        _expire_early(tasks, found.early, enough, now)
-    for token in found.tokens:
-        delivery = tasks.ledger.held.get(token)
-        if delivery is not None and 0 < delivery.at <= now:
-            tasks.cancelled.append((delivery.holder, token))
-            limit = delivery.hold_ms / 1000
-            tasks.attempt_failed(tasks.ledger.settle(token), f"the attempt took longer than {limit:g} s", now)
-    for queue in found.queues:
+        _expire_early(tasks, due.early, bytes_limit, now)
+    for token in due.tokens:
+        _run_timed_out(tasks, token, now)
+    for queue in due.queues:
         tasks.ledger.touch(queue)
 
 
-def _expire_early(tasks: Lifecycle, timers: Sequence[bytes], enough: int, now: int) -> None:
+def _run_timed_out(tasks: Lifecycle, token: int, now: int) -> None:
+    delivery = tasks.ledger.held.get(token)
+    if delivery is not None and 0 < delivery.at <= now:
+        tasks.cancelled.append((delivery.holder, token))
+        seconds = delivery.hold_ms / 1000
+        tasks.attempt_failed(tasks.ledger.settle(token), f"the attempt took longer than {seconds:g} s", now)
+
+
+def _expire_early(tasks: Lifecycle, timers: Sequence[bytes], bytes_limit: int, now: int) -> None:
+    """Delete finished tasks before their time to free space, as the levels before LEVEL_TASK_INDEX do."""
     for timer in timers:
+        if tasks.rows.large_bytes >= bytes_limit:
+            break
         value = tasks.rows.get(timer)
-        if tasks.rows.large_bytes < enough and value is not None and may_expire_early(tasks.rows, value):
+        if value is not None and may_expire_early(tasks.rows, value):
             tasks.rows.drop(timer)
             _delete_finished(tasks, value[1:].decode(), timer, now)
 
@@ -108,33 +128,44 @@ def may_expire_early(rows: TaskRows, timer_value: bytes) -> bool:
     if not timer_value.startswith(DELETE):
         return False
     id_ = timer_value[1:].decode()
-    if rows.get(ENDS + id_.encode()) is None or rows.get(UNSUCCESSFUL + id_.encode()) is not None:
+    if not has_finished(rows, id_) or is_unsuccessful(rows, id_):
         return False
     task = read_options(rows, id_)
-    return not (task.keep_ms or is_subscription(task.queue) or (task.then and is_needed(rows, task.then)))
+    if task.keep_ms or is_subscription(task.queue):
+        return False
+    return not is_needed_by_group(rows, task)
 
 
 def deletes_dead_letter(rows: TaskRows, timer: bytes, value: bytes) -> bool:
-    is_unsuccessful = value.startswith(DELETE) and rows.get(UNSUCCESSFUL + value[1:]) is not None
-    end = read_end(rows, value[1:].decode()) if is_unsuccessful else None
-    return end is not None and end.state == FAILED and end.timer == timer_number(timer)
+    if not value.startswith(DELETE):
+        return False
+    end = read_unsuccessful_end(rows, value[1:].decode())
+    if end is None:
+        return False
+    return end.state == FAILED and end.timer == timer_number(timer)
 
 
 def _scheduled(tasks: Lifecycle, group: WriteGroup, timer: bytes, name: str, due: TasksDue) -> None:
-    found = tasks.schedules.due(timer, name, due.next[name])
-    if found is not None:
-        schedule, task = found
-        if tasks.has_isolation:
-            task.id = id_in_queue(tasks.rows, task.queue, task.id)
-        # A lagging member may schedule a run that has already happened. That run's task may be deleted by now, so
-        # detect the duplicate by comparing with `last_id`.
-        is_repeated = tasks.has_isolation and task.id == schedule.last_id
-        is_full = due.is_full or level7_quotas.is_held_back(tasks, group, task.queue)
-        if is_full and tasks.has_delivery and not is_job_queue(task.queue):  # a full store still runs backups
-            id_ = ""
-        else:
-            id_ = task.id if is_repeated else tasks.create_all([task], group.entry_time)[0]
-        tasks.schedules.made(schedule, id_, task)
+    """Create the task of a schedule that is due, or count the run as skipped."""
+    run = tasks.schedules.due(timer, name, due.next[name])
+    if run is None:
+        return
+    schedule, task = run
+    if tasks.has_isolation:
+        task.id = id_in_queue(tasks.rows, task.queue, task.id)
+
+    # A lagging member may schedule a run that has already happened. That run's task may be deleted by now, so
+    # detect the duplicate by comparing with `last_id`.
+    is_repeated = tasks.has_isolation and task.id == schedule.last_id
+    is_full = due.is_full or level7_quotas.is_held_back(tasks, group, task.queue)
+    may_skip = tasks.has_delivery and not is_job_queue(task.queue)  # a full store still runs backups
+    if is_full and may_skip:
+        id_ = ""
+    elif is_repeated:
+        id_ = task.id
+    else:
+        id_ = tasks.create_all([task], group.entry_time)[0]
+    tasks.schedules.made(schedule, id_, task)
 
 
 def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None:
@@ -142,7 +173,7 @@ def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None
     if end is None or timer != timer_row(timer_time(timer), end.timer):
         return  # the task was retried in the meantime
     task = read_task(tasks.rows, id_)
-    if task.then and is_needed(tasks.rows, task.then):
+    if is_needed_by_group(tasks.rows, task):
         end.timer = tasks.set_timer(now + KEEP_LONGER_MS * MILLISECOND, DELETE, id_)
         tasks.rows.put_large(ENDS + id_.encode(), end.SerializeToString())
         return
@@ -152,7 +183,10 @@ def _delete_finished(tasks: Lifecycle, id_: str, timer: bytes, now: int) -> None
 
 def _start_timed_out(tasks: Lifecycle, id_: str, number: int, now: int) -> None:
     delivery = tasks.ledger.find(id_)
-    if delivery is not None and not (delivery.holder or delivery.attempt) and delivery.task.late == number:
+    if delivery is None or delivery.task.late != number:
+        return
+    has_started = bool(delivery.holder or delivery.attempt)
+    if not has_started:
         tasks.ledger.withdraw(delivery)
         tasks.end(delivery, FAILED, now, error="no worker has taken it in time")
 
@@ -162,9 +196,11 @@ def _deadline_passed(tasks: Lifecycle, id_: str, now: int) -> None:
     assert delivery is not None, f"the deadline of the task {id_} has outlived it"
     delivery.task.deadline = b""
     seconds = read_options(tasks.rows, id_).deadline_ms / 1000
-    error = delivery.task.error.removesuffix("\n") + "\n" if delivery.task.error else ""
-    error = f"{error}the task was not done within its deadline of {seconds:g} s"
+    error = f"the task was not done within its deadline of {seconds:g} s"
+    if delivery.task.error:
+        error = delivery.task.error.removesuffix("\n") + "\n" + error
     error = shorten(error, ERROR_LENGTH_MAX) if tasks.has_index else error[-ERROR_LENGTH_MAX:]
+
     if delivery.holder:
         tasks.cancelled.append((delivery.holder, delivery.number))
         tasks.attempt_failed(tasks.ledger.settle(delivery.number), error, now, is_final=True)

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from functools import partial
+from typing import Final
 
 from kvstore.common.transactions import AnyOp, AnyTxn, txn_of
 from kvstore.errors import KvError
@@ -13,10 +14,14 @@ from kvstore.state.tasks.commands import signals
 from kvstore.state.tasks.lifecycle import Lifecycle
 from kvstore.state.txn import AppliedResult, txn
 
+# These fields have the same numbers in TaskSubmitResponse and TaskCompleteResponse.
+_TXN_TAG: Final = b"\x22"
+_KEYS_TXN_TAG: Final = b"\x7a"
 
-async def run_signals(tasks: Lifecycle, group: WriteGroup, request: AnyTxn, answer: bool) -> AppliedResult | KvError:
+
+async def run_signals(tasks: Lifecycle, group: WriteGroup, request: AnyTxn, responds: bool) -> AppliedResult | KvError:
     """Run a txn that comes without tasks, but may send signals. Raises KvError."""
-    outcome = await txn(group, request, answer, partial(signals.check, tasks, group, ()))
+    outcome = await txn(group, request, responds, partial(signals.check, tasks, group, ()))
     if signals.send(tasks, group, outcome.ops):
         tasks.match(group.entry_time)
     return outcome.result
@@ -25,8 +30,8 @@ async def run_signals(tasks: Lifecycle, group: WriteGroup, request: AnyTxn, answ
 async def run_txn(
     tasks: Lifecycle,
     group: WriteGroup,
-    wanted: TaskSubmitRequest | TaskCompleteRequest,
-    answer: bool,
+    request: TaskSubmitRequest | TaskCompleteRequest,
+    responds: bool,
     queue: str,
     new: Sequence[Task],
 ) -> tuple[bool, bytes | KvError, list[AnyOp]]:
@@ -35,26 +40,39 @@ async def run_txn(
     Returns whether its compares held, the encoded txn field of the response, and the operations that have run. The
     caller passes those to `signals.send` once it has created the request's tasks.
     """
-    request = txn_of(wanted)
-    if request is None:
+    txn_request = txn_of(request)
+    if txn_request is None:
         check_new(tasks, group, new)
         return True, b"", []
-    succeeded, result, ops = await txn(group, request, answer, partial(_check, tasks, group, wanted.tasks, new), queue)
-    return succeeded, result if isinstance(result, KvError) else txn_field(wanted, result.body), ops
+
+    check = partial(_check, tasks, group, request.tasks, new)
+    succeeded, result, ops = await txn(group, txn_request, responds, check, queue)
+    if isinstance(result, KvError):
+        return succeeded, result, ops
+    return succeeded, txn_field(request, result.body), ops
 
 
 def _check(
-    tasks: Lifecycle, group: WriteGroup, wanted: Sequence[Task], new: Sequence[Task], succeeded: bool, ops: list[AnyOp]
+    tasks: Lifecycle,
+    group: WriteGroup,
+    submitted: Sequence[Task],
+    new: Sequence[Task],
+    succeeded: bool,
+    ops: list[AnyOp],
 ) -> None:
     if succeeded:
         check_new(tasks, group, new)
-    signals.check(tasks, group, wanted, succeeded, ops)
+    signals.check(tasks, group, submitted, succeeded, ops)
 
 
-def txn_field(wanted: TaskSubmitRequest | TaskCompleteRequest, body: bytes) -> bytes:
+def txn_field(request: TaskSubmitRequest | TaskCompleteRequest, body: bytes) -> bytes:
     """Encode the response's field `keys_txn` or `txn`, whichever the request has. The body may be large."""
-    return field(b"\x7a" if wanted.HasField("keys_txn") else b"\x22", body)
+    tag = _KEYS_TXN_TAG if request.HasField("keys_txn") else _TXN_TAG
+    return field(tag, body)
 
 
-def with_txn(response: TaskSubmitResponse | TaskCompleteResponse, done: bytes | KvError) -> bytes | KvError:
-    return done if isinstance(done, KvError) else response.SerializeToString() + done
+def with_txn(response: TaskSubmitResponse | TaskCompleteResponse, txn_response: bytes | KvError) -> bytes | KvError:
+    """Encode a response together with its txn field. An error of the txn replaces the whole response."""
+    if isinstance(txn_response, KvError):
+        return txn_response
+    return response.SerializeToString() + txn_response

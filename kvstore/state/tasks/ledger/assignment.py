@@ -47,14 +47,17 @@ SHARE: Final = 10  # each queue may run this many tasks even when the global lim
 
 TOTALS: Final = b"n"
 _LAST: Final = b"l"
+_QUEUES: Final = b"q"
+_WORKERS: Final = b"o"
 _ID: Final = Struct(">q")
+_ITEM_TAG: Final = b"\x12"  # of Delivery.item
 _FIRST_ATTEMPT: Final = b"\x20\x01\x28"  # Delivery.attempt = 1, and the tag of Delivery.number
 _NO_LIMIT: Final = 2**60
 _OPENED_MAX: Final = 1000  # maximum number of queues that `opened` returns
 
 
 def _worker_row(worker: int) -> bytes:
-    return b"o" + _ID.pack(worker)
+    return _WORKERS + _ID.pack(worker)
 
 
 def _deadline(delivery: Delivery, now: int) -> int:
@@ -74,7 +77,8 @@ def _set_holder(delivery: Delivery, worker: Worker, now: int) -> None:
 class Ledger:
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
-        self._starts_left = self._held_max = _NO_LIMIT
+        self._starts_left = _NO_LIMIT
+        self._held_max = _NO_LIMIT
         self.load()
 
     def limit(self, starts: int, held: int) -> None:
@@ -111,7 +115,8 @@ class Ledger:
         self._dirty_workers: set[int] = set()
         self._is_behind = True  # whether a global limit (see `limit`) may have held back a task
         self.sources: dict[str, Subscription] = {}  # by queue
-        for row, value in all_rows(self._rows, b"q"):
+
+        for row, value in all_rows(self._rows, _QUEUES):
             name = row[1:].decode()
             self.queues[name] = Queue(name, LedgerQueue.FromString(value))
             if self.queues[name].row.HasField("source"):
@@ -119,14 +124,18 @@ class Ledger:
         # The queues whose subscription was added, removed or changed since the caller last reset this set.
         self.changed_sources = set(self.sources)
         self._limited = {name: queue for name, queue in self.queues.items() if queue.row.rate}
-        for row, value in all_rows(self._rows, b"o"):
+        self._load_workers()
+
+    def _load_workers(self) -> None:
+        for row, value in all_rows(self._rows, _WORKERS):
             id_ = _ID.unpack(row[1:])[0]
             self.workers[id_] = Worker(id_, LedgerHolder.FromString(value))
         for row, _ in all_rows(self._rows, HELD):
-            found = self.read(self._rows, row[1:].decode())
-            assert found is not None, f"a held item has no delivery: {row!r}"
-            self.held[found.number] = self.workers[found.holder].held[found.number] = found
-            self._queue(found.queue).running += 1
+            delivery = self.read(self._rows, row[1:].decode())
+            assert delivery is not None, f"a held item has no delivery: {row!r}"
+            self.held[delivery.number] = delivery
+            self.workers[delivery.holder].held[delivery.number] = delivery
+            self._queue(delivery.queue).running += 1
         for worker in self.workers.values():
             for name in worker.queues:
                 self._queue(name).listeners += 1
@@ -134,10 +143,10 @@ class Ledger:
 
     def _queue(self, name: str) -> Queue:
         """Return a queue, creating it in memory if needed. Commands must use `touch`, which also persists the queue."""
-        found = self.queues.get(name)
-        if found is None:
-            found = self.queues[name] = Queue(name, LedgerQueue())
-        return found
+        queue = self.queues.get(name)
+        if queue is None:
+            queue = self.queues[name] = Queue(name, LedgerQueue())
+        return queue
 
     def next_number(self) -> int:
         number = self.totals.number = self.totals.number + 1
@@ -151,8 +160,10 @@ class Ledger:
 
     def find(self, item: str) -> Delivery | None:
         """Return the delivery of an item, or None if the item is settled or unknown."""
-        found = self.read(self._rows, item)
-        return found if found is None or not found.holder else self.held[found.number]
+        delivery = self.read(self._rows, item)
+        if delivery is not None and delivery.holder:
+            return self.held[delivery.number]
+        return delivery
 
     def write(self, delivery: Delivery) -> None:
         """Store a delivery whose fields have changed."""
@@ -173,21 +184,25 @@ class Ledger:
         delivery.holder = 0
         delivery.awaits_start = False
         number = delivery.number = self.next_number()
+
         if delivery.at > now:
             queue.row.delayed += 1
             self._rows.put(timer_row(delivery.at, number), DELIVERY + delivery.item.encode())
             self._index(delivery, DELAYED, b"")
             self.write(delivery)
             return
+
         delivery.at = 0
         delivery.since = now
         if delivery.HasField("task") and delivery.task.is_suspended:
             delivery.task.is_suspended = False
             delivery.task.progress = ""
-        worker = None if queue.row.waiting else self._next_worker(queue)
-        if worker is not None and self._may_start(queue, now):
-            self._assign(delivery, queue, worker, now)
-            return
+        if not queue.row.waiting:
+            worker = self._next_worker(queue)
+            if worker is not None and self._may_start(queue, now):
+                self._assign(delivery, queue, worker, now)
+                return
+
         queue.add_waiting(self._rows, delivery)
         write_rows(self._rows, delivery.listing, queue.name, delivery.item, WAITING, b"")
         self.write(delivery)
@@ -195,8 +210,11 @@ class Ledger:
     def offer_new(self, name: str, items: list[str], hold_ms: int, now: int) -> None:
         """Enqueue new items whose only option is a run timeout. This is a faster equivalent of calling `offer`."""
         queue = self._touch(name)
-        is_free = not (queue.row.waiting or queue.row.rate or queue.row.concurrency) and queue.is_open(now)
-        for item in items[self._assign_new(queue, items, hold_ms, now) if is_free else 0 :]:
+        has_limits = bool(queue.row.rate or queue.row.concurrency)
+        assigned = 0
+        if not has_limits and not queue.row.waiting and queue.is_open(now):
+            assigned = self._assign_new(queue, items, hold_ms, now)
+        for item in items[assigned:]:
             self.offer(Delivery(queue=name, item=item, hold_ms=hold_ms), now)
 
     def _assign_new(self, queue: Queue, items: list[str], hold_ms: int, now: int) -> int:
@@ -210,15 +228,18 @@ class Ledger:
         tails: dict[int, bytes] = {}  # by worker: the encoded fields after `number`
         for item in items:
             worker = self._next_worker(queue)
-            if worker is None or not (self._starts_left and self._has_share(queue)):
+            if worker is None:
+                break
+            if not self._starts_left or not self._has_share(queue):
                 break
             if worker.id not in tails:
                 tail = Delivery(hold_ms=hold_ms, since=now)
                 _set_holder(tail, worker, now)
                 tails[worker.id] = tail.SerializeToString()
-            token, count = token + 2, count + 1  # `offer` uses two numbers per item, so do the same
+            token += 2  # `offer` uses two numbers per item, so do the same
+            count += 1
             id_ = item.encode()
-            encoded = b"".join([head, field(b"\x12", id_), _FIRST_ATTEMPT, varint(token), tails[worker.id]])
+            encoded = b"".join([head, field(_ITEM_TAG, id_), _FIRST_ATTEMPT, varint(token), tails[worker.id]])
             self._hold(Delivery.FromString(encoded), encoded, id_, token, queue, worker)
         if count:
             self.totals.number = queue.row.served = token
@@ -231,10 +252,11 @@ class Ledger:
         if last is None:
             self.offer(delivery, now)
             return
-        before = self.find(last.decode())
-        assert before is not None, f"the last item of an ordering key has no delivery: {last!r}"
-        before.next = delivery.item
-        self.write(before)
+
+        predecessor = self.find(last.decode())
+        assert predecessor is not None, f"the last item of an ordering key has no delivery: {last!r}"
+        predecessor.next = delivery.item
+        self.write(predecessor)
         self._touch(delivery.queue).row.behind += 1
         delivery.is_behind = True
         self.write(delivery)
@@ -244,14 +266,14 @@ class Ledger:
         last = self._rows.get(_LAST + order)
         return None if last is None else last.decode()
 
-    def next_turn(self, gone: Delivery) -> Delivery | None:
+    def next_turn(self, finished: Delivery) -> Delivery | None:
         """Return the successor of a finished item with an ordering key. The caller offers or withdraws it."""
-        if not gone.next:
-            self._rows.put(_LAST + gone.order, None)
+        if not finished.next:
+            self._rows.put(_LAST + finished.order, None)
             return None
-        found = self.read(self._rows, gone.next)
-        assert found is not None, f"the next item has no delivery: {gone.next}"
-        return found
+        successor = self.read(self._rows, finished.next)
+        assert successor is not None, f"the next item has no delivery: {finished.next}"
+        return successor
 
     def withdraw(self, delivery: Delivery) -> None:
         """Remove a waiting or delayed item. An item with an ordering key must have no unfinished predecessor."""
@@ -270,22 +292,26 @@ class Ledger:
     def due(self, timer: bytes, item: str, now: int) -> None:
         """Offer a delayed item whose DELIVERY timer has fired. The caller has dropped the timer."""
         delivery = self.read(self._rows, item)
-        if delivery is None or delivery.holder or timer != timer_row(delivery.at, delivery.number):
+        if delivery is None or delivery.holder:
             return
+        if timer != timer_row(delivery.at, delivery.number):
+            return  # the item has been offered again since the timer was set
         self._touch(delivery.queue).row.delayed -= 1
         self._index(delivery, DELAYED, None)
         self.offer(delivery, now)
 
     def next_since(self, queue: Queue) -> int:
         """Return the time at which the queue's next item began to wait, or 0 if no item is waiting."""
-        found = self.read(self._rows, queue.first_waiting(self._rows)) if queue.row.waiting else None
-        return 0 if found is None else found.since
+        if not queue.row.waiting:
+            return 0
+        delivery = self.read(self._rows, queue.first_waiting(self._rows))
+        return 0 if delivery is None else delivery.since
 
     def first_waiting(self, queue: Queue) -> Delivery:
         """Return the item that will be assigned next. The queue must have a waiting item."""
-        found = self.read(self._rows, queue.first_waiting(self._rows))
-        assert found is not None, f"a waiting item of {queue.name} has no delivery"
-        return found
+        delivery = self.read(self._rows, queue.first_waiting(self._rows))
+        assert delivery is not None, f"a waiting item of {queue.name} has no delivery"
+        return delivery
 
     # -- workers -------------------------------------------------------------------------------------
 
@@ -299,6 +325,7 @@ class Ledger:
             worker = self.workers[id_] = Worker(id_, LedgerHolder(last=self.next_number()))
         for name in worker.queues:
             self._touch(name).listeners -= 1
+
         before = worker.row
         worker.row = LedgerHolder(
             queues=queues,
@@ -316,19 +343,20 @@ class Ledger:
     def leave(self, id_: int) -> list[Delivery]:
         """Remove a worker. Settles and returns the items that it held."""
         worker = self.workers[id_]
-        held = [self.settle(token) for token in sorted(worker.held)]
+        deliveries = [self.settle(token) for token in sorted(worker.held)]
         for name in worker.queues:
             self._touch(name).listeners -= 1
         del self.workers[id_]
         self._freed.pop(id_, None)
         self._dirty_workers.add(id_)
-        return held
+        return deliveries
 
     def start(self, token: int, now: int) -> None:
         """Note that the worker has started an assigned item, and start the item's run timeout."""
         delivery = self.held.get(token)
         if delivery is not None and delivery.awaits_start:
-            delivery.awaits_start, delivery.at = False, _deadline(delivery, now)
+            delivery.awaits_start = False
+            delivery.at = _deadline(delivery, now)
             self.write(delivery)
 
     def settle(self, token: int) -> Delivery:
@@ -357,14 +385,20 @@ class Ledger:
         queues = self.queues if self._is_behind else self._limited
         waiting = [queue for queue in queues.values() if queue.row.waiting and queue.is_open(now)]
         ready = [queue for queue in waiting if self._next_worker(queue) is not None]
-        self._is_behind = self._is_behind and bool(ready)
+        if not ready:
+            self._is_behind = False
         return [queue.name for queue in ready if self._has_share(queue)][:_OPENED_MAX]
 
     def _assign(self, delivery: Delivery, queue: Queue, worker: Worker, now: int) -> None:
-        token = delivery.number = queue.row.served = self.next_number()
+        token = self.next_number()
+        delivery.number = token
+        queue.row.served = token
         delivery.attempt += 1
-        if (listing := delivery.listing) and not (is_run(listing) and delivery.started):
-            delivery.started = now
+        listing = delivery.listing
+        if listing:
+            is_resumed_run = is_run(listing) and delivery.started != 0
+            if not is_resumed_run:
+                delivery.started = now
         _set_holder(delivery, worker, now)
         if queue.row.rate:
             queue.row.next = max(queue.row.next, now) + queue.interval
@@ -405,12 +439,13 @@ class Ledger:
                 if queue is None:
                     break
                 self._assign_first(queue, worker, now)
+
         for name, queue in self._touched.items():
             while queue.free and queue.row.waiting:
-                found = self._next_worker(queue)
-                if found is None or not self._may_start(queue, now):
+                free_worker = self._next_worker(queue)
+                if free_worker is None or not self._may_start(queue, now):
                     break
-                self._assign_first(queue, found, now)
+                self._assign_first(queue, free_worker, now)
             if queue.row.rate:
                 self._limited[name] = queue
             elif self._limited:
@@ -437,13 +472,15 @@ class Ledger:
 
     def _next_queue(self, worker: Worker, now: int) -> Queue | None:
         """Return the least recently served of the worker's queues that can start an item."""
-        found: Queue | None = None
+        best: Queue | None = None
         for name in worker.queues:
             queue = self.queues[name]
-            is_earlier = found is None or queue.row.served < found.row.served
-            if queue.row.waiting and is_earlier and self._may_start(queue, now):
-                found = queue
-        return found
+            if not queue.row.waiting:
+                continue
+            is_earlier = best is None or queue.row.served < best.row.served
+            if is_earlier and self._may_start(queue, now):
+                best = queue
+        return best
 
     def _list(self, worker: Worker) -> None:
         """If the worker has capacity, add it to the free list of its queues. `_next_worker` drops stale entries."""
@@ -485,7 +522,7 @@ class Ledger:
         self.flushed_queues |= self._dirty_queues
         for name in sorted(self._dirty_queues):
             queue = self.queues.get(name)
-            self._rows.put(b"q" + name.encode(), None if queue is None else queue.row.SerializeToString())
+            self._rows.put(_QUEUES + name.encode(), None if queue is None else queue.row.SerializeToString())
         for id_ in sorted(self._dirty_workers):
             worker = self.workers.get(id_)
             self._rows.put(_worker_row(id_), None if worker is None else worker.encode())

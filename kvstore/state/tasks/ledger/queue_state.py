@@ -26,8 +26,18 @@ class Queue:
     """The state of a queue: its stored row, a cache of its first waiting items, and its available workers."""
 
     __slots__ = (
-        *("bound", "free", "listed", "listeners", "low", "name", "row", "running", "window"),
-        *("completed", "failed", "submitted"),
+        "bound",
+        "completed",
+        "failed",
+        "free",
+        "listed",
+        "listeners",
+        "low",
+        "name",
+        "row",
+        "running",
+        "submitted",
+        "window",
     )
 
     def __init__(self, name: str, row: LedgerQueue) -> None:
@@ -35,11 +45,17 @@ class Queue:
         self.row = row
         self.running = 0
         self.listeners = 0  # the number of workers that are registered for this queue
-        self.submitted = self.completed = self.failed = 0  # for this member's metrics; not replicated
-        self.low = _waiting_rows(name)
+
+        # These counters are for this member's metrics, and are not replicated.
+        self.submitted = 0
+        self.completed = 0
+        self.failed = 0
+
+        self.low = _waiting_rows(name)  # the prefix of the rows of waiting items
         self.window: list[tuple[bytes, bytes]] = []  # caches the first waiting items as (row, item), in order
         # The row key at which the uncached waiting items begin, or None if `window` holds them all.
         self.bound: bytes | None = self.low if row.waiting else None
+
         # A min-heap of (last fencing token, worker id), so the worker that has been idle longest is on top. It holds
         # every worker with spare capacity, and possibly others. Stale entries are corrected when they reach the top.
         self.free: list[tuple[int, int]] = []
@@ -60,15 +76,16 @@ class Queue:
         row = self.low + _RANK.pack(_PRIORITY_MAX - delivery.priority, delivery.number)
         rows.drop(row)
         self.row.waiting -= 1
-        at = bisect_left(self.window, (row, b""))
-        if at < len(self.window) and self.window[at][0] == row:
-            del self.window[at]
+        position = bisect_left(self.window, (row, b""))
+        if position < len(self.window) and self.window[position][0] == row:
+            del self.window[position]
 
     def first_waiting(self, rows: Rows) -> str:
         """Return the item that will be assigned next. There must be one."""
         if not self.window:
             self._read_window(rows)
-        return self.window[0][1].decode()
+        _, item = self.window[0]
+        return item.decode()
 
     def take_waiting(self, rows: Rows) -> str:
         """Like `first_waiting`, but also removes the item."""
@@ -81,15 +98,24 @@ class Queue:
 
     def _read_window(self, rows: Rows) -> None:
         assert self.bound is not None, f"queue {self.name} has lost its waiting items"
-        found = self.window = rows.scan(self.bound, self.low + b"\xff" * 10, WINDOW)
-        self.bound = found[-1][0] + b"\0" if len(found) == WINDOW else None
+        self.window = rows.scan(self.bound, self.low + b"\xff" * 10, WINDOW)
+        if len(self.window) == WINDOW:
+            last_row, _ = self.window[-1]
+            self.bound = last_row + b"\0"
+        else:
+            self.bound = None
 
     def is_open(self, now: int) -> bool:
         """Whether another attempt may start: the queue is not paused, and is within its concurrency and rate limits."""
         row = self.row
-        if row.paused or row.clearing or (row.concurrency and self.running >= row.concurrency):
+        if row.paused or row.clearing:
             return False
-        return not row.rate or row.next <= now + max(0, SECOND - self.interval)
+        if row.concurrency and self.running >= row.concurrency:
+            return False
+        if not row.rate:
+            return True
+        burst = max(0, SECOND - self.interval)  # the starts of one second may happen at once
+        return row.next <= now + burst
 
     @property
     def interval(self) -> int:
@@ -101,12 +127,18 @@ class Queue:
     def is_unused(self) -> bool:
         """Whether the queue has no tasks, workers or settings, so that it can be removed."""
         row = self.row
-        counted = row.waiting or row.delayed or row.dead or self.running or self.listeners or row.clearing
-        return not (counted or row.paused or row.concurrency or row.rate or row.HasField("source"))
+        if row.waiting or row.delayed or row.dead or self.running:
+            return False
+        if self.listeners or row.clearing:
+            return False
+        has_settings = bool(row.paused or row.concurrency or row.rate)
+        return not has_settings and not row.HasField("source")
 
 
 @final
 class Worker:
+    """The state of a worker: its stored row, and the items that it holds."""
+
     __slots__ = ("capacity", "held", "id", "last", "queues", "row")
 
     def __init__(self, id_: int, row: LedgerHolder) -> None:

@@ -24,6 +24,7 @@ class Rows(Protocol):
 def all_rows(rows: Rows, kind: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield all rows with the prefix `kind`."""
     low = kind
-    while found := rows.scan(low, kind + b"\xff" * 9, _PAGE):
-        yield from found
-        low = found[-1][0] + b"\0"
+    while page := rows.scan(low, kind + b"\xff" * 9, _PAGE):
+        yield from page
+        last_row, _ = page[-1]
+        low = last_row + b"\0"

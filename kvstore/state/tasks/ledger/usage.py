@@ -71,7 +71,10 @@ class Usage:
         for queue in self.changed:
             stored = self.stored[queue]
             prunable = self.prunable[queue]
-            self._rows.put(self._kind + queue.encode(), _SIZES.pack(stored, prunable) if stored or prunable else None)
-            if not (stored or prunable):
+            row = self._kind + queue.encode()
+            if stored or prunable:
+                self._rows.put(row, _SIZES.pack(stored, prunable))
+            else:
+                self._rows.put(row, None)
                 del self.stored[queue], self.prunable[queue]
         self.changed = set()

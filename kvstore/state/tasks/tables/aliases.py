@@ -13,29 +13,74 @@ from kvstore.state.tasks.reads import queue_of
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.consumer_groups import is_subscription
 
-HOLDERS_MAX: Final = 10  # an empty name stands for all further queues
+HOLDERS_MAX: Final = 10  # how many of the queues that have had a plain id are stored
+FURTHER_QUEUES: Final = ""  # stands for all queues beyond HOLDERS_MAX
 _ALIASES: Final = b"A"
 
 
 def read_aliases(rows: TaskRows, id_: str) -> tuple[bytes, list[str]]:
     """Return the prefix of an id's rows, which a queue's name follows, and the queues that have had the plain id."""
     row = _ALIASES + id_.encode()
-    return row + b"\0", [] if "\0" in id_ else (rows.get(row) or b"").decode().split("\0")[1:]
+    prefix = row + b"\0"
+    if "\0" in id_:  # no task has such an id, and `row` could be a row of the second kind
+        return prefix, []
+    _, holders = _read(rows, row)
+    return prefix, holders
 
 
 def count_alias(rows: TaskRows, task: Task, change: int, now: int = 0) -> None:
-    """Add (1) or remove (-1) a task."""
-    is_plain = not task.id.startswith(QUALIFIED_ID)
-    if (is_plain and (change < 0 or is_generated_at(task.id, now))) or is_subscription(task.queue):
+    """Update the index for a task that is added (`change` is 1) or removed (-1)."""
+    if task.id.startswith(QUALIFIED_ID):
+        _count_qualified(rows, task, change)
+    elif change > 0 and not is_generated_at(task.id, now):
+        _note_plain(rows, task)
+
+
+def _count_qualified(rows: TaskRows, task: Task, change: int) -> None:
+    plain_id = asked_id(task.id)
+    # Messages and failure handlers have reserved ids too, but nobody has chosen those.
+    if is_subscription(task.queue) or task.id != qualified(task.queue, plain_id):
         return
-    row = _ALIASES + (asked := asked_id(task.id)).encode()
-    count, *holders = (rows.get(row) or b"0").decode().split("\0")
-    if count == "0" if is_plain else task.id != qualified(task.queue, asked):
+
+    row = _ALIASES + plain_id.encode()
+    rows.put(row + b"\0" + task.queue.encode(), b"" if change > 0 else None)
+    count, holders = _read(rows, row)
+    holder = queue_of(rows, plain_id)
+    if holder is not None:
+        _add_holder(holders, holder)
+    _write(rows, row, count + change, holders)
+
+
+def _note_plain(rows: TaskRows, task: Task) -> None:
+    """Record which queue has a plain id, if other tasks have qualified forms of that id."""
+    if is_subscription(task.queue):
         return
-    if not is_plain:
-        count = str(int(count) + change)
-        rows.put(row + b"\0" + task.queue.encode(), b"" if change > 0 else None)
-    holder = task.queue if is_plain else queue_of(rows, asked)
-    if holder is not None and holder not in holders and len(holders) <= HOLDERS_MAX:
-        holders.append(holder if len(holders) < HOLDERS_MAX else "")
-    rows.put(row, None if count == "0" else "\0".join([count, *holders]).encode())
+    row = _ALIASES + asked_id(task.id).encode()
+    count, holders = _read(rows, row)
+    if count:
+        _add_holder(holders, task.queue)
+        _write(rows, row, count, holders)
+
+
+def _add_holder(holders: list[str], queue: str) -> None:
+    if queue in holders:
+        return
+    if len(holders) < HOLDERS_MAX:
+        holders.append(queue)
+    elif len(holders) == HOLDERS_MAX:
+        holders.append(FURTHER_QUEUES)
+
+
+def _read(rows: TaskRows, row: bytes) -> tuple[int, list[str]]:
+    value = rows.get(row)
+    if not value:
+        return 0, []
+    count, *holders = value.decode().split("\0")
+    return int(count), holders
+
+
+def _write(rows: TaskRows, row: bytes, count: int, holders: list[str]) -> None:
+    if count:
+        rows.put(row, "\0".join([str(count), *holders]).encode())
+    else:
+        rows.put(row, None)

@@ -44,29 +44,35 @@ def has_start(request: TaskSetSubscriptionRequest) -> bool:
 
 def start_of(request: TaskSetSubscriptionRequest, revision: int) -> Place:
     """Return the offset at which a request starts a subscription. `revision` is the current revision."""
-    return Place(revision=revision if request.only_new else max(request.from_revision - 1, 0), sub=END_OF_REVISION)
+    if request.only_new:
+        return Place(revision=revision, sub=END_OF_REVISION)
+    return Place(revision=max(request.from_revision - 1, 0), sub=END_OF_REVISION)
 
 
 def options_of(source: Subscription) -> Subscription:
     """Return a Subscription that holds only those OPTIONS that are set in `source`."""
-    found = Subscription()
+    options = Subscription()
     for option in OPTIONS:
         if source.HasField(option):
-            setattr(found, option, getattr(source, option))
-    return found
+            setattr(options, option, getattr(source, option))
+    return options
 
 
-def updated(known: Subscription | None, wanted: Subscription) -> Subscription:
+def updated(existing: Subscription | None, requested: Subscription) -> Subscription:
     """Return a copy of the subscription, updated with the keys and options that the request sets."""
-    source = Subscription(name=wanted.name)
-    if known is not None:
-        source.CopyFrom(known)
-    if wanted.key:
-        if keys_of(wanted)[:3] != keys_of(source)[:3]:
+    source = Subscription(name=requested.name)
+    if existing is not None:
+        source.CopyFrom(existing)
+
+    if requested.key:
+        old_keys = (source.key, source.range_end, source.pattern)
+        new_keys = (requested.key, requested.range_end, requested.pattern)
+        if new_keys != old_keys:
             source.ClearField("checked")
-        source.key, source.range_end, source.pattern = wanted.key, wanted.range_end, wanted.pattern
-        source.kind = wanted.kind
-    source.MergeFrom(options_of(wanted))
+        source.key, source.range_end, source.pattern = new_keys
+        source.kind = requested.kind
+
+    source.MergeFrom(options_of(requested))
     for option in OPTIONS:
         if option.endswith("_ms") and not getattr(source, option):
             source.ClearField(option)  # older members do not store a zero, and all must store the same bytes
@@ -78,15 +84,19 @@ def replace_subscription(ledger: Ledger, request: TaskSetSubscriptionRequest, re
 
     `revision` is the current revision.
     """
-    wanted = request.subscription
-    known = ledger.sources.get(SUBSCRIPTION_QUEUE + request.subscription.name)
-    if known is not None and request.keep:
-        if keys_of(wanted) != keys_of(known):
+    requested = request.subscription
+    existing = ledger.sources.get(SUBSCRIPTION_QUEUE + request.subscription.name)
+    if existing is not None and request.keep:
+        if keys_of(requested) != keys_of(existing):
             raise OTHER_KEYS.fresh()
         return
-    wanted.place.CopyFrom(start_of(request, revision) if known is None or has_start(request) else known.place)
-    wanted.id = ledger.next_number()
-    ledger.set_source(SUBSCRIPTION_QUEUE + wanted.name, wanted)
+
+    if existing is None or has_start(request):
+        requested.place.CopyFrom(start_of(request, revision))
+    else:
+        requested.place.CopyFrom(existing.place)
+    requested.id = ledger.next_number()
+    ledger.set_source(SUBSCRIPTION_QUEUE + requested.name, requested)
 
 
 def keys_of(source: Subscription) -> tuple[bytes, bytes, str, int]:
@@ -95,17 +105,20 @@ def keys_of(source: Subscription) -> tuple[bytes, bytes, str, int]:
 
 def next_revision(offset: Place) -> int:
     """Return the revision of the first change after an offset."""
-    return offset.revision + (offset.sub == END_OF_REVISION)
+    if offset.sub == END_OF_REVISION:
+        return offset.revision + 1
+    return offset.revision
 
 
-def advance_offset(ledger: Ledger, found: TasksFeed) -> Task:
+def advance_offset(ledger: Ledger, dispatch: TasksFeed) -> Task:
     """Advance a consumer group's offset, and return the template for its new tasks. Raises KvError."""
-    source = ledger.sources.get(found.queue)
-    if source is None or source.id != found.id or source.place != found.after:
+    source = ledger.sources.get(dispatch.queue)
+    if source is None or source.id != dispatch.id or source.place != dispatch.after:
         raise OFFSET_ADVANCED.fresh()
-    ledger.touch(found.queue)
-    source.place.CopyFrom(found.place)
-    source.missed_revision = found.missed_revision or source.missed_revision
+    ledger.touch(dispatch.queue)
+    source.place.CopyFrom(dispatch.place)
+    if dispatch.missed_revision:
+        source.missed_revision = dispatch.missed_revision
     return message_template(source)
 
 
@@ -124,11 +137,15 @@ def message_template(source: Subscription) -> Task:
 def message_key(store: EngineReader, task: Task) -> bytes:
     """Return a message's full key, read from its event. The task's payload holds only the start of a long key."""
     offset = message_offset(task.id)
-    event = None if offset is None else store.get(schema.event_row(*offset))
+    if offset is None:
+        return task.payload
+    event = store.get(schema.event_row(*offset))
     return task.payload if event is None else event_key(event)
 
 
 def message_offset(id_: str) -> tuple[int, int] | None:
     """Return the offset in the id of a message, or None if the task is not a message."""
-    found = _OFFSET.search(id_)
-    return None if found is None else (int(found[1]), int(found[2]))
+    match = _OFFSET.search(id_)
+    if match is None:
+        return None
+    return int(match[1]), int(match[2])

@@ -11,7 +11,7 @@ from typing import Final
 
 from kvstore.pb.tasks_pb2 import FAILED, TaskEnd
 from kvstore.state.tasks.ledger.assignment import Ledger
-from kvstore.state.tasks.reads import ENDS, UNSUCCESSFUL, exact_definition_bytes, read_end
+from kvstore.state.tasks.reads import ENDS, exact_definition_bytes, has_finished, is_dead_letter
 from kvstore.state.tasks.rows import TaskRows
 from kvstore.state.tasks.tables.index import TASK_BYTES, is_run
 from kvstore.state.tasks.tables.journals import journal_bytes, read_head
@@ -38,12 +38,7 @@ def count_task(rows: TaskRows, ledger: Ledger, queue: str, id_: str, end: TaskEn
 
 def count_journal_change(rows: TaskRows, ledger: Ledger, queue: str, id_: str, size: int) -> None:
     """Count a change in the size of a run's journal, if the run has completed or was cancelled."""
-    row = ENDS + id_.encode()
-    if row >= ledger.totals.counted_until or rows.get(row) is None:
+    if ENDS + id_.encode() >= ledger.totals.counted_until:
         return
-    # Only the end of an unsuccessful run is read, because a result may be large.
-    if rows.get(UNSUCCESSFUL + id_.encode()) is not None:
-        end = read_end(rows, id_)
-        if end is not None and end.state == FAILED:
-            return
-    ledger.finished.add(queue, size)
+    if has_finished(rows, id_) and not is_dead_letter(rows, id_):
+        ledger.finished.add(queue, size)

@@ -31,6 +31,11 @@ _BOUND: Final = b"b"
 _COUNT: Final = Struct(">I")
 
 
+def is_in_group(task: Task) -> bool:
+    """Whether the task is a member of a group, or its final task."""
+    return bool(task.then or task.waits_for)
+
+
 @final
 class Groups:
     def __init__(self, rows: TaskRows) -> None:
@@ -47,15 +52,20 @@ class Groups:
         self._rows.put(GROUPS + task.id.encode(), _COUNT.pack(task.waits_for) + serial.encode())
 
     def serial(self, id_: str) -> str:
-        return (self._rows.get(GROUPS + id_.encode()) or b"")[_COUNT.size :].decode()
+        value = self._rows.get(GROUPS + id_.encode()) or b""
+        return value[_COUNT.size :].decode()
 
     def _set_left(self, id_: str, left: int) -> None:
-        self._rows.put(GROUPS + id_.encode(), _COUNT.pack(left) + self.serial(id_).encode() if left > 0 else None)
+        row = GROUPS + id_.encode()
+        if left > 0:
+            self._rows.put(row, _COUNT.pack(left) + self.serial(id_).encode())
+        else:
+            self._rows.put(row, None)
 
     def left(self, id_: str) -> int | None:
         """Return how many tasks of its group the task `id_` still waits for, or None if it is not waiting."""
-        found = self._rows.get(GROUPS + id_.encode())
-        return None if found is None else int(_COUNT.unpack_from(found)[0])
+        value = self._rows.get(GROUPS + id_.encode())
+        return None if value is None else int(_COUNT.unpack_from(value)[0])
 
     def one_done(self, id_: str) -> bool:
         """Count one completed task of the group. Returns True if no more are outstanding."""
@@ -74,8 +84,8 @@ class Groups:
         self._rows.put(_BOUND + id_.encode(), identity.encode())
 
     def bound_group(self, id_: str) -> str | None:
-        found = self._rows.get(_BOUND + id_.encode())
-        return None if found is None else found.decode()
+        value = self._rows.get(_BOUND + id_.encode())
+        return None if value is None else value.decode()
 
     def unbind(self, id_: str) -> None:
         if self.bound_group(id_) is not None:

@@ -57,11 +57,16 @@ def listing_of(task: Task, size: int, submitted: int) -> bytes:
     """Return the listing of a task whose definition has `size` bytes."""
     id_ = task.id
     name = task.name
-    prunable = size + TASK_BYTES if is_generated_at(id_, submitted) else max(size - len(id_) - len(name), 0)
+    # Pruning deletes a task with a generated id whole, and keeps the id and the name of any other.
+    is_generated = is_generated_at(id_, submitted)
+    prunable = size + TASK_BYTES if is_generated else max(size - len(id_) - len(name), 0)
+
     listing = _HEAD.pack(NEVER - submitted, prunable) + ALL + selection(BY_NAME, name)
     if task.HasField("parent"):
         listing += selection(BY_PARENT, task.parent.id)
-    return listing + WORKFLOWS if task.is_workflow else listing
+    if task.is_workflow:
+        listing += WORKFLOWS
+    return listing
 
 
 def is_run(listing: bytes) -> bool:
@@ -73,7 +78,7 @@ def selections(listing: bytes) -> list[bytes]:
 
 
 def _split(selected: bytes) -> list[bytes]:
-    return [selected[at : at + _SELECTION_BYTES] for at in range(0, len(selected), _SELECTION_BYTES)]
+    return [selected[start : start + _SELECTION_BYTES] for start in range(0, len(selected), _SELECTION_BYTES)]
 
 
 def prunable_definition_bytes(listing: bytes) -> int:
@@ -89,9 +94,10 @@ def position(listing: bytes, id_: str) -> bytes:
 def write_rows(rows: Rows, listing: bytes, queue: str, id_: str, state: int, value: bytes | None) -> None:
     """Add a task's rows in a state (`value` is empty), or remove them (None). A task without a listing has none."""
     if listing:
-        rows.put_indexes(_all_series(state, listing[_HEAD.size :], queue), listing[:8] + id_.encode(), value)
+        all_series = _all_series(state, listing[_HEAD.size :], queue)
+        rows.put_indexes(all_series, listing[:8] + id_.encode(), value)  # `position`, inlined for speed
 
 
 @lru_cache(maxsize=1024)  # most tasks have the queue and the name of a recent one
 def _all_series(state: int, selected: bytes, queue: str) -> tuple[bytes, ...]:
-    return tuple([series(state, one, queue) for one in _split(selected)])
+    return tuple([series(state, part, queue) for part in _split(selected)])

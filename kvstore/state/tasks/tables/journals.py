@@ -40,21 +40,31 @@ _ENTRY: Final = Struct(">cQQ")
 
 def read_head(rows: TaskRows, id_: str) -> JournalHead | None:
     """Return the head of a run's journal, or None if there is no such workflow run."""
-    found = rows.get(HEADS + id_.encode())
-    return None if found is None else JournalHead.FromString(found)
+    encoded = rows.get(HEADS + id_.encode())
+    return None if encoded is None else JournalHead.FromString(encoded)
 
 
 def read_run_status(rows: TaskRows, head: JournalHead) -> bytes:
-    found = rows.get_large(_ENTRY.pack(ENTRIES, head.serial, head.status)) if head.status else None
-    return b"" if found is None else JournalEntry.FromString(found).data
+    """Return the status that a run has last published, or b"" if it never has."""
+    if not head.status:
+        return b""
+    return _read_data(rows, head.serial, head.status)
 
 
 def read_continued_payload(rows: TaskRows, id_: str) -> bytes:
     """Return the arguments with which a run has last continued as new, or b"" if it never has."""
     head = read_head(rows, id_)
-    if head is None or (number := rows.get(_last_row(head.serial, "continued"))) is None:
+    if head is None:
         return b""
-    return JournalEntry.FromString(rows.get_large(_ENTRY.pack(ENTRIES, head.serial, unpack_u64(number))) or b"").data
+    number = rows.get(_last_row(head.serial, "continued"))
+    if number is None:
+        return b""
+    return _read_data(rows, head.serial, unpack_u64(number))
+
+
+def _read_data(rows: TaskRows, serial: int, number: int) -> bytes:
+    encoded = rows.get_large(_ENTRY.pack(ENTRIES, serial, number))
+    return b"" if encoded is None else JournalEntry.FromString(encoded).data
 
 
 def read_entries(rows: TaskRows, serial: int, after: int, bytes_max: int) -> list[JournalEntry]:
@@ -80,7 +90,7 @@ class Journals:
         return read_head(self._rows, id_)
 
     def open(self, id_: str, queue: str) -> None:
-        """`queue` is the queue in whose usage the journal counts, if any."""
+        """Create an empty journal. `queue` is the queue in whose usage it counts, if any."""
         self.write(id_, JournalHead(serial=self._ledger.next_number(), queue=queue))
 
     def count_in(self, id_: str, queue: str) -> None:
@@ -94,13 +104,16 @@ class Journals:
         """Delete a run's head. Returns the serial number for `delete_some`, or 0 if the journal has no entries."""
         head = self.head(id_)
         self._rows.put(HEADS + id_.encode(), None)
-        if head is not None and head.queue:
+        if head is None:
+            return 0
+        if head.queue:
             self._ledger.usage.add(head.queue, -journal_bytes(head))
-        return head.serial if head is not None and head.last else 0
+        return head.serial if head.last else 0
 
     def last_with_key(self, head: JournalHead, key: str) -> int:
-        found = self._rows.get(_last_row(head.serial, key))
-        return 0 if found is None else unpack_u64(found)
+        """Return the number of the last entry that a worker has written with this key, or 0."""
+        encoded = self._rows.get(_last_row(head.serial, key))
+        return 0 if encoded is None else unpack_u64(encoded)
 
     def append(self, id_: str, head: JournalHead, entry: JournalEntry, now: int) -> None:
         """Give the entry its number and its time, and store it."""
@@ -144,6 +157,7 @@ class Journals:
             self._rows.put(_last_row(serial, entry.key), None)
 
     def _count(self, head: JournalHead, entry: JournalEntry, sign: int) -> None:
+        """Add an entry to the head's counters and to the queue's usage, or with a `sign` of -1 subtract it."""
         size = sign * entry.ByteSize()
         count = sign
         if entry.kind == JournalEntry.SIGNAL:

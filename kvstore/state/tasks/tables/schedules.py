@@ -17,7 +17,7 @@ from kvstore.state.cluster_time import time_offset
 from kvstore.state.tasks.ledger.assignment import Ledger
 from kvstore.state.tasks.reads import PAGE_BYTES
 from kvstore.state.tasks.rows import TaskRows
-from kvstore.state.tasks.timer_rows import MILLISECOND, timer_row, timer_time
+from kvstore.state.tasks.timer_rows import MILLISECOND, SECOND, timer_row, timer_time
 
 NO_SCHEDULE: Final = KvError(Code.NOT_FOUND, "kvstore: there is no such schedule")
 TIMER: Final = b"s"  # the timer kind of schedules
@@ -40,8 +40,8 @@ def given_name(stored: str) -> str:
 
 
 def read_schedule(rows: TaskRows, name: str) -> TaskSchedule | None:
-    raw = rows.get_large(_row(name))
-    return None if raw is None else TaskSchedule.FromString(raw)
+    encoded = rows.get_large(_row(name))
+    return None if encoded is None else TaskSchedule.FromString(encoded)
 
 
 def has_schedule(rows: TaskRows, name: str) -> bool:
@@ -51,12 +51,12 @@ def has_schedule(rows: TaskRows, name: str) -> bool:
 def list_schedules(store: EngineReader, after: str, count: int) -> list[TaskSchedule]:
     """Return the next schedules in name order: at most `count`, and about PAGE_BYTES."""
     rows = TaskRows(store)
-    found: list[TaskSchedule] = []
+    schedules: list[TaskSchedule] = []
     for row, _ in rows.scan(_row(after) + b"\0", SCHEDULES + b"\xff", count):
-        found.append(TaskSchedule.FromString(rows.get_large(row) or b""))
+        schedules.append(TaskSchedule.FromString(rows.get_large(row) or b""))
         if rows.large_bytes >= PAGE_BYTES:
             break
-    return found
+    return schedules
 
 
 @final
@@ -70,32 +70,34 @@ class Schedules:
 
     def get_own(self, name: str, owner: str) -> TaskSchedule | None:
         """Like `get`, but raises KvError if the schedule was made by hand or by another app."""
-        found = self.get(name)
-        if found is not None and found.owner != owner:
-            origin = f"belongs to the app {found.owner}" if found.owner else "was not declared by an app"
+        schedule = self.get(name)
+        if schedule is not None and schedule.owner != owner:
+            origin = f"belongs to the app {schedule.owner}" if schedule.owner else "was not declared by an app"
             raise KvError(
                 Code.FAILED_PRECONDITION,
                 f"kvstore: the schedule {given_name(name)} {origin}; delete it, or choose another name",
             )
-        return found
+        return schedule
 
     def check_unchanged(self, name: str, timer: int) -> None:
-        found = self.get(name)
-        if found is None or found.timer != timer:
+        schedule = self.get(name)
+        if schedule is None or schedule.timer != timer:
             raise KvError(
                 Code.FAILED_PRECONDITION, f"kvstore: the schedule {given_name(name)} has changed since it was read"
             )
 
-    def set(self, wanted: TaskSchedule) -> None:
+    def set(self, schedule: TaskSchedule) -> None:
         """Create or replace a schedule."""
-        before = self.get(wanted.name)
+        before = self.get(schedule.name)
         if before is not None:
             self._remove(before)
-            wanted.last_id, wanted.skipped, wanted.owner = before.last_id, before.skipped, before.owner
-        if _SEPARATOR in wanted.name:  # the schedule may have moved to another queue
-            wanted.name = stored_name(given_name(wanted.name), wanted.task.queue)
+            schedule.last_id = before.last_id
+            schedule.skipped = before.skipped
+            schedule.owner = before.owner
+        if _SEPARATOR in schedule.name:  # the schedule may have moved to another queue
+            schedule.name = stored_name(given_name(schedule.name), schedule.task.queue)
         self._ledger.totals.schedules += 1
-        self._write(wanted)
+        self._write(schedule)
 
     def delete(self, name: str) -> None:
         before = self.get(name)
@@ -108,11 +110,13 @@ class Schedules:
         schedule = self.get(name)
         if schedule is None or timer != timer_row(schedule.next_ms * MILLISECOND, schedule.timer):
             return None
-        at = datetime.fromtimestamp((timer_time(timer) - time_offset(self._rows)) // 1_000_000_000, UTC)
-        task = Task()
+
+        unix_time = timer_time(timer) - time_offset(self._rows)
+        due_at = datetime.fromtimestamp(unix_time // SECOND, UTC)
         name = given_name(name)
+        task = Task()
         task.CopyFrom(schedule.task)
-        task.id = f"{name}@{at:%Y-%m-%dT%H:%M:%SZ}"
+        task.id = f"{name}@{due_at:%Y-%m-%dT%H:%M:%SZ}"
         if not schedule.may_overlap:
             task.unique_key = f"schedule {name}"
         schedule.next_ms = next_ms
@@ -136,9 +140,9 @@ class Schedules:
             schedule.next_ms = 0
         if schedule.next_ms:
             self._rows.put(timer_row(schedule.next_ms * MILLISECOND, number), TIMER + schedule.name.encode())
-        raw = schedule.SerializeToString()
-        self._rows.put_large(_row(schedule.name), raw)
-        self._count(schedule, len(raw))
+        encoded = schedule.SerializeToString()
+        self._rows.put_large(_row(schedule.name), encoded)
+        self._count(schedule, len(encoded))
 
     def _remove(self, schedule: TaskSchedule) -> None:
         if schedule.next_ms:
@@ -147,6 +151,7 @@ class Schedules:
         self._ledger.totals.schedules -= 1
 
     def _count(self, schedule: TaskSchedule, size: int) -> None:
+        """Count the bytes of a schedule that was written, or with a negative `size` of one that was deleted."""
         totals = self._ledger.totals
         totals.bytes += size
         if totals.is_indexed or _row(schedule.name) < totals.indexed_until:

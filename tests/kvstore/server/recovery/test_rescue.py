@@ -92,13 +92,13 @@ def test_restore_replays_the_log_and_leaves_the_source_unchanged(source: Path, t
     assert files_of(source) == before
 
 
-def test_what_a_replay_logs_goes_to_stderr(tmp_path: Path) -> None:
-    with running(tmp_path / "live") as client:
-        client.put("secret", keep_ttl=True)
-        source = as_after_a_crash(tmp_path / "live", tmp_path / "crashed")
+def test_what_a_replay_logs_goes_to_stderr(source: Path, tmp_path: Path) -> None:
+    unreadable_request = b"\xff"
+    append(source, encode_batch(1, [unreadable_request]), committed=1)
     command = [sys.executable, "-m", "kvstore", "restore", f"--from={source}", f"--data-dir={tmp_path}/new"]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert ("keep_ttl" in done.stdout, "keep_ttl" in done.stderr, "secret" in done.stderr) == (False, True, False)
+    assert "skipped requests" in done.stderr
+    assert "skipped requests" not in done.stdout
 
 
 def test_entries_that_are_not_marked_as_committed_are_restored(source: Path, tmp_path: Path) -> None:

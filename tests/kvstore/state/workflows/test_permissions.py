@@ -10,7 +10,7 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.keys_pb2 import KeysOp, KeysTxnRequest
 from kvstore.pb.tasks_pb2 import RUNNING, Task, TaskCommand, TaskSetScheduleResponse
-from kvstore.services.tasks.checks import check_early
+from kvstore.services.tasks.old_levels import check_early
 from kvstore.state.receipts import OPAQUE
 from kvstore.state.tasks import redirects
 from kvstore.state.tasks.rows import TaskRows

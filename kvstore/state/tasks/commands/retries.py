@@ -1,0 +1,91 @@
+"""Retrying a finished task on request. The automatic retries of failed attempts are in lifecycle.py."""
+
+from typing import Final
+
+from kvstore.errors import Code, KvError
+from kvstore.pb.tasks_pb2 import (
+    DONE,
+    JournalEntry,
+    JournalHead,
+    Task,
+    TaskEnd,
+    TaskRetryRequest,
+    TaskRetryResponse,
+)
+from kvstore.state.tasks.lifecycle import Lifecycle, unique_row
+from kvstore.state.tasks.reads import NO_TASK, no_journal, read_end, read_options
+from kvstore.state.tasks.tables.groups import is_in_group
+
+NOT_RETRYABLE: Final = KvError(
+    Code.FAILED_PRECONDITION, "kvstore: only a task that has failed or was cancelled can be retried"
+)
+IS_CLEARING: Final = KvError(
+    Code.FAILED_PRECONDITION, "kvstore: the subscription is still removing its old messages; try again in a moment"
+)
+
+
+def retry(tasks: Lifecycle, request: TaskRetryRequest, now: int, user: str) -> bytes:
+    """Run a finished task again, or rerun a workflow from a step. Returns the encoded response. Raises KvError."""
+    id_ = request.id
+    if not tasks.is_known(id_):
+        raise NO_TASK.fresh()
+    task = read_options(tasks.rows, id_)
+    end = read_end(tasks.rows, id_)
+    head = tasks.journals.head(id_) if task.is_workflow else None
+
+    is_rerun = request.from_entry != 0 and tasks.has_run_status
+    if is_rerun:
+        _check_rerun(tasks, task, end, head, request.from_entry)
+    if end is None:
+        return b""  # the task has already been retried
+    if end.state == DONE and not is_rerun:
+        raise NOT_RETRYABLE.fresh()
+    queue = tasks.ledger.queues.get(task.queue)
+    if queue is not None and queue.row.clearing:  # the queue is being cleared, which would remove the retried message
+        raise IS_CLEARING.fresh()
+
+    tasks.delete_end(task, end)
+    response = TaskRetryResponse()
+    if head is not None:
+        response.has_compensated = head.has_compensated and end.state != DONE
+        head.is_cancelled = False
+        head.has_compensated = False
+        entry = JournalEntry(kind=JournalEntry.RESUME, user=user)
+        if is_rerun:
+            entry.numbers.append(request.from_entry)
+        tasks.notify(id_, head, entry, now)
+    _requeue(tasks, task, now)
+    return response.SerializeToString()
+
+
+def _requeue(tasks: Lifecycle, task: Task, now: int) -> None:
+    """Return a retried task to its group and to its queue, with its unique key if that is free."""
+    if task.then and tasks.counts_failure(task.id, task.then):
+        tasks.groups.one_retried(task.then)
+
+    if task.unique_key:
+        if tasks.unique_key_owner(task) is None:
+            tasks.rows.put(unique_row(task.queue, task.unique_key), task.id.encode())
+        else:
+            task.unique_key = ""  # another task owns the key now, and keeps it
+
+    if tasks.groups.left(task.id) is None:
+        tasks.offer(task, now, now)
+    else:
+        tasks.block(task)
+
+
+def _check_rerun(tasks: Lifecycle, task: Task, end: TaskEnd | None, head: JournalHead | None, number: int) -> None:
+    if head is None:
+        raise no_journal(tasks.rows, task.id).fresh()
+
+    has_dependents = task.HasField("parent") or is_in_group(task)
+    if end is None:
+        problem = "has not finished; cancel it first"
+    elif number > head.last:
+        problem = f"has no entry {number}"
+    elif end.state == DONE and has_dependents:
+        problem = "has completed, and its parent or its group has already counted it"
+    else:
+        return
+    raise KvError(Code.FAILED_PRECONDITION, f"kvstore: cannot rerun from a step, because the run {problem}")
