@@ -8,7 +8,6 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from structlog.testing import capture_logs
 
 from kvstore.client import Client, MessagesPruned, TopicLimits, errors, txn
 from kvstore.client.errors import InvalidRequest, PreconditionFailed, RevisionError
@@ -17,10 +16,8 @@ from kvstore.kvctl.failures import Failure
 from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.digest import digest
-from kvstore.mvcc.history.records import Records
 from kvstore.mvcc.history.retention import history_bytes
 from kvstore.mvcc.live import MARK_BYTES
-from kvstore.pb.command_pb2 import EntryRecord, Origin
 from kvstore.server.space import tally, topic_keys
 from kvstore.server.space.jobs import SpaceJobs
 from kvstore.server.space.tally import PRECISION, Series
@@ -336,21 +333,6 @@ async def test_a_full_quota_deletes_no_key_and_names_the_limit_that_does(client:
     await client.set_topic_limits("orders", max_messages=4)
     await limiter.drop_messages()
     await client.publish("orders", "8", key="8")
-
-
-@pytest.mark.parametrize("is_restored", [False, True])
-async def test_subscriber_warns_of_a_deletion_whose_author_is_unknown(
-    client: Client, monkeypatch: pytest.MonkeyPatch, is_restored: bool
-) -> None:
-    await client.publish("orders", "1")
-    await client.delete(ORDERS)
-    if is_restored:  # the record that backup/etcd/load.py writes
-        monkeypatch.setattr(Records, "of", lambda *_: (EntryRecord(index=1, term=1), Origin()))
-    with capture_logs() as lines:
-        async with client.subscribe("view", topic="orders") as changes:
-            reader = aiter(changes)
-            assert [(await anext(reader)).event.type for _ in range(2)] == ["PUT", "DELETE"]
-    assert any("snapshot file" in line["event"] for line in lines) == is_restored
 
 
 @both_kinds

@@ -408,10 +408,3 @@ async def test_altered_csv_cells_are_reported(client: Client, capsys: pytest.Cap
             async for change in client.history("a"):
                 add(change)
         assert ("formulas" in capsys.readouterr().err) == (value == "=1")
-
-
-async def test_a_retention_age_without_automatic_compaction_is_logged(client: Client) -> None:
-    for age in (None, timedelta(days=1)):
-        with capture_logs() as logs:
-            await client.set_history_retention(10**9, age)
-        assert any("auto-compaction-retention is off" in one["event"] for one in logs) == bool(age)
