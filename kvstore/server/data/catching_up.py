@@ -3,7 +3,7 @@
     leader --CatchUp(followers)--> the member --OpenState, ReadState--> followers     (fetching.py)
 
 Installation is the same as for a snapshot from the leader (raft/receiving.py). The leader sends its own snapshot if no
-follower can provide one, or if the member runs a release without this RPC.
+follower can provide one.
 """
 
 import asyncio

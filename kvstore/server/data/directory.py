@@ -151,11 +151,12 @@ async def open_member(
         if config.discovery.domain:
             config = await discovered(config, has_data=found is not None and found.bootstrapped)
         joining = None
-        with_features = False
+        is_bootstrapping = False
         if found is None or not found.bootstrapped:
             _check_no_restore(path)
-            config, joining, with_features = await _find_cluster(config, channel_factory, server_factory)
-            if joining is None and before_bootstrap is not None:
+            config, joining = await _find_cluster(config, channel_factory, server_factory)
+            is_bootstrapping = joining is None
+            if is_bootstrapping and before_bootstrap is not None:
                 await before_bootstrap(config, channel_factory, server_factory)
                 found = adopt_restored(path) or found
         else:
@@ -166,7 +167,7 @@ async def open_member(
         else:
             (path / FORCED_FILE).unlink(missing_ok=True)
         identity = _identify(path, config, members, found, joining, new_instance)
-        if with_features:
+        if is_bootstrapping:
             (path / FEATURES_FILE).touch()  # the file becomes durable with the next write of member.json
         disk = OsFileSystem(FSYNCS.timed(sync_data), WRITES.timed(os.pwritev))
         open_log = open_log or partial(SegmentedStorage, segment_bytes=config.log_segment_bytes, file_system=disk)
@@ -215,21 +216,23 @@ def _check_no_restore(path: Path) -> None:
 
 async def _find_cluster(
     config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory
-) -> tuple[ServerConfig, Joining | None, bool]:
+) -> tuple[ServerConfig, Joining | None]:
     """Join a cluster or prepare to bootstrap one, for a member without data. Raises JoinRefused.
 
-    Returns the settings with all initial members, the cluster that was joined (None when bootstrapping), and whether
-    the first entry may set the feature level.
+    Returns the settings with all initial members, and the cluster that was joined, or None when bootstrapping.
     """
     if config.join:
         _check_empty(config.data_dir)
-        if config.bootstrap_expect and (agreed := await agree_on_members(config, channel_factory, server_factory)):
-            return agreed.config, None, not agreed.has_older_member
-        return config, await join(config, channel_factory, server_factory), False
+        if config.bootstrap_expect:
+            agreed_config = await agree_on_members(config, channel_factory, server_factory)
+            if agreed_config is not None:
+                return agreed_config, None
+        return config, await join(config, channel_factory, server_factory)
+
     if config.initial_cluster_state == "existing":
         _check_empty(config.data_dir)
-        return config, await ask_to_join(config, channel_factory), False
-    return config, None, True
+        return config, await ask_to_join(config, channel_factory)
+    return config, None
 
 
 async def _open_healthy(

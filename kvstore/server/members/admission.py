@@ -112,14 +112,8 @@ class Admission:
             return await self._calls.call(JOIN, asked.SerializeToString(), self._replica.config.request_timeout)
         except KvError as error:
             if error.code is Code.UNIMPLEMENTED:
-                if self._replica.leader_id not in self._transport.connected():
-                    # A process that is waiting to join responded at the leader's address, so the leader has lost its
-                    # data.
-                    raise NO_LEADER.fresh() from None
-                leader = self._peers.name_of(self._replica.leader_id)
-                raise _refused(
-                    f"the leader {leader} runs a release without --join; upgrade it, or make another member the leader"
-                ) from None
+                # The process at the leader's address is waiting to join, so the leader has lost its data.
+                raise NO_LEADER.fresh() from None
             raise
 
     async def _call_back(self, url: str, ticket: str) -> None:

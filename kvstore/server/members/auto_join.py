@@ -151,15 +151,12 @@ def _checked(answer: bytes) -> JoinResponse:
 async def _explained(url: str, error: KvError, channel_factory: ChannelFactory) -> str:
     """Explain to the operator why the member at `url` did not admit this one."""
     if error.code is Code.UNIMPLEMENTED:
-        seen = await look((url,), channel_factory)
-        if not seen:
-            return (
-                "this is a client address or belongs to another program; use one from the PEER ADDRS column of "
-                "`kvctl member list -w table`"
-            )
-        if seen[url].ticket:
+        if await look((url,), channel_factory):
             return "that process is itself waiting to join a cluster"
-        return "that member runs a release without --join; upgrade it, or give the address of another member"
+        return (
+            "this is a client address or belongs to another program; use one from the PEER ADDRS column of "
+            "`kvctl member list -w table`"
+        )
     if error.code is Code.UNAVAILABLE and not await look((url,), channel_factory):
         certificate = ", or one side rejects the other's certificate" if is_secure(url) else ""
         return f"no member is reachable there{certificate}"

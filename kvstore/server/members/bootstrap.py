@@ -23,7 +23,6 @@ import structlog
 from kvstore.common.fsync import replace_durably
 from kvstore.pb.peer_pb2 import Founder, MemberView
 from kvstore.server.members.auto_join import POLL_SECONDS, ServerFactory, look, serve_identity
-from kvstore.server.members.features import negotiates_level
 from kvstore.server.members.leader_calls import ChannelFactory
 from kvstore.server.members.static_join import JoinRefused
 from kvstore.settings.config import ServerConfig
@@ -49,16 +48,10 @@ class Step:
     text: str = ""  # the member list for PROMISE and BOOTSTRAP; otherwise the reason
 
 
-@dataclass(frozen=True, slots=True)
-class Agreement:
-    config: ServerConfig  # the settings, with all initial members as --initial-cluster
-    has_older_member: bool  # whether an initial member runs a release that cannot negotiate the first feature level
-
-
 async def agree_on_members(
     config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory
-) -> Agreement | None:
-    """Wait until all initial members have promised the same member list, and return the agreement.
+) -> ServerConfig | None:
+    """Wait until all initial members have promised the same list, and return the settings with it as --initial-cluster.
 
     Returns None if there is an existing cluster to join. There is no timeout. Raises JoinRefused.
     """
@@ -78,9 +71,7 @@ async def agree_on_members(
             step = next_step(own, ticket, seen, may_restore=config.backup_on_bootstrap == "restore")
             if step.action is Action.BOOTSTRAP:
                 log.info("bootstrapping cluster", members=step.text)
-                return Agreement(
-                    _with_initial_members(config, step.text), not all(map(negotiates_level, seen.values()))
-                )
+                return _with_initial_members(config, step.text)
             if step.action is Action.JOIN:
                 return None
             if step.action is Action.REFUSE:

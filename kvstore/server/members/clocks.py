@@ -70,7 +70,6 @@ class Clocks:
         self._monotonic = monotonic
         self._entry_clock = EntryClock(monotonic)
         self._readings: dict[int, _Reading] = {}
-        self._older: set[int] = set()  # members whose release lacks the Clock RPC
         self._asked: set[int] = set()  # members to which a request is in flight
         self._asking = Background()
         self._is_set = False  # whether this member has learnt the time since it started
@@ -180,11 +179,10 @@ class Clocks:
         if self._holds_since is None:
             self._holds_since = now
         clocks = self._voter_clocks(self._offset)
-        answers = len(clocks) + len(self._older.intersection(self._voters))
-        if answers < len(self._voters) and now < self._holds_since + START_SECONDS:
+        if len(clocks) < len(self._voters) and now < self._holds_since + START_SECONDS:
             return False
         log.warning("no majority confirms the time", clocks=len(clocks), voters=len(self._voters))
-        if answers > len(self._voters) // 2 or not applied_time:
+        if len(clocks) > len(self._voters) // 2 or not applied_time:
             start = min([clock for clock in clocks if clock >= applied_time - BEHIND_NS], default=0)
             self._entry_clock.stamp(start)
         return True
@@ -230,10 +228,7 @@ class Clocks:
         finally:
             self._asked.discard(member)
         if isinstance(answer, ClockResponse):
-            self._older.discard(member)
             self._readings[member] = _Reading(answer.wall, asked, self._monotonic())
-        elif answer.code is Code.UNIMPLEMENTED:
-            self._older.add(member)
 
     async def _answer(self, _request: bytes) -> bytes:
         return ClockResponse(wall=self._replica.wall_clock()).SerializeToString()

@@ -1,8 +1,7 @@
 """The failure detector, which runs the gossip protocol (kvstore/gossip) over the peer RPCs.
 
 Each message is an RPC whose response carries the peer's immediate replies. So gossip needs no port of its own, and a
-process that is rejected as a peer cannot gossip either. A member whose release has no gossip is left out until it
-reconnects. Such a member counts as reachable only if this member is connected to it.
+process that is rejected as a peer cannot gossip either.
 """
 
 import asyncio
@@ -11,7 +10,7 @@ from typing import Final, final
 import structlog
 from google.protobuf.message import DecodeError
 
-from kvstore.errors import MALFORMED, Code, KvError
+from kvstore.errors import MALFORMED, KvError
 from kvstore.gossip.gossip import Gossip
 from kvstore.gossip.messages import Kind, Message, State, Update
 from kvstore.pb.peer_pb2 import GossipMessage, GossipMessages
@@ -36,8 +35,6 @@ class FailureDetector:
         self._peers = peers
         self._gossip = Gossip(replica.member_id, boot * INCARNATIONS, rng.below, replica.now())
         self._gossip.on_change = self._changed
-        # The connect time of each member whose release lacks gossip. The entry is removed when the member reconnects.
-        self._older: dict[int, float | None] = {}
         self._sending = Background()
         calls.methods[GOSSIP] = self.answer
 
@@ -58,10 +55,9 @@ class FailureDetector:
             await self._sending.stop()
 
     def _follow_members(self) -> None:
-        since = self._peers.connected_since
-        self._older = {one: before for one, before in self._older.items() if since(one) == before}
-        own = self._replica.member_id
-        members = {one.id for one in self._peers.table() if one.name and one.id != own and one.id not in self._older}
+        """Gossip with all other members that have ever started."""
+        members = {member.id for member in self._peers.table() if member.name}
+        members.discard(self._replica.member_id)
         if members != self._gossip.records.keys():
             self._gossip.set_members(self._replica.now(), members)
 
@@ -73,9 +69,8 @@ class FailureDetector:
         try:
             answer = await self._calls.ask(message.to, GOSSIP, _encode([message]), RESPONSE_SECONDS)
             self._receive(answer)
-        except KvError as error:
-            if error.code is Code.UNIMPLEMENTED:
-                self._older[message.to] = self._peers.connected_since(message.to)
+        except KvError:
+            pass  # the protocol's own timeouts deal with a lost message
         except DecodeError as error:
             log.warning("dropped a malformed gossip message", peer=self._peers.name_of(message.to), reason=str(error))
 

@@ -74,11 +74,6 @@ def supports_level(view: MemberView) -> bool:
     return max(view.feature_level, view.held_level) >= schema.LEVEL_NEWEST
 
 
-def negotiates_level(view: MemberView) -> bool:
-    """Whether the member would bootstrap a cluster at the highest level that all members support."""
-    return max(view.feature_level, view.held_level) >= schema.LEVEL_TASK_INDEX
-
-
 @final
 class FeatureGate:
     def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, published: asyncio.Event) -> None:

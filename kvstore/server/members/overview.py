@@ -10,7 +10,6 @@ from typing import Final, final
 
 import structlog
 
-from kvstore.errors import Code
 from kvstore.pb.peer_pb2 import Link, LookRequest, NextStep, PeerStatus, ShippingStatus, Standing
 from kvstore.server.members.autopilot_loop import AutopilotLoop
 from kvstore.server.members.leader_calls import LOOK, LeaderCalls, query
@@ -43,48 +42,60 @@ class Overview:
     async def look(self) -> list[PeerStatus]:
         """Return the status of all members, sorted by id."""
         members = self._peers.listed()
-        found = await asyncio.gather(*[self._ask(member.id) for member in members])
-        reached = [standing for _, standing in found if standing is not None]
-        found = [
-            (answers, standing) if answers else await self._ask_through(member.id, reached)
-            for member, (answers, standing) in zip(members, found, strict=True)
-        ]
-        standings = sorted([standing for _, standing in found if standing is not None], key=lambda one: one.term)
-        newest = max([one.applied for one in standings], default=0)
-        # `standings` is sorted by term, so the newest leader's autopilot plans override those of older leaders.
-        steps = {step.member: step.text for one in standings for step in one.next}
-        return [
-            PeerStatus(
-                member=member.message(),
-                answers=answers,
-                standing=standing,
-                lag=newest - standing.applied if standing is not None else 0,
-                next=steps.get(member.id, ""),
-            )
-            for member, (answers, standing) in zip(members, found, strict=True)
-        ]
+        standings = await self._collect([member.id for member in members])
+        highest_applied = max([standing.applied for standing in standings.values()], default=0)
 
-    async def _ask_through(self, member: int, others: list[Standing]) -> tuple[bool, Standing | None]:
-        """Query an unreachable member through another member that reaches it. Returns the same as `_ask`."""
+        # The newest leader comes last, so its autopilot's plans override those of older leaders.
+        next_steps = {}
+        for standing in sorted(standings.values(), key=lambda standing: standing.term):
+            for step in standing.next:
+                next_steps[step.member] = step.text
+
+        statuses = []
+        for member in members:
+            status = PeerStatus(member=member.message(), next=next_steps.get(member.id, ""))
+            if member.id in standings:
+                status.answers = True
+                status.standing.CopyFrom(standings[member.id])
+                status.lag = highest_applied - status.standing.applied
+            statuses.append(status)
+        return statuses
+
+    async def _collect(self, members: list[int]) -> dict[int, Standing]:
+        """Return the status of each member that responds, directly or through another member."""
+        responses = await asyncio.gather(*[self._query(member) for member in members])
+        relays = [response for response in responses if response is not None]
+
+        standings = {}
+        for member, response in zip(members, responses, strict=True):
+            standing = response or await self._query_through(member, relays)
+            if standing is not None:
+                standings[member] = standing
+        return standings
+
+    async def _query_through(self, member: int, relays: list[Standing]) -> Standing | None:
+        """Query an unreachable member through another member that reaches it."""
         request = LookRequest(about=member).SerializeToString()
-        for other in others:
-            if other.member and any(link.answers for link in other.links if link.member == member):
-                found = await query(self._calls.ask, other.member, LOOK, request, RESPONSE_SECONDS, Standing)
-                if isinstance(found, Standing):
-                    return True, found
-                peer = self._peers.name_of(other.member)
-                log.debug("could not query a member through a peer", peer=peer, reason=str(found))
-        return False, None
+        for relay in relays:
+            connected = [link.member for link in relay.links if link.answers]
+            if member not in connected:
+                continue
+            response = await query(self._calls.ask, relay.member, LOOK, request, RESPONSE_SECONDS, Standing)
+            if isinstance(response, Standing):
+                return response
+            peer = self._peers.name_of(relay.member)
+            log.debug("could not query a member through a peer", peer=peer, reason=str(response))
+        return None
 
-    async def _ask(self, member: int) -> tuple[bool, Standing | None]:
-        """Return whether a member is reachable, and its status if it reports one."""
+    async def _query(self, member: int) -> Standing | None:
+        """Return a member's status, or None if it does not respond."""
         if member == self._replica.member_id:
-            return True, self._standing()
-        found = await query(self._calls.ask, member, LOOK, b"", RESPONSE_SECONDS, Standing)
-        if isinstance(found, Standing):
-            return True, found
-        log.debug("could not query a member's status", peer=self._peers.name_of(member), reason=str(found))
-        return found.code is Code.UNIMPLEMENTED, None  # an older release is reachable, but lacks this RPC
+            return self._standing()
+        response = await query(self._calls.ask, member, LOOK, b"", RESPONSE_SECONDS, Standing)
+        if isinstance(response, Standing):
+            return response
+        log.debug("could not query a member's status", peer=self._peers.name_of(member), reason=str(response))
+        return None
 
     async def answer(self, request: bytes) -> bytes:
         """Serve the RPC Look."""
@@ -104,8 +115,8 @@ class Overview:
             leader=replica.leader_id,
             applied=replica.store.applied_index,
             links=[
-                Link(member=one, answers=answers, since_ms=round((now - since) * 1000))
-                for one, answers, since in self._peers.links()
+                Link(member=peer, answers=is_connected, since_ms=round((now - since) * 1000))
+                for peer, is_connected, since in self._peers.links()
             ],
             next=[NextStep(member=plan.member, text=plan.text) for plan in self._autopilot.plans],
             shipping=self._shipping(),

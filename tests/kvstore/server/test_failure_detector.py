@@ -60,15 +60,3 @@ async def test_gossip_cannot_bring_back_a_removed_member(tmp_path: Path) -> None
         await teller.server.leader_calls.ask(asked.id, GOSSIP, _encode([reported]), 10.0)
         assert known(asked) == {teller.id: State.ALIVE}
         assert removed.id not in [one.id for one in asked.server.peers.table()]
-
-
-async def test_liveness_of_a_member_without_gossip_follows_its_connection(tmp_path: Path) -> None:
-    async with Live(tmp_path, 2) as live:
-        older, newer = live.running
-        del older.server.leader_calls.methods[GOSSIP]
-        failure_detector = newer.server.failure_detector
-        await until(lambda: older.id in failure_detector._older, "its answer is that it does not know the call")
-        await until(lambda: older.id not in failure_detector._gossip.records, "it is left out")
-        await until(lambda: failure_detector.is_reached(older.id), "they are connected")
-        await older.stop()
-        await until(lambda: not failure_detector.is_reached(older.id), "it is gone")

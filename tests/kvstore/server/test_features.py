@@ -206,17 +206,11 @@ async def test_restored_cluster_starts_at_the_newest_feature_level(live: Live, f
     assert first.server.store.current_revision == 301
 
 
-@pytest.mark.parametrize("has_older_member", [False, True])
-async def test_bootstrap_expect_sets_the_feature_level_unless_a_member_is_older(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_older_member: bool
-) -> None:
-    """An older member prevents the level even if it is seen only while the initial members agree on the member list."""
-    if has_older_member:
-        monkeypatch.setattr(auto_join, "schema", OLDER_SCHEMA)
+async def test_bootstrap_expect_sets_the_feature_level(tmp_path: Path) -> None:
     async with Live(tmp_path, 0) as live:
         live.members = {config.name: LiveMember(config) for config in configs(live, "m1", "m2", "m3")}
         await start(*live.members.values())
-        assert levels(live) == {0 if has_older_member else schema.LEVEL_NEWEST}
+        assert levels(live) == {schema.LEVEL_NEWEST}
 
 
 async def test_an_older_release_cannot_join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

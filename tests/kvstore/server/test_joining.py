@@ -17,7 +17,6 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.peer_pb2 import InviteRequest, ListPeersRequest, SetVotersRequest
 from kvstore.pb.peer_pb2_grpc import PeersStub
 from kvstore.server.members import auto_join, autopilot, autopilot_loop, membership
-from kvstore.server.members.leader_calls import JOIN
 from kvstore.server.members.peers import REMOVED_FILE
 from kvstore.settings.config import ServerConfig
 from kvstore.state.cluster.members import invited_id, token_hash
@@ -157,15 +156,6 @@ async def test_removed_member_cannot_rejoin_with_its_old_data(tmp_path: Path) ->
         assert "removed from the cluster, for ever" in str(again.failed)
         assert (config.data_dir / REMOVED_FILE).exists()
         assert [one.id for one in leader.server.cluster.members()] == [leader.id]
-
-
-async def test_join_error_names_a_leader_or_peer_whose_release_lacks_join(tmp_path: Path) -> None:
-    async with Live(tmp_path, 2) as live:
-        leader, follower = await live.leader(), await live.follower()
-        del leader.server.leader_calls.methods[JOIN]
-        assert "the leader m" in (through := await why_not(joining(live, "m3", peer_url(follower))))
-        assert "release without --join" in through
-        assert "that member runs a release without --join" in await why_not(joining(live, "m3", peer_url(leader)))
 
 
 async def test_with_authentication_a_newcomer_needs_a_certificate_or_a_token(tmp_path: Path) -> None:

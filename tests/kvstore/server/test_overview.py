@@ -4,7 +4,6 @@ from pathlib import Path
 
 from kvstore.pb import peer_pb2 as peer
 from kvstore.pb.peer_pb2_grpc import PeersStub
-from kvstore.server.members.leader_calls import LOOK
 from tests.kvstore.server.live import Live, LiveMember
 from tests.support.waiting import until
 
@@ -33,15 +32,3 @@ async def test_peer_list_shows_the_links_of_each_member_and_the_autopilot_plan(t
         for one in live.running:
             links = found[one.config.name].standing.links
             assert [link.member for link in links if not link.answers] == [gone.id]
-
-
-async def test_member_of_an_older_version_is_listed_as_reachable_without_details(tmp_path: Path) -> None:
-    async with Live(tmp_path, 2) as live:
-        older, asked = live.running
-        del older.server.leader_calls.methods[LOOK]
-
-        async def answering() -> peer.PeerStatus | None:
-            found = (await look(asked))[older.config.name]
-            return found if found.answers else None
-
-        assert not (await until(answering, "the older member's answer")).HasField("standing")
