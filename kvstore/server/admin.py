@@ -97,14 +97,19 @@ class AdminSocket:
     def _answer(self, line: bytes) -> dict[str, Any]:
         try:
             request = json.loads(line)
-            command = self._commands.get(str(request.get("do"))) if isinstance(request, dict) else None
-            if command is None:
-                raise AdminError(f'{{"do": ...}} is required, with one of {", ".join(self._commands)}')
+            command = self._command_of(request)
             return {"ok": True, **command(request)}
         except (AdminError, FailpointError) as error:
             return {"ok": False, "error": str(error)}
         except ValueError as error:
             return {"ok": False, "error": f"not JSON: {error}"}
+
+    def _command_of(self, request: object) -> Command:
+        if isinstance(request, dict):
+            name = str(request.get("do"))
+            if name in self._commands:
+                return self._commands[name]
+        raise AdminError(f'{{"do": ...}} is required, with one of {", ".join(self._commands)}')
 
     # Commands
 
@@ -116,7 +121,8 @@ class AdminSocket:
         return {}
 
     def _clear(self, request: Request) -> dict[str, Any]:
-        names = [_text(request, "name")] if "name" in request else [point.name for point in listing() if point.actions]
+        armed = [point.name for point in listing() if point.actions]
+        names = [_text(request, "name")] if "name" in request else armed
         for name in names:
             disarm(name)
             log.info("failpoint cleared", name=name)
@@ -140,9 +146,9 @@ def _plain(value: object) -> Any:
     """Convert a value to JSON types, with ids in hexadecimal as in the log."""
     if is_dataclass(value):
         plain = {field.name: _plain(getattr(value, field.name)) for field in fields(value)}
-        return {name: f"{one:x}" if name in ID_FIELDS else one for name, one in plain.items()}
+        return {name: f"{item:x}" if name in ID_FIELDS else item for name, item in plain.items()}
     if isinstance(value, dict):
-        return {f"{key:x}": _plain(one) for key, one in value.items()}
+        return {f"{key:x}": _plain(item) for key, item in value.items()}
     if isinstance(value, Enum):
         return value.name.lower()
     return value if isinstance(value, int | float | str | None) else repr(value)

@@ -12,7 +12,6 @@ final. kvstore/auth/DESIGN.md lists what a service must do.
 """
 
 import asyncio
-import sys
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, final
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -31,7 +30,6 @@ from kvstore.errors import (
     AUTH_OLD_REVISION,
     INVALID_AUTH_TOKEN,
     NO_PASSWORD_USER,
-    TOO_MANY_REQUESTS,
     Code,
     KvError,
     token_refused,
@@ -41,6 +39,7 @@ from kvstore.pb.rpc_pb2 import DeleteRangeRequest, MemberAddRequest, PutRequest,
 from kvstore.rpc.server.base import Call, Caller, CallHandler, Stream, StreamHandler, StreamHandlerFactory
 from kvstore.rpc.server.gate import handle
 from kvstore.server.background import Background
+from kvstore.server.deferred_stream import DeferredStream
 from kvstore.server.passwords import Passwords
 from kvstore.server.replica import Replica, try_linearizable
 from kvstore.state.checks import check_delete_range, check_put, check_range, check_txn, good_peer_urls
@@ -82,6 +81,8 @@ _CHECKS: Final[dict[str, Callable[[bytes, int], object]]] = {
 
 @final
 class Auth:
+    """Identifies callers, checks their permissions before a handler runs, and issues tokens."""
+
     def __init__(self, replica: Replica, settings: AuthSettings) -> None:
         """Raises ValueError or OSError when the keys of --auth-token cannot be used."""
         self._replica = replica
@@ -126,13 +127,16 @@ class Auth:
         table = store.auth
         if not table.enabled:
             return NOBODY
+
         token = _token(caller)
         if token:
-            who = self._simple.recall(token, self._replica.now(), store.last_entry_time, table.revision)
-            who = who or self._of_token(token, table)
-            if who is None:
+            identity = self._simple.recall(token, self._replica.now(), store.last_entry_time, table.revision)
+            if identity is None:
+                identity = self._identify_token(token, table)
+            if identity is None:
                 raise INVALID_AUTH_TOKEN.fresh()
-            return who
+            return identity
+
         # etcd's gateway presents the member's own certificate, so ignore it for gateway calls (CVE-2018-16886).
         if self._by_certificate and not caller.text("grpcgateway-accept"):
             name = caller.common_name
@@ -141,8 +145,12 @@ class Auth:
 
     def signed_name(self, caller: Caller) -> str:
         """Return the user that the issuer has signed in the caller's token, even if `identify` refuses it, or ""."""
-        found = None if self._issuer is None else self._issuer.tokens.verdict(_token(caller))
-        return "" if found is None or isinstance(found, KvError) else found.user
+        if self._issuer is None:
+            return ""
+        verdict = self._issuer.tokens.verdict(_token(caller))
+        if verdict is None or isinstance(verdict, KvError):
+            return ""
+        return verdict.user
 
     def delegate(self, caller: Caller) -> "tuple[str, Login] | None":
         """Return a token for calls that this member makes on the caller's behalf, or None if the caller has no token.
@@ -156,35 +164,45 @@ class Auth:
         login = self._delegated[token] = Login(self, caller)
         return token, login
 
-    def _of_token(self, token: str, table: AuthTable) -> Identity | None:
+    def _identify_token(self, token: str, table: AuthTable) -> Identity | None:
         login = self._delegated.get(token)
         if login is not None:
             return login.identity()
-        verified = self._of_issuer(token)
+
+        verified = self._verify_oidc_token(token)
         if verified is not None:
-            named = table.users.get(verified.user)
+            user = table.users.get(verified.user)
             # A user with a password is a local one, whom the issuer must not be able to name.
-            if named is None or not named.options.no_password:
+            if user is None or not user.options.no_password:
                 raise token_refused(f"there is no user {verified.user!r:.300} that was added with --no-password")
             return Identity(verified.user, table.revision)
+
         if self._jwt is not None:
             return self._jwt.check(token, self._replica.agreed_time() / 1e9)
+        return self._identify_simple_token(token, table)
+
+    def _identify_simple_token(self, token: str, table: AuthTable) -> Identity | None:
         parts = tokens.split(token)
         if parts is None:
             return None
-        user = self._simple.user_of(parts[0], self._replica.now(), self._store.last_entry_time)
-        if user is not None and parts[1] <= self._store.applied_index:
-            self._simple.remember(token, parts[0])
-        return None if user is None else Identity(user, table.revision)
+        random_part, index = parts
+        user = self._simple.user_of(random_part, self._replica.now(), self._store.last_entry_time)
+        if user is None:
+            return None
+        if index <= self._store.applied_index:
+            self._simple.remember(token, random_part)
+        return Identity(user, table.revision)
 
-    def _of_issuer(self, token: str) -> "Verified | None":
-        return None if self._issuer is None else self._issuer.verified(token, self._replica.agreed_time() / 1e9)
+    def _verify_oidc_token(self, token: str) -> "Verified | None":
+        if self._issuer is None:
+            return None
+        return self._issuer.verified(token, self._replica.agreed_time() / 1e9)
 
     def end_with_token(self, login: "Login", caller: Caller) -> None:
         """If the caller has an OIDC token, end the login with it. Expiry is an issuer's only way to revoke access."""
         token = _token(caller)
         parent = self._delegated.get(token)
-        verified = self._of_issuer(token) if parent is None else self._expiring.get(parent)
+        verified = self._verify_oidc_token(token) if parent is None else self._expiring.get(parent)
         if verified is not None:
             self._expiring[login] = verified
 
@@ -198,8 +216,14 @@ class Auth:
         return self._index_of(caller) > self._store.applied_index
 
     def _index_of(self, caller: Caller) -> int:
-        parts = tokens.split(_token(caller)) if self._jwt is None else None
-        return parts[1] if parts is not None else 0
+        """Return the log index that this member must apply to know the caller's simple token, or 0."""
+        if self._jwt is not None:
+            return 0
+        parts = tokens.split(_token(caller))
+        if parts is None:
+            return 0
+        _, index = parts
+        return index
 
     async def caught_up(self, caller: Caller) -> None:
         """Wait until this member has the entry or the key that issued the caller's token. May give up silently."""
@@ -231,9 +255,11 @@ class Auth:
             refused = methods.refusal(method, self.table, self.identify(caller), request)
         except KvError as error:
             refused = error
-        return None if refused is None else self._fault_of(method, request) or refused
+        if refused is None:
+            return None
+        return self._validation_error(method, request) or refused
 
-    def _fault_of(self, method: str, request: bytes) -> KvError | None:
+    def _validation_error(self, method: str, request: bytes) -> KvError | None:
         """Return the validation error of a request, if any. As in etcd, it takes precedence over permission errors."""
         check = _CHECKS.get(method)
         try:
@@ -267,7 +293,9 @@ class Auth:
         await self.caught_up(caller)
         refused = self.refusal(method, caller, request) if self.is_on else None
         # Authentication may have just been enabled. That is worth a wait only for the methods that need root.
-        is_final = method in methods.DECIDED_BY_RULE and (self.is_on or methods.METHODS[method] is methods.root)
+        is_final = False
+        if method in methods.DECIDED_BY_RULE:
+            is_final = self.is_on or methods.METHODS[method] is methods.root
         if refused is not None or is_final:
             await self.learn_permissions()
             refused = self.refusal(method, caller, request)
@@ -275,9 +303,14 @@ class Auth:
             raise refused.fresh()
 
     def open(self, stream: Stream, factory: StreamHandlerFactory) -> StreamHandler:
-        early = _Early(stream, factory)
-        self._background.start(early.begin(self))
-        return early
+        deferred = DeferredStream(stream, factory, HELD_BYTES_MAX)
+        self._background.start(self._open_later(stream, deferred))
+        return deferred
+
+    async def _open_later(self, stream: Stream, deferred: DeferredStream) -> None:
+        await self.caught_up(stream)
+        await self.learn_permissions()
+        deferred.begin()
 
     # Logging in
 
@@ -306,16 +339,20 @@ class Auth:
             log.warning("login failed", user="" if user is None else name)
             raise AUTH_FAILED.fresh()
 
-    async def _token_for(self, who: Identity) -> str:
-        """Issue a token. Raises AUTH_OLD_REVISION if users or roles have changed since `who.revision`."""
-        random_part = "" if self._jwt is not None else tokens.draw()
-        login = Authenticate(user=who.user, token=tokens.digest(random_part) if random_part else b"")
-        await self._replica.propose_one(Op.AUTHENTICATE, login.SerializeToString(), auth_revision=who.revision)
+    async def _token_for(self, identity: Identity) -> str:
+        """Issue a token. Raises AUTH_OLD_REVISION if users or roles have changed since `identity.revision`."""
+        login = Authenticate(user=identity.user)
+        random_part = ""
+        if self._jwt is None:
+            random_part = tokens.draw()
+            login.token = tokens.digest(random_part)
+        await self._replica.propose_one(Op.AUTHENTICATE, login.SerializeToString(), auth_revision=identity.revision)
+
         jwt = self._jwt
         if jwt is None:
             return f"{random_part}.{self._store.applied_index}"
         now = self._replica.agreed_time() / 1e9
-        return await self.passwords.run(lambda: jwt.issue(who, now))
+        return await self.passwords.run(lambda: jwt.issue(identity, now))
 
     # Rotation and expiry
 
@@ -397,67 +434,20 @@ class Login:
         table = self._auth.table
         if not table.enabled:
             return NOBODY
+
         if not self.user:
-            who = self._auth.identify(self._caller)
-            refused = table.refuse_stale(who)
+            identity = self._auth.identify(self._caller)
+            refused = table.refuse_stale(identity)
             if refused is not None:
                 raise refused.fresh()
             self._auth.end_with_token(self, self._caller)
-            self.user, self._password = who.user, table.users[who.user].password
+            self.user = identity.user
+            self._password = table.users[identity.user].password
+
         user = table.users.get(self.user)
         if user is None or user.password != self._password or self.has_ended:
             raise LOGGED_OUT.fresh()
         return Identity(self.user, table.revision)
-
-
-@final
-class _Early(StreamHandler):
-    """Holds the first messages of a stream until the member knows the caller's token and the current permissions."""
-
-    def __init__(self, stream: Stream, factory: StreamHandlerFactory) -> None:
-        self._stream = stream
-        self._factory = factory
-        self._handler: StreamHandler | None = None
-        self._held: list[bytes] = []
-        self._held_bytes = 0
-        self._half_closed = False
-        self._closed = False
-
-    async def begin(self, auth: Auth) -> None:
-        await auth.caught_up(self._stream)
-        await auth.learn_permissions()
-        if self._closed:
-            return
-        handler = self._handler = self._factory(self._stream)
-        if self._held:
-            handler.received(self._held)
-            self._held = []
-        if self._half_closed:
-            handler.half_closed()
-
-    def received(self, messages: list[bytes]) -> None:
-        if self._handler is not None:
-            self._handler.received(messages)
-            return
-        self._held_bytes += sum(map(sys.getsizeof, messages))
-        if self._held_bytes > HELD_BYTES_MAX:
-            self._stream.close(TOO_MANY_REQUESTS)
-        else:
-            self._held += messages
-
-    def drained(self) -> None:
-        if self._handler is not None:
-            self._handler.drained()
-
-    def half_closed(self) -> None:
-        self._half_closed = True
-        if self._handler is not None:
-            self._handler.half_closed()
-
-    def closed(self) -> None:
-        self._closed = True
-        if self._handler is not None:
-            self._handler.closed()
 
 
 def jwt_tokens(options: JwtOptions | None) -> "JwtTokens | None":
@@ -471,4 +461,6 @@ def jwt_tokens(options: JwtOptions | None) -> "JwtTokens | None":
 
 def _token(caller: Caller) -> str:
     token = caller.text("token") or caller.text("authorization")
-    return token[len(BEARER) :].lstrip() if " " in token and token.lower().startswith(BEARER) else token
+    if " " in token and token.lower().startswith(BEARER):
+        return token[len(BEARER) :].lstrip()
+    return token

@@ -42,18 +42,23 @@ UNREACHABLE: Final = KvError(
 
 @final
 class Issuer:
+    """Verifies the tokens of one issuer. `run` keeps its keys up to date."""
+
     def __init__(self, options: OidcOptions, data_dir: Path) -> None:
         self.tokens = OidcTokens(options)
         self._options = options
         self._path = data_dir / KEYS_FILE
-        self._wanted = asyncio.Event()
+        self._fetch_requested = asyncio.Event()
         self._next_fetch = asyncio.Event()  # set at the end of the next fetch that begins
         self._is_fetching = False
         self._problem = ""  # why the last fetch failed
-        self._saved: Any = None
+        self._saved: Any = None  # the content of KEYS_FILE
+        self._load_saved_keys()
+
+    def _load_saved_keys(self) -> None:
         try:
             saved = json.loads(self._path.read_bytes())
-            if saved["issuer"] == options.issuer:
+            if saved["issuer"] == self._options.issuer:
                 self.tokens.use_keys(saved)
                 self._saved = saved
         except FileNotFoundError:
@@ -63,82 +68,101 @@ class Issuer:
 
     def verified(self, token: str, now: float) -> Verified | None:
         """Return what the token proves, or None for another kind of token. Raises KvError with the reason."""
-        found = self.tokens.verdict(token)
-        if isinstance(found, Verified):
-            found = self.tokens.refusal(found, now) or found
-        if isinstance(found, KvError):
-            raise (UNREACHABLE if found is UNKNOWN_KEY and (self._problem or self._is_fetching) else found).fresh()
-        return found
+        verdict = self.tokens.verdict(token)
+        if verdict is None:
+            return None
+        if isinstance(verdict, KvError):
+            keys_may_be_stale = self._problem or self._is_fetching
+            if verdict is UNKNOWN_KEY and keys_may_be_stale:
+                raise UNREACHABLE.fresh()
+            raise verdict.fresh()
+
+        refusal = self.tokens.refusal(verdict, now)
+        if refusal is not None:
+            raise refusal.fresh()
+        return verdict
 
     def lacks_key(self, token: str) -> bool:
         return self.tokens.verdict(token) is UNKNOWN_KEY
 
     async def refreshed(self) -> None:
         """Request a fetch, and wait for it briefly."""
-        self._wanted.set()
+        self._fetch_requested.set()
         await is_set_within(self._next_fetch, WAIT_SECONDS)
 
     async def run(self) -> None:
         while True:
-            self._wanted.clear()
+            self._fetch_requested.clear()
             fetched = self._next_fetch
             self._next_fetch = asyncio.Event()
+
             self._is_fetching = True
             await self._refresh()
             self._is_fetching = False
             fetched.set()
+
             await asyncio.sleep(PAUSE_SECONDS)
-            await is_set_within(self._wanted, RETRY_SECONDS if self._problem else REFRESH_SECONDS)
+            await is_set_within(self._fetch_requested, RETRY_SECONDS if self._problem else REFRESH_SECONDS)
 
     async def _refresh(self) -> None:
-        before = self._problem
+        last_problem = self._problem
         self._problem = ""
         try:
             async with asyncio.timeout(FETCH_SECONDS):
                 key_set = await in_daemon_thread(partial(_fetch_keys, self._options))
             self.tokens.use_keys(key_set)
             saved = {"issuer": self._options.issuer, "keys": key_set["keys"]}
-            if saved != self._saved or before:
+            if saved != self._saved or last_problem:
                 await asyncio.to_thread(replace_durably, self._path, json.dumps(saved))
                 self._saved = saved
                 log.info("fetched the keys of the OIDC issuer", keys=len(saved["keys"]))
         except _FAILURES as error:
             self._problem = str(error) or "the issuer did not respond in time"
-            if self._problem != before:
+            if self._problem != last_problem:
                 log.warning("cannot refresh the keys of the OIDC issuer; keeping the known ones", reason=self._problem)
 
 
 def _fetch_keys(options: OidcOptions) -> Any:
-    url: Any = options.keys_url
-    if not url:
-        found = _get(options, options.issuer.removesuffix("/") + "/.well-known/openid-configuration")
-        if found.get("issuer") != options.issuer:
-            raise ValueError(f"the discovery document names the issuer {found.get('issuer')!r:.200}")
-        url = found.get("jwks_uri")
-        if not isinstance(url, str) or not url.startswith("https://"):
-            raise ValueError("the discovery document has no jwks_uri that begins with https://")
+    url = options.keys_url or _discover_keys_url(options)
     return _get(options, url)
 
 
+def _discover_keys_url(options: OidcOptions) -> str:
+    document = _get(options, options.issuer.removesuffix("/") + "/.well-known/openid-configuration")
+    if document.get("issuer") != options.issuer:
+        raise ValueError(f"the discovery document names the issuer {document.get('issuer')!r:.200}")
+    url = document.get("jwks_uri")
+    if not isinstance(url, str) or not url.startswith("https://"):
+        raise ValueError("the discovery document has no jwks_uri that begins with https://")
+    return url
+
+
 def _get(options: OidcOptions, url: str) -> dict[str, Any]:
-    """Fetch a JSON object. The files are read each time, because they rotate too."""
-    headers = {"Accept": "application/json, application/jwk-set+json", "User-Agent": "kvstore"}
-    # This opener follows no redirects, which could take the bearer token elsewhere.
-    opener = request.OpenerDirector()
+    """Fetch a JSON object. Raises ValueError."""
     try:
-        if options.token_file is not None:
-            token = options.token_file.read_text("latin-1").strip()
-            if not token.isprintable():  # http.client's error would quote the token
-                raise ValueError(f"{options.token_file} must hold one line")
-            headers["Authorization"] = f"Bearer {token}"
-        opener.add_handler(request.ProxyHandler())
-        opener.add_handler(request.HTTPSHandler(context=ssl.create_default_context(cafile=options.ca_file)))
-        with opener.open(request.Request(url, headers=headers), timeout=FETCH_SECONDS) as response:
-            if response.status != 200:
-                raise ValueError(f"HTTP status {response.status}")
-            body = response.read(DOCUMENT_BYTES_MAX + 1)
-        if len(body) > DOCUMENT_BYTES_MAX or not isinstance(document := json.loads(body), dict):
-            raise ValueError(f"not a JSON object of at most {DOCUMENT_BYTES_MAX} bytes")
+        body = _download(options, url)
+        document = json.loads(body) if len(body) <= DOCUMENT_BYTES_MAX else None
     except _FAILURES as error:
         raise ValueError(f"{url}: {error}") from None
+    if not isinstance(document, dict):
+        raise ValueError(f"{url}: not a JSON object of at most {DOCUMENT_BYTES_MAX} bytes")
     return document
+
+
+def _download(options: OidcOptions, url: str) -> bytes:
+    """Return the body at a URL. The token file and the CA file are read each time, because they rotate too."""
+    headers = {"Accept": "application/json, application/jwk-set+json", "User-Agent": "kvstore"}
+    if options.token_file is not None:
+        token = options.token_file.read_text("latin-1").strip()
+        if not token.isprintable():  # http.client's error would quote the token
+            raise ValueError(f"{options.token_file} must hold one line")
+        headers["Authorization"] = f"Bearer {token}"
+
+    # This opener follows no redirects, which could take the bearer token elsewhere.
+    opener = request.OpenerDirector()
+    opener.add_handler(request.ProxyHandler())
+    opener.add_handler(request.HTTPSHandler(context=ssl.create_default_context(cafile=options.ca_file)))
+    with opener.open(request.Request(url, headers=headers), timeout=FETCH_SECONDS) as response:
+        if response.status != 200:
+            raise ValueError(f"HTTP status {response.status}")
+        return bytes(response.read(DOCUMENT_BYTES_MAX + 1))

@@ -40,14 +40,15 @@ class LoopLag:
 
     async def _run(self) -> None:
         while True:
-            asked = time.perf_counter()
-            waited = core_wait_seconds()
-            used = time.thread_time()
+            began = time.perf_counter()
+            wait_before = core_wait_seconds()
+            cpu_before = time.thread_time()
             await asyncio.sleep(EVERY_SECONDS)
-            late = time.perf_counter() - asked - EVERY_SECONDS
+
+            late = time.perf_counter() - began - EVERY_SECONDS
             self._late = max(self._late, late)
-            self._stall = max(self._stall, late - (core_wait_seconds() - waited))
-            self._cpu = max(self._cpu, time.thread_time() - used)
+            self._stall = max(self._stall, late - (core_wait_seconds() - wait_before))
+            self._cpu = max(self._cpu, time.thread_time() - cpu_before)
 
     def take(self) -> dict[str, float]:
         """Return the longest delays since the last call, in milliseconds."""

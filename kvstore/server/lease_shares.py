@@ -13,28 +13,37 @@ from kvstore.server.lessor import Lessor
 from kvstore.state.applier import Result
 
 SHARE_PARTS: Final = 100  # a user's share is 1/SHARE_PARTS of the limit
+CHECKED_MAX: Final = 100  # how many of a user's leases one request checks for having been revoked
 
 
 @final
 class LeaseShares:
     def __init__(self, lessor: Lessor) -> None:
         self._lessor = lessor
-        self._pending: Counter[str] = Counter()
-        self._granted: dict[str, list[int]] = defaultdict(list)
+        self._pending: Counter[str] = Counter()  # the grants in flight, by user
+        self._granted: dict[str, list[int]] = defaultdict(list)  # the lease ids, by user
 
     def reserve(self, user: str, limit: int) -> None:
         """Count a grant that is about to be proposed. Raises KvError if the user has used up its share."""
         share = limit // SHARE_PARTS + 1
-        ids = self._granted[user]
-        if len(ids) + self._pending[user] >= share:
-            # Check only a few leases each time, in rotation, so that a flood of refused requests stays cheap.
-            ids[:] = ids[SHARE_PARTS:] + [id_ for id_ in ids[:SHARE_PARTS] if id_ in self._lessor]
-        if len(ids) + self._pending[user] >= share:
+        if self._usage(user) >= share:
+            self._forget_revoked(user)
+        if self._usage(user) >= share:
             raise quota_exceeded(f'the limit of {limit} leases has been reached, and user "{user}" has {share} more')
         self._pending[user] += 1
 
     def granted(self, user: str, done: Callable[[Result], None], result: Result) -> None:
+        """Count the outcome of a reserved grant, and pass the result on to `done`."""
         self._pending[user] -= 1
         if not isinstance(result, KvError):
             self._granted[user].append(LeaseGrantResponse.FromString(result.body).ID)
         done(result)
+
+    def _usage(self, user: str) -> int:
+        return len(self._granted[user]) + self._pending[user]
+
+    def _forget_revoked(self, user: str) -> None:
+        """Check only a few leases each time, in rotation, so that a flood of refused requests stays cheap."""
+        ids = self._granted[user]
+        alive = [id_ for id_ in ids[:CHECKED_MAX] if id_ in self._lessor]
+        self._granted[user] = ids[CHECKED_MAX:] + alive

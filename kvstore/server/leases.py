@@ -20,6 +20,7 @@ kvstore/state/leases.py).
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from math import ceil
 from typing import Final, final
 
 import structlog
@@ -69,7 +70,7 @@ Renewed = Callable[[list[int] | KvError], None]
 def ttl_min(config: ServerConfig) -> int:
     """Return the minimum TTL in seconds, to which shorter TTLs are raised. As in etcd, it must outlast an election."""
     ticks = 3 * (config.election_timeout // config.heartbeat_interval) // 2
-    return -(-ticks * config.heartbeat_interval // 1000)
+    return ceil(ticks * config.heartbeat_interval / 1000)
 
 
 def _ttls(answer: bytes, count: int) -> list[int]:
@@ -114,6 +115,8 @@ class _KeepAlive:
 
 @final
 class Leases:
+    """Renews, expires and reports the leases of one member. Call it on the event loop only."""
+
     def __init__(self, replica: Replica, calls: LeaderCalls) -> None:
         self._replica = replica
         self._calls = calls
@@ -124,8 +127,8 @@ class Leases:
         self.applied_term = 0  # the term of the last applied entry
         self.lessor = Lessor(replica.config.election_timeout / 1000, replica.config.lease_checkpoint)
         self.ttl_min = ttl_min(replica.config)
-        self._asked: list[_KeepAlive] = []
-        self._asked_ids = 0
+        self._queue: list[_KeepAlive] = []
+        self._queued_leases = 0
         self._renewing: list[_KeepAlive] = []  # the keep-alives of the round in progress
         self._wakeup = asyncio.Event()
         self._linger = BatchLinger(asyncio.get_running_loop().call_later, self._wakeup.set)
@@ -162,7 +165,7 @@ class Leases:
         changed = self._loading = set()
         with view:
             async for rows in read_leases(view):
-                self.lessor.load([row for row in rows if row[0] not in changed])
+                self.lessor.load([(id_, row) for id_, row in rows if id_ not in changed])
         self._loading = None
 
     async def loaded(self) -> None:
@@ -201,12 +204,12 @@ class Leases:
         elif not ids:
             # Respond at once. With no leases to renew, a queued keep-alive would never complete.
             done([])
-        elif self._asked_ids + len(ids) > KEEP_ALIVES_MAX:
+        elif self._queued_leases + len(ids) > KEEP_ALIVES_MAX:
             done(TOO_MANY_REQUESTS)
         else:
-            self._asked_ids += len(ids)
-            self._asked.append(_KeepAlive(ids, done, self._replica.now(), forwarded))
-            if not self._linger.should_wait(self._asked_ids):
+            self._queued_leases += len(ids)
+            self._queue.append(_KeepAlive(ids, done, self._replica.now(), forwarded))
+            if not self._linger.should_wait(self._queued_leases):
                 self._wakeup.set()
 
     async def run_keep_alives(self) -> None:
@@ -214,106 +217,124 @@ class Leases:
             self._renewing = []
             await self._wakeup.wait()
             self._wakeup.clear()
-            count = self._asked_ids
+            count = self._queued_leases
             if not count or self._linger.should_wait(count):
                 continue
-            asked = self._asked
-            self._asked = []
-            self._asked_ids = 0
-            self._renewing = asked
+
+            batch = self._queue
+            self._queue = []
+            self._queued_leases = 0
+            self._renewing = batch
             try:
                 if self.lessor.term:
                     await fail_async("leaseBeforeRenew")
                     await self._confirm_table()
-                    await self._renew(asked)
+                    await self._renew(batch)
                 else:
-                    await self._forward(asked)
+                    await self._forward(batch)
             except KvError as error:
                 failure = error.with_traceback(None)
             else:
-                self._linger.answered(count, self._asked_ids)
+                self._linger.answered(count, self._queued_leases)
                 continue
-            await self._retry(asked, failure)
+            await self._retry(batch, failure)
 
-    async def _renew(self, asked: list[_KeepAlive]) -> None:
-        """Wait for a ReadIndex round that starts after these keep-alives arrived, then renew their leases."""
+    async def _renew(self, batch: list[_KeepAlive]) -> None:
+        """Renew the leases of these keep-alives. A read round must have confirmed the leadership since they arrived."""
         if not self.lessor.term:
             raise LEADER_CHANGED.fresh()
-        steps = 0
+
+        renewals = 0
         now = self._replica.now()
         checkpointed: list[tuple[_KeepAlive, int]] = []
-        for one in asked:
+        for keep_alive in batch:
             # Check in every iteration, because this member may have lost the leadership during the sleep below.
             if not self.lessor.term:
-                one.done(LEADER_CHANGED)
+                keep_alive.done(LEADER_CHANGED)
                 continue
-            one.left = len(one.ids)
-            for position, id_ in enumerate(one.ids):
+
+            keep_alive.left = len(keep_alive.ids)
+            for position, id_ in enumerate(keep_alive.ids):
                 ttl = self.lessor.renew(id_, now)
                 if ttl == REVOKING:
-                    self.lessor.when_revoked(id_, partial(one.settle, position))
+                    self.lessor.when_revoked(id_, partial(keep_alive.settle, position))
                 elif ttl == CHECKPOINTED:
-                    checkpointed.append((one, position))
+                    checkpointed.append((keep_alive, position))
                 else:
-                    one.settle(position, ttl)
-            steps += len(one.ids)
-            if steps >= RENEWALS_MAX:
+                    keep_alive.settle(position, ttl)
+
+            renewals += len(keep_alive.ids)
+            if renewals >= RENEWALS_MAX:
                 await asyncio.sleep(0)
-                steps = 0
+                renewals = 0
                 now = self._replica.now()
         if checkpointed:
             self._clear_checkpoints(checkpointed)
 
     def _clear_checkpoints(self, waiting: list[tuple[_KeepAlive, int]]) -> None:
         """Propose clearing the checkpoints of these leases, so that a new leader gives them their full TTL."""
-        checkpoints = [LeaseCheckpoint(ID=id_) for id_ in {one.ids[position]: None for one, position in waiting}]
+        ids = [keep_alive.ids[position] for keep_alive, position in waiting]
+        checkpoints = [LeaseCheckpoint(ID=id_) for id_ in dict.fromkeys(ids)]
 
         def done(result: Result) -> None:
-            for one, position in waiting:
-                outcome: int | KvError = result if isinstance(result, KvError) else LEADER_CHANGED
-                if not isinstance(result, KvError) and self.lessor.term:
-                    ttl = self.lessor.renew(one.ids[position], self._replica.now())
-                    outcome = ttl if ttl >= 0 else LEADER_CHANGED
-                one.settle(position, outcome)
+            for keep_alive, position in waiting:
+                if isinstance(result, KvError):
+                    keep_alive.settle(position, result)
+                else:
+                    keep_alive.settle(position, self._renew_cleared(keep_alive.ids[position]))
 
         raw = LeaseCheckpoints(checkpoints=checkpoints, term=self.lessor.term).SerializeToString()
         self._replica.propose([Proposal(Op.LEASE_CHECKPOINT, raw, done)])
 
-    async def _forward(self, asked: list[_KeepAlive]) -> None:
-        own = [one for one in asked if not one.forwarded]
-        for one in asked:
-            if one.forwarded:
-                one.done(NOT_LEADER)
+    def _renew_cleared(self, id_: int) -> int | KvError:
+        """Renew a lease whose checkpoint has just been cleared, and return its TTL."""
+        if not self.lessor.term:
+            return LEADER_CHANGED
+        ttl = self.lessor.renew(id_, self._replica.now())
+        if ttl in (REVOKING, CHECKPOINTED):
+            return LEADER_CHANGED
+        return ttl
+
+    async def _forward(self, batch: list[_KeepAlive]) -> None:
+        """Send our own clients' keep-alives to the leader. On a KvError, `batch` keeps only those to retry."""
+        own = [keep_alive for keep_alive in batch if not keep_alive.forwarded]
+        for keep_alive in batch:
+            if keep_alive.forwarded:
+                keep_alive.done(NOT_LEADER)
         if not own:
             return
-        request = KeepAliveLeasesRequest(ids=[id_ for one in own for id_ in one.ids])
+
+        request = KeepAliveLeasesRequest(ids=[id_ for keep_alive in own for id_ in keep_alive.ids])
         try:
             answer = await self._calls.call(KEEP_ALIVE_LEASES, request.SerializeToString(), self._call_timeout)
             ttls = _ttls(answer, len(request.ids))
         except KvError as error:
-            asked[:] = own
-            raise (NO_LEADER if error == TIMEOUT else error).fresh() from None
-        at = 0
-        for one in own:
-            one.done(ttls[at : at + len(one.ids)])
-            at += len(one.ids)
+            batch[:] = own
+            failure = NO_LEADER if error == TIMEOUT else error
+            raise failure.fresh() from None
 
-    async def _retry(self, asked: list[_KeepAlive], error: KvError) -> None:
+        offset = 0
+        for keep_alive in own:
+            keep_alive.done(ttls[offset : offset + len(keep_alive.ids)])
+            offset += len(keep_alive.ids)
+
+    async def _retry(self, batch: list[_KeepAlive], error: KvError) -> None:
         """Queue the keep-alives again. Fail those that were forwarded, have timed out, or got a permanent error."""
         now = self._replica.now()
         self.lessor.postpone(now)
-        kept = []
-        for one in asked:
-            if one.forwarded or error not in TRANSIENT:
-                one.done(error)
-            elif now - one.since >= self._timeout:
-                one.done(TIMEOUT)
+        retried = []
+        for keep_alive in batch:
+            if keep_alive.forwarded or error not in TRANSIENT:
+                keep_alive.done(error)
+            elif now - keep_alive.since >= self._timeout:
+                keep_alive.done(TIMEOUT)
             else:
-                kept.append(one)
-        if kept:
+                retried.append(keep_alive)
+
+        if retried:
             await asyncio.sleep(RETRY_SECONDS)
-            self._asked = kept + self._asked
-            self._asked_ids += sum(len(one.ids) for one in kept)
+            self._queue = retried + self._queue
+            self._queued_leases += sum(len(keep_alive.ids) for keep_alive in retried)
             self._wakeup.set()
 
     async def _answer_keep_alive(self, request: bytes) -> bytes:
@@ -341,21 +362,22 @@ class Leases:
                     raise TIMEOUT.fresh() from None
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _answer_time_to_live(self, request: bytes) -> bytes:
+    async def _answer_time_to_live(self, raw: bytes) -> bytes:
         """Serve the RPC TimeToLive on the leader."""
-        wanted = LeaseTimeToLiveRequest.FromString(request)
+        request = LeaseTimeToLiveRequest.FromString(raw)
         await self._confirm_table()
         if not self.lessor.term:
             raise LEADER_CHANGED.fresh()
-        found = self.lessor.time_to_live(wanted.ID, self._replica.now())
-        if found is None:
-            return LeaseTimeToLiveResponse(ID=wanted.ID, TTL=NO_LEASE).SerializeToString()
+
+        times = self.lessor.time_to_live(request.ID, self._replica.now())
+        if times is None:
+            return LeaseTimeToLiveResponse(ID=request.ID, TTL=NO_LEASE).SerializeToString()
         keys = []
-        if wanted.keys:
+        if request.keys:
             with self._replica.store.view() as view:
-                keys = await keys_of(view, wanted.ID)
-        ttl, granted = found
-        return LeaseTimeToLiveResponse(ID=wanted.ID, TTL=ttl, grantedTTL=granted, keys=keys).SerializeToString()
+                keys = await keys_of(view, request.ID)
+        ttl, granted = times
+        return LeaseTimeToLiveResponse(ID=request.ID, TTL=ttl, grantedTTL=granted, keys=keys).SerializeToString()
 
     # Expiry
 
@@ -374,7 +396,7 @@ class Leases:
 
     def _awaiting_renewal(self) -> set[int]:
         """Return the leases whose keep-alives are waiting here. That this member is slow must not make them expire."""
-        return {id_ for keep_alive in self._renewing + self._asked for id_ in keep_alive.ids}
+        return {id_ for keep_alive in self._renewing + self._queue for id_ in keep_alive.ids}
 
     def _propose_due(self, due: Due) -> None:
         if due.revokes:
@@ -402,10 +424,10 @@ class Leases:
     def stop(self) -> None:
         """Fail all keep-alives that still wait."""
         self._stopped = True
-        asked = self._asked
-        self._asked = []
-        for one in asked:
-            one.done(STOPPED)
+        batch = self._queue
+        self._queue = []
+        for keep_alive in batch:
+            keep_alive.done(STOPPED)
         self.lessor.demote()
         if self._reload is not None:
             self._reload.cancel()

@@ -103,7 +103,7 @@ class Lessor:
         self._slots: dict[int, list[Lease]] = {}
         self._next_slot = int(now / SLOT_SECONDS)
         self._visits: Iterator[Lease] = iter(())  # the unchecked leases of the timer wheel's current slot
-        self._turns: deque[list[Lease]] = deque()
+        self._due_slots: deque[list[Lease]] = deque()
         self._expired: deque[Lease] = deque()
         # Leases proposed for revocation, with the callbacks that wait for the outcome.
         self._revoking: dict[int, list[Outcome]] = {}
@@ -181,7 +181,7 @@ class Lessor:
         self.demote()
         self.term = term
         self._clear(now)
-        self._turns.append(list(self._leases.values()))
+        self._due_slots.append(list(self._leases.values()))
 
     def demote(self) -> None:
         waiting = self._revoking
@@ -243,30 +243,34 @@ class Lessor:
         """
         if not self.term:
             return Due([], [], False)
+
         if now - self._last_tick > STALL_SECONDS:
             self.postpone(now)
         self._allowance = min(self._allowance + RATE * (now - self._last_tick), REVOKES_MAX)
         self._last_tick = now
+
         while (self._next_slot + 1) * SLOT_SECONDS <= now:
-            turn = self._slots.pop(self._next_slot, None)
-            if turn:
-                self._turns.append(turn)
+            leases = self._slots.pop(self._next_slot, None)
+            if leases:
+                self._due_slots.append(leases)
             self._next_slot += 1
+
         more = self._visit(now)
         revokes = self._to_revoke(now, spared()) if revoke and self._expired else []
-        return Due(revokes, self._to_checkpoint(now) if checkpoint else [], more)
+        checkpoints = self._to_checkpoint(now) if checkpoint else []
+        return Due(revokes, checkpoints, more)
 
     def _place(self, lease: Lease, now: float, earliest: float = 0.0) -> None:
         """Put the lease into the timer wheel, in the slot for its next check."""
         expiry = self._expiry(lease)
-        at = min(expiry, now + REVISIT_SECONDS_MAX)
-        at = min(at, expiry - (lease.remaining or lease.ttl) + self._checkpoint_slack(lease))
+        checkpoint_at = expiry - (lease.remaining or lease.ttl) + self._checkpoint_slack(lease)
+        at = min(expiry, now + REVISIT_SECONDS_MAX, checkpoint_at)
         slot = max(int(max(at, earliest) / SLOT_SECONDS), self._next_slot)
-        turn = self._slots.get(slot)
-        if turn is None:
+        leases = self._slots.get(slot)
+        if leases is None:
             self._slots[slot] = [lease]
         else:
-            turn.append(lease)
+            leases.append(lease)
 
     def _checkpoint_slack(self, lease: Lease) -> float:
         """Return how many seconds may pass after a renewal or checkpoint before the next checkpoint is due."""
@@ -281,9 +285,9 @@ class Lessor:
         for _ in range(VISITS_MAX):
             lease = next(self._visits, None)
             while lease is None:
-                if not self._turns:
+                if not self._due_slots:
                     return False
-                self._visits = iter(self._turns.popleft())
+                self._visits = iter(self._due_slots.popleft())
                 lease = next(self._visits, None)
             if self._leases.get(lease.id) is not lease:
                 continue
@@ -298,7 +302,7 @@ class Lessor:
         return True
 
     def _to_revoke(self, now: float, spared: set[int]) -> list[int]:
-        found: list[int] = []
+        ids: list[int] = []
         while self._expired and self._allowance >= 1 and now >= self._not_before:
             lease = self._expired.popleft()
             if self._leases.get(lease.id) is not lease:
@@ -311,20 +315,20 @@ class Lessor:
                 continue
             self._revoking.setdefault(lease.id, [])
             self._allowance -= 1
-            found.append(lease.id)
-        return found
+            ids.append(lease.id)
+        return ids
 
     def _to_checkpoint(self, now: float) -> list[tuple[int, int]]:
-        found: list[tuple[int, int]] = []
-        while self._due_checkpoints and len(found) < CHECKPOINTS_MAX and now >= self._not_before:
+        checkpoints: list[tuple[int, int]] = []
+        while self._due_checkpoints and len(checkpoints) < CHECKPOINTS_MAX and now >= self._not_before:
             lease = self._due_checkpoints.popleft()
             left = self._expiry(lease) - now
             if lease.id in self._clearing:
                 continue
             if left > 0 and self._leases.get(lease.id) is lease and self._needs_checkpoint(lease, left):
-                found.append((lease.id, ceil(left)))
+                checkpoints.append((lease.id, ceil(left)))
                 self._checkpointing.add(lease.id)
-        return found
+        return checkpoints
 
     def not_revoked(self, ids: list[int], error: KvError, unknown: bool, now: float) -> None:
         """Handle a failed proposal to revoke leases, and schedule a retry.

@@ -165,37 +165,18 @@ class KvServer:
         self.hub = WatchHub(member.store, _watch_limits(config), self.header)
         self.wall_clock = wall_clock  # nanoseconds since 1970
         self.transport = transport
-        self.leader_calls = calls = self._peer_calls() if make_leader_calls is None else make_leader_calls(self)
-        self.peers = Peers(self, calls, transport, member.reported)
-        self.failure_detector = FailureDetector(self, calls, self.peers, self.identity.boot, runtime.rng)
-        self.membership = Membership(self, calls, self.peers, self.failure_detector)
-        self.admission = Admission(self, calls, self.peers, self.membership, transport)
-        self.autopilot = AutopilotLoop(self, calls, self.peers, self.membership, self.failure_detector)
-        self.versions = ClusterVersions(self, calls, self.peers)
-        self.published = asyncio.Event()  # set once this member's name and URLs are committed and applied
-        self.features = FeatureGate(self, calls, self.peers, self.published)
-        self.clocks = Clocks(self, calls, self.peers, self.features, self._clock)
-        self.alarms = Alarms(self, self.versions)
-        self._make_space()
-        self.corruption = Corruption(self, calls, self.peers, self.alarms)
-        self.compactor = Compactor(member.store)
-        self.defragmenter = Defragmenter(self, self.compactor)
-        self.snapshot_files = SnapshotFiles(member.store, member.cluster, member.folders.path)
-        self.eraser = Eraser(
-            self, calls, self.peers, self.features, member.storage, member.folders, self.snapshot_files
-        )
-        self.leases = Leases(self, calls)
+        self._hard_commit = member.loaded.hard_state.commit
+        self.leader_calls = self._peer_calls() if make_leader_calls is None else make_leader_calls(self)
+
+        self._make_membership(member, runtime)
+        self._make_maintenance(member)
+        self.leases = Leases(self, self.leader_calls)
         self.auth = Auth(self, config.auth)
         self.user_quotas = UserQuotas(self.store, self.auth, lambda: len(self.leases.lessor), self.now)
-        self._hard_commit = member.loaded.hard_state.commit
-
         self._batcher = self._make_batcher(member.bootstraps_with_features)
-        self.housekeeper = Housekeeper(member.store, self.compactor, config.snapshot_count)
-        self.snapshots = Snapshots(member.store, member.folders, self.cluster_id)
-        self.state_source = StateSource(self, calls, self.snapshots, self.peers.traffic)
-        self.backups = Backups(self, self.snapshots)
-        self.shipper = LogShipper(self, member.storage, self.backups, self.peers, self.features, self.published)
-        self.overview = Overview(self, calls, self.peers, self.autopilot, self.shipper.status)
+        self._make_storage(member)
+        self.overview = Overview(self, self.leader_calls, self.peers, self.autopilot, self.shipper.status)
+
         self.node = Node(
             node_config(self.member_id, config),
             member.storage,
@@ -212,11 +193,42 @@ class KvServer:
         self._background = Background()
         self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
-    def _make_space(self) -> None:
+    def _make_membership(self, member: OpenMember, runtime: Runtime) -> None:
+        calls = self.leader_calls
+        self.peers: Peers = Peers(self, calls, self.transport, member.reported)
+        self.failure_detector = FailureDetector(self, calls, self.peers, self.identity.boot, runtime.rng)
+        self.membership = Membership(self, calls, self.peers, self.failure_detector)
+        self.admission = Admission(self, calls, self.peers, self.membership, self.transport)
+        self.autopilot: AutopilotLoop = AutopilotLoop(self, calls, self.peers, self.membership, self.failure_detector)
+        self.versions = ClusterVersions(self, calls, self.peers)
+        self.published = asyncio.Event()  # set once this member's name and URLs are committed and applied
+        self.features = FeatureGate(self, calls, self.peers, self.published)
+        self.clocks = Clocks(self, calls, self.peers, self.features, self._clock)
+
+    def _make_maintenance(self, member: OpenMember) -> None:
+        calls = self.leader_calls
+        self.alarms = Alarms(self, self.versions)
         self.quota = Quota(self, self.alarms)
         self.reserve = Reserve(self, self.quota)
         self.history = HistoryPruner(self, self.features)
         self.space = SpaceJobs(self, self.quota, self.history)
+
+        self.corruption = Corruption(self, calls, self.peers, self.alarms)
+        self.compactor = Compactor(member.store)
+        self.defragmenter = Defragmenter(self, self.compactor)
+        self.snapshot_files = SnapshotFiles(member.store, member.cluster, member.folders.path)
+        self.eraser = Eraser(
+            self, calls, self.peers, self.features, member.storage, member.folders, self.snapshot_files
+        )
+
+    def _make_storage(self, member: OpenMember) -> None:
+        self.housekeeper = Housekeeper(member.store, self.compactor, self.config.snapshot_count)
+        self.snapshots = Snapshots(member.store, member.folders, self.cluster_id)
+        self.state_source = StateSource(self, self.leader_calls, self.snapshots, self.peers.traffic)
+        self.backups = Backups(self, self.snapshots)
+        self.shipper: LogShipper = LogShipper(
+            self, member.storage, self.backups, self.peers, self.features, self.published
+        )
 
     def _make_batcher(self, bootstraps_with_features: bool) -> Batcher:
         later = asyncio.get_running_loop().call_later
@@ -244,8 +256,15 @@ class KvServer:
         self.node.wake()
 
     def _make_machine(self) -> Machine:
-        reported = (self.leases.changed, self.auth.changed)
-        applier = Applier(self.store, self.member_id, self.identity.boot, self, read_configuration, *reported)
+        applier = Applier(
+            self.store,
+            self.member_id,
+            self.identity.boot,
+            self,
+            read_configuration,
+            self.leases.changed,
+            self.auth.changed,
+        )
         self.tasks = applier.tasks
         self.receipts = applier.receipts
         return Machine(applier, self.housekeeper, self.snapshots, self.now)
@@ -377,24 +396,37 @@ class KvServer:
         """Join the cluster. Returns once all entries known to be committed have been replayed."""
         await fail_async("startBeforeReplay")
         await self.leases.load()
-        self.housekeeper.stagger(self.member_id, [one.id for one in self.cluster.members()])
+        self.housekeeper.stagger(self.member_id, [member.id for member in self.cluster.members()])
         await self.node.start()
         self.reads.start()
+        self._start_background_work()
+        self._timeout_advice = TimeoutAdvice(self.config.election_timeout)
+        self._on_timer()
+
+        await self.node.wait_applied(self._hard_commit)
+        self.auth.forget()  # invalidate all tokens, including those that the log replay has reissued
+        await self.corruption.start(self._spawn)
+        self._spawn(self._publish())
+
+    def _start_background_work(self) -> None:
         self._spawn(self._watch_node())
         self.auth.start(self._spawn)
         self._spawn(self.leases.run_keep_alives())
         self._spawn(self.leases.run_time())
+
         self._spawn(self.peers.run())
         self._spawn(self.failure_detector.run())
         self._spawn(self.versions.run())
         self._spawn(self.features.run())
         self._spawn(self.autopilot.run())
         self._spawn(self.clocks.run())
+
         self._spawn(TaskClock(self, self.tasks, self.clocks.is_ready, self.reserve.has_room).run())
         self._spawn(schedule_check.run(self))
         expiry = KeyExpiry(self, self.clocks.is_ready)
         self._spawn(expiry.run())
         self._spawn(expiry.run_sweeps())
+
         self.shipper.start()
         # The log is compacted through the shipper, which keeps unshipped entries
         self._spawn(self.housekeeper.run(self.shipper.compact))
@@ -403,12 +435,6 @@ class KvServer:
             self._spawn(runner.run(self, job))
         self._spawn(self.eraser.run_rows(self.hub))
         self._spawn(self.eraser.run_files(self.compactor, self.shipper))
-        self._timeout_advice = TimeoutAdvice(self.config.election_timeout)
-        self._on_timer()
-        await self.node.wait_applied(self._hard_commit)
-        self.auth.forget()  # invalidate all tokens, including those that the log replay has reissued
-        await self.corruption.start(self._spawn)
-        self._spawn(self._publish())
 
     async def hand_over(self) -> None:
         """Prepare to stop: if this member leads, hand leadership to another one that can be reached."""
@@ -540,35 +566,41 @@ class KvServer:
         self.raft_term = status.term
         self.headers.set_term(status.term)
         if status.role is not self._role:
-            if status.role is Role.LEADER:
-                log.info("became leader", term=status.term)
-            elif self._role is Role.LEADER:
-                log.info("lost leadership", term=status.term)
-            elif status.role is Role.CANDIDATE:
-                log.info("campaigning", term=status.term)
-            self._role = status.role
+            self._role_changed(status)
         self.leases.role_changed(status.role is Role.LEADER, status.term)
         if status.leader_id != self.leader_id:
-            before = self.leader_id
-            self.leader_id = status.leader_id
-            if status.leader_id == NO_NODE:
-                log.info("lost leader", leader=self.peers.name_of(before), term=status.term)
-            else:
-                self.leader_changes += 1
-                self._leader_since = self.now()
-                if status.leader_id != self.member_id:
-                    log.info("found leader", leader=self.peers.name_of(status.leader_id), term=status.term)
-            self.versions.leader_changed()
+            self._leader_changed(status)
+
+    def _role_changed(self, status: Status) -> None:
+        if status.role is Role.LEADER:
+            log.info("became leader", term=status.term)
+        elif self._role is Role.LEADER:
+            log.info("lost leadership", term=status.term)
+        elif status.role is Role.CANDIDATE:
+            log.info("campaigning", term=status.term)
+        self._role = status.role
+
+    def _leader_changed(self, status: Status) -> None:
+        former_leader = self.leader_id
+        self.leader_id = status.leader_id
+        if status.leader_id == NO_NODE:
+            log.info("lost leader", leader=self.peers.name_of(former_leader), term=status.term)
+        else:
+            self.leader_changes += 1
+            self._leader_since = self.now()
+            if status.leader_id != self.member_id:
+                log.info("found leader", leader=self.peers.name_of(status.leader_id), term=status.term)
+        self.versions.leader_changed()
 
     def _timeout_error(self, since: float) -> KvError:
         """Return the etcd error for the most likely cause of a request's timeout. `since` is its arrival time."""
-        elections = 2 * self.config.election_timeout / 1000
-        if self._leader_since - elections < since < self._leader_since:
+        election_seconds = 2 * self.config.election_timeout / 1000
+        if self._leader_since - election_seconds < since < self._leader_since:
             return TIMEOUT_LEADER_FAIL
         connected = self.transport.connected()
         if self.leads:
-            alone = len(connected) + 1 <= len(self.peers.table()) // 2
-            return TIMEOUT_CONNECTION_LOST if alone else TIMEOUT
+            lacks_quorum = len(connected) + 1 <= len(self.peers.table()) // 2
+            return TIMEOUT_CONNECTION_LOST if lacks_quorum else TIMEOUT
         if self.leader_id != NO_NODE and self.leader_id not in connected:
             return TIMEOUT_CONNECTION_LOST
         return TIMEOUT

@@ -40,6 +40,8 @@ RECOVERY_PAGE: Final = '"A log entry stops members" in docs/operations/troublesh
 
 @final
 class Housekeeper:
+    """Flushes the store, compacts the log, and deletes the rows that no read can reach."""
+
     def __init__(
         self, store: MvccStore, compactor: Compactor, entries_max: int, bytes_max: int = APPLIED_BYTES_MAX
     ) -> None:
@@ -52,9 +54,9 @@ class Housekeeper:
         self._entries = 0  # entries applied since the last flush began
         self._bytes = 0
         self._seconds = 0.0
-        self._due = asyncio.Event()
+        self._flush_due = asyncio.Event()
         self.compacted_at = 0.0  # the Unix time when the last compaction ended, or 0; for /metrics
-        self._hidden = asyncio.Event()  # set while unreachable rows wait for the background deletion
+        self._deletion_due = asyncio.Event()  # set while unreachable rows wait for the background deletion
         self.visible()
 
     def stagger(self, member_id: int, members: list[int]) -> None:
@@ -63,14 +65,14 @@ class Housekeeper:
         Otherwise, members that start together would always flush at the same time, and every quorum would wait for busy
         disks.
         """
-        place = sum(other < member_id for other in members)
-        if place:
-            self._bytes_due = BUFFER_BYTES * place // len(members)
+        rank = len([other for other in members if other < member_id])
+        if rank:
+            self._bytes_due = BUFFER_BYTES * rank // len(members)
 
     def visible(self) -> None:
         """Wake the background deletion if an applied batch has left unreachable rows."""
         if self._compactor.pending or self._sweeper.pending:
-            self._hidden.set()
+            self._deletion_due.set()
 
     def applied(self, entries: list[Entry], seconds: float) -> None:
         """Count applied entries, which took `seconds`, and schedule a flush if a limit is reached."""
@@ -79,33 +81,34 @@ class Housekeeper:
         self._seconds += seconds
         if self._bytes >= self._bytes_due:
             self._bytes_due = self._bytes_max
-            self._due.set()
+            self._flush_due.set()
         elif self._entries >= self._entries_max or self._seconds >= APPLIED_SECONDS_MAX:
-            self._due.set()
+            self._flush_due.set()
 
     def installed(self) -> None:
         """Reset the counts, because a snapshot that is already durable has replaced the state."""
-        self._count_anew()
+        self._reset_counts()
         self.visible()
 
-    def _count_anew(self) -> None:
+    def _reset_counts(self) -> None:
         self._entries = self._bytes = 0
         self._seconds = 0.0
 
     async def run(self, compact_log: Callable[[Index], Awaitable[None]]) -> None:
         """Flush and compact until the node stops. An error of the flush ends the process."""
         while True:
-            await self._due.wait()
-            self._due.clear()
-            self._count_anew()
+            await self._flush_due.wait()
+            self._flush_due.clear()
+            self._reset_counts()
             index = await self._store.flush()
             await compact_log(index)
             log.info("flushed the state and compacted the log", index=index)
 
     async def run_compaction(self) -> None:
+        """Delete the rows of revoked leases and of pruned history, until the node stops."""
         while True:
-            await self._hidden.wait()
-            self._hidden.clear()
+            await self._deletion_due.wait()
+            self._deletion_due.clear()
             if self._sweeper.pending:
                 await self._sweeper.run()
             if self._compactor.pending:

@@ -7,7 +7,7 @@ clients apart, since many share one behind a proxy or on one machine.
 from collections import Counter
 from collections.abc import Callable, Iterator, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import structlog
 
@@ -55,7 +55,12 @@ SLOTS_BY_METHOD: Final = {
     "/kvstore.v1.Tasks/Work": None,
 }
 
-Owner = tuple[str, str]  # (user name, "") or, without a user, ("", the connection's address)
+
+class Owner(NamedTuple):
+    """The client whose quota a watch or a stream counts against."""
+
+    user: str
+    connection: str  # the connection's address if there is no user, and otherwise ""
 
 
 @final
@@ -127,9 +132,7 @@ class UserQuotas:
         user = _user(self._auth, sender)
         owner = _owner(user, sender)
         self._check_room(owner, sender)
-        if method not in self._slots and (limits := SLOTS_BY_METHOD.get(method, SLOTS)):
-            self._slots[method] = Slots(*limits)
-        with self._slots[method].take(_client(user, sender)) if method in self._slots else nullcontext():
+        with self._slot(method, _client(user, sender)):
             self._streams[owner] += 1
             try:
                 yield
@@ -138,19 +141,33 @@ class UserQuotas:
                 if not self._streams[owner]:
                     del self._streams[owner]
 
-    def _check_room(self, owner: Owner, sender: Sender) -> None:
-        quota = self.quota_of(owner[0]) if self._table.users else None
-        if quota is not None and 0 < quota.max_watches <= self._open(owner):
-            raise quota_exceeded(f"{_client(owner[0], sender)} may have {quota.max_watches} open watches and streams")
+    def _slot(self, method: str, client: str) -> AbstractContextManager[object]:
+        """Return a context that occupies one of the method's stream slots, if their number is limited."""
+        limits = SLOTS_BY_METHOD.get(method, SLOTS)
+        if limits is None:
+            return nullcontext()
+        if method not in self._slots:
+            self._slots[method] = Slots(*limits)
+        return self._slots[method].take(client)
 
-    def _open(self, owner: Owner) -> int:
-        return self._streams[owner] + sum(map(len, self._watches.get(owner, {}).values()))
+    def _check_room(self, owner: Owner, sender: Sender) -> None:
+        if not self._table.users:
+            return
+        quota = self.quota_of(owner.user)
+        if quota is None or quota.max_watches <= 0:
+            return
+        if self._open_count(owner) >= quota.max_watches:
+            raise quota_exceeded(f"{_client(owner.user, sender)} may have {quota.max_watches} open watches and streams")
+
+    def _open_count(self, owner: Owner) -> int:
+        watch_streams = self._watches.get(owner, {}).values()
+        return self._streams[owner] + sum(map(len, watch_streams))
 
     def admit_watch(self, user: str, sender: Sender, watches: Sized) -> None:
         """Check the watch quota before a stream adds a watch, and start counting its `watches`. Raises KvError."""
-        known = self._owners.get(id(watches))
-        owner = known if known is not None and known[0] == user else _owner(user, sender)
-        if owner is not known:  # it is the stream's first watch, or authentication was switched on or off
+        owner = self._owners.get(id(watches))
+        if owner is None or owner.user != user:  # the user changes when authentication is switched on or off
+            owner = _owner(user, sender)
             self.forget_watches(watches)
             self._owners[id(watches)] = owner
             self._watches.setdefault(owner, {})[id(watches)] = watches
@@ -167,17 +184,21 @@ class UserQuotas:
 
     def usage(self) -> list[UserQuota]:
         """Return all quotas by name, with their usage on this member."""
-        found = {name: UserQuota() for name in sorted(self._table.users)}
-        for name, quota in found.items():
-            quota.CopyFrom(self._table.users[name])
+        reports = {name: UserQuota() for name in sorted(self._table.users)}
+        for name, report in reports.items():
+            report.CopyFrom(self._table.users[name])
+
         for owner in {*self._watches, *self._streams}:
-            if (applied := self.quota_of(owner[0])) is not None:
-                quota = found[applied.user]
-                quota.watches = max(quota.watches, self._open(owner))
+            quota = self.quota_of(owner.user)
+            if quota is not None:
+                report = reports[quota.user]
+                report.watches = max(report.watches, self._open_count(owner))
+
         for user, count in self.rate_limited.items():
-            if (applied := self.quota_of(user)) is not None:
-                found[applied.user].rate_limited += count
-        return list(found.values())
+            quota = self.quota_of(user)
+            if quota is not None:
+                reports[quota.user].rate_limited += count
+        return list(reports.values())
 
 
 def client_of(auth: Auth, sender: Sender) -> str:
@@ -193,7 +214,7 @@ def _user(auth: Auth, sender: Sender) -> str:
 
 
 def _owner(user: str, sender: Sender) -> Owner:
-    return user, "" if user else sender.peer
+    return Owner(user, connection="" if user else sender.peer)
 
 
 def _client(user: str, sender: Sender) -> str:

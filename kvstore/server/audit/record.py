@@ -17,7 +17,7 @@ import structlog
 
 from kvstore.common.fsync import replace_durably
 from kvstore.errors import REQUEST_CANCELED, Code, KvError
-from kvstore.server.audit.describe import outcome_of
+from kvstore.server.audit.outcomes import outcome_of
 from kvstore.server.audit.stream import AuditStream, timestamp
 from kvstore.settings.config import ServerConfig
 
@@ -47,16 +47,26 @@ def recording(action: str, **fields: Any) -> Iterator[None]:
     try:
         yield
     except BaseException as error:
-        failure = KvError(Code.ABORTED, type(error).__name__) if isinstance(error, Exception) else REQUEST_CANCELED
-        record(action, **fields, **outcome_of(error if isinstance(error, KvError) else failure, "admin"))
+        record(action, **fields, **outcome_of(_as_kv_error(error), "admin"))
         raise
     record(action, **fields)
 
 
+def _as_kv_error(error: BaseException) -> KvError:
+    if isinstance(error, KvError):
+        return error
+    if isinstance(error, Exception):
+        return KvError(Code.ABORTED, type(error).__name__)
+    return REQUEST_CANCELED
+
+
 def address_of(peer: str) -> str:
     """Convert gRPC's notation of an address to HOST:PORT."""
-    host, colon, port = unquote(peer).removeprefix("ipv4:").removeprefix("ipv6:").rpartition(":")
-    return f"[{host.strip('[]')}]:{port}" if peer.startswith("ipv6:") else host + colon + port
+    address = unquote(peer).removeprefix("ipv4:").removeprefix("ipv6:")
+    if not peer.startswith("ipv6:"):
+        return address
+    host, _, port = address.rpartition(":")
+    return f"[{host.strip('[]')}]:{port}"
 
 
 def operator() -> dict[str, str]:
@@ -97,10 +107,12 @@ async def audit_stream(config: ServerConfig) -> AsyncIterator[None]:
     STREAM.set(stream)
     if stream is not None:
         record("AuditStart", **operator())
+
     offline = config.data_dir / OFFLINE_FILE
     with suppress(OSError, ValueError):  # opening the data directory reports why it cannot be used
         record(**json.loads(offline.read_text()))
         offline.unlink()
+
     try:
         yield
     finally:

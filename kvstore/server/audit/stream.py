@@ -28,11 +28,13 @@ encode: Final = json.JSONEncoder(separators=(",", ":")).encode  # escapes everyt
 
 
 def timestamp() -> str:
-    return datetime.now(UTC).isoformat(timespec="microseconds")[:-6] + "Z"
+    return datetime.now(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
 @final
 class AuditStream:
+    """The event loop calls `add`, and a thread writes the lines."""
+
     def __init__(self, settings: AuditSettings, member: str) -> None:
         """Raises OSError if the file cannot be opened."""
         self.settings = settings
@@ -41,18 +43,21 @@ class AuditStream:
         self.dropped = 0  # lines
         self.refused = 0  # requests
         self.marker: Path | None = None  # a file that is deleted once the stream has been closed without a loss
+
         self._error = ""  # why the last write failed
         self._chunks: deque[bytes] = deque()
         # Each of the two byte counts is changed by only one thread, so they need no lock.
         self._added_bytes = self._written_bytes = 0
         self._offset = 0  # how much of the first chunk has been written
         self._reported = 0  # the dropped lines that the stream has mentioned
+
         self._file = -1
         try:
             self._open()
         except OSError as error:
             if error.errno != errno.ENXIO:  # a named pipe may get its reader later
                 raise OSError(error.errno, f"--audit-log: cannot open {settings.path}: {error.strerror}") from None
+
         self._is_closing = False
         self._wakeup = threading.Event()
         self._thread = threading.Thread(target=self._run, name="audit", daemon=True)
@@ -62,6 +67,11 @@ class AuditStream:
     def is_failing(self) -> bool:
         """Whether the last write failed, or half of the buffer is full. The rest is for the requests in flight."""
         return bool(self._error) or self._added_bytes - self._written_bytes > BUFFER_BYTES // 2
+
+    @property
+    def is_refusing(self) -> bool:
+        """Whether requests that would be logged must be refused now (--audit-log-on-failure=refuse)."""
+        return self.settings.refuses and self.is_failing
 
     def line(self, ts: str, event: dict[str, Any]) -> str:
         return encode({"ts": ts, "member": self.member, **event})
@@ -73,6 +83,7 @@ class AuditStream:
             self._reported = self.dropped
             log.error("the audit stream has dropped events", count=missing)
             self._queue([self.line(timestamp(), {"kind": "admin", "action": "AuditDropped", "count": missing})])
+
         if self._added_bytes - self._written_bytes < BUFFER_BYTES:
             self._queue(lines)
         elif lines:
@@ -92,7 +103,9 @@ class AuditStream:
         self._is_closing = True
         self._wakeup.set()
         self._thread.join(CLOSE_SECONDS)
-        if lost := self.dropped - self._reported + sum(chunk.count(b"\n") for chunk in self._chunks.copy()):
+        unwritten = sum(chunk.count(b"\n") for chunk in self._chunks.copy())
+        lost = self.dropped - self._reported + unwritten
+        if lost:
             log.error("the audit stream has dropped events", count=lost)
 
     # The thread
@@ -111,12 +124,16 @@ class AuditStream:
                     log.error("cannot write the audit stream", reason=error.strerror)
                 self._error = error.strerror or "unknown error"
         if self._file >= 0:
-            with suppress(OSError):  # the marker then stays, and the next start reports a gap
-                if stat.S_ISREG(os.fstat(self._file).st_mode):
-                    os.fsync(self._file)
-                if self.marker is not None and not self._chunks and self.dropped == self._reported:
-                    self.marker.unlink()
-            os.close(self._file)
+            self._close_file()
+
+    def _close_file(self) -> None:
+        with suppress(OSError):  # the marker then stays, and the next start reports a gap
+            if stat.S_ISREG(os.fstat(self._file).st_mode):
+                os.fsync(self._file)
+            is_complete = not self._chunks and self.dropped == self._reported
+            if is_complete and self.marker is not None:
+                self.marker.unlink()
+        os.close(self._file)
 
     def _write(self, chunk: bytes) -> None:
         if self._is_replaced():
@@ -124,6 +141,7 @@ class AuditStream:
             self._offset = chunk.rfind(b"\n", 0, self._offset) + 1  # repeat a line that the old file has only in part
         while self._offset < len(chunk):
             self._offset += os.write(self._file, memoryview(chunk)[self._offset :])
+
         self._chunks.popleft()
         self._offset = 0
         self._error = ""
@@ -132,8 +150,10 @@ class AuditStream:
 
     def _is_replaced(self) -> bool:
         """Whether log rotation has moved the file away."""
-        if self._file < 0 or str(self.settings.path) == "-":
-            return self._file < 0
+        if self._file < 0:
+            return True
+        if str(self.settings.path) == "-":
+            return False
         try:
             return not os.path.samestat(self.settings.path.stat(), os.fstat(self._file))
         except FileNotFoundError:
@@ -150,8 +170,16 @@ class AuditStream:
         if old >= 0:
             os.close(old)
         os.set_blocking(self._file, True)
-        found = os.fstat(self._file)
-        if stat.S_ISREG(found.st_mode) and found.st_size and os.access(path, os.R_OK):
-            with path.open("rb") as file:
-                if os.pread(file.fileno(), 1, found.st_size - 1) != b"\n":  # a crash has cut the last line
-                    os.write(self._file, b"\n")
+        self._end_cut_line()
+
+    def _end_cut_line(self) -> None:
+        """Append a newline if a crash has cut the file's last line."""
+        path = self.settings.path
+        status = os.fstat(self._file)
+        has_lines = stat.S_ISREG(status.st_mode) and status.st_size > 0
+        if not has_lines or not os.access(path, os.R_OK):
+            return
+        with path.open("rb") as file:
+            last_byte = os.pread(file.fileno(), 1, status.st_size - 1)
+        if last_byte != b"\n":
+            os.write(self._file, b"\n")

@@ -10,7 +10,6 @@ import shutil
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -112,7 +111,11 @@ class Backups:
         """Yield an unencrypted backup as (part, store bytes left to read) pairs. Raises KvError."""
         try:
             async with self.frozen_copy() as frozen:
-                read = partial(asyncio.get_running_loop().run_in_executor, None, next, frozen.encoded(None), None)
+                parts = frozen.encoded(None)
+
+                def read() -> asyncio.Future[bytes | None]:
+                    return asyncio.get_running_loop().run_in_executor(None, next, parts, None)
+
                 reading = read()
                 try:
                     while (part := await reading) is not None:
@@ -130,7 +133,8 @@ class Backups:
         """Yield a frozen copy of the current state, with `labels` in its header. Raises KvError, BackupError."""
         if len(self._running) >= BACKUPS_MAX:
             raise BUSY.fresh()
-        self._running.add(slot := object())
+        slot = object()
+        self._running.add(slot)
         try:
             frozen = await self._take(labels)
             guard = asyncio.create_task(frozen.guard())
@@ -153,6 +157,7 @@ class Backups:
             folder = await self._snapshots.freeze()
         except StoreError as error:
             raise BackupError(str(error)) from error
+
         # This state matches the frozen copy, because there has been no `await` since the frozen copy was taken.
         state = replica.store.state
         header = Header(

@@ -34,6 +34,8 @@ ANOTHER_LEADER: Final = KvError(Code.ABORTED, "etcdserver: the catch-up was supe
 
 @final
 class CatchUp:
+    """Both sides of the RPC CatchUp: the leader's, and that of the member that needs a snapshot."""
+
     def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers) -> None:
         self._replica = replica
         self._calls = calls
@@ -67,43 +69,46 @@ class CatchUp:
 
     def _sources(self, peer: int) -> list[int]:
         """Return the connected followers that are replicating, sorted by log length, longest first."""
-        connected = {member for member, answers, _ in self._peers.links() if answers}
-        found = [
-            (progress.match_index, member)
-            for member, progress in self._replica.node.status().progress.items()
-            if member != peer and member in connected and progress.state is ProgressState.REPLICATE
-        ]
-        return [member for _, member in sorted(found, reverse=True)]
+        connected = {link.member for link in self._peers.links() if link.is_connected}
+        connected.discard(peer)
+        followers = []
+        for member, progress in self._replica.node.status().progress.items():
+            if member in connected and progress.state is ProgressState.REPLICATE:
+                followers.append((progress.match_index, member))
+        return [member for _, member in sorted(followers, reverse=True)]
 
     # The member that needs the snapshot
 
-    async def _answer(self, request: bytes) -> bytes:
-        wanted = CatchUpRequest.FromString(request)
-        if self._fetching is None or self._leader != (wanted.leader, wanted.term):
+    async def _answer(self, raw: bytes) -> bytes:
+        """Start the fetch unless it is running, wait for it briefly, and report whether the snapshot is installed."""
+        request = CatchUpRequest.FromString(raw)
+        if self._fetching is None or self._leader != (request.leader, request.term):
             self.stop()
-            self._leader = wanted.leader, wanted.term
-            self._fetching = asyncio.create_task(self._fetch(wanted))
+            self._leader = request.leader, request.term
+            self._fetching = asyncio.create_task(self._fetch(request))
+
         fetching = self._fetching
         await asyncio.wait([fetching], timeout=RESPONSE_SECONDS)
         if not fetching.done():
             return CatchUpResponse().SerializeToString()
         if self._fetching is not fetching:
             raise ANOTHER_LEADER.fresh()
+
         self._fetching = None
         error = fetching.result()
         if error is not None:
             raise error.fresh()
         return CatchUpResponse(installed=True).SerializeToString()
 
-    async def _fetch(self, wanted: CatchUpRequest) -> KvError | None:
+    async def _fetch(self, request: CatchUpRequest) -> KvError | None:
         async def begin(header: SnapshotHeader) -> SnapshotArrival:
             """Receive the snapshot as if it came from the leader, so that the leader gets the acknowledgement."""
-            return await self._replica.node.receiver.begin(replace(header, sender=wanted.leader, term=wanted.term))
+            return await self._replica.node.receiver.begin(replace(header, sender=request.leader, term=request.term))
 
         try:
             await fail_async("catchUpBeforeOpen")
             watch = partial(self._peers.traffic.transfer, "receive")
-            await fetch(self._calls.ask, self._replica.member_id, list(wanted.sources), begin, watch)
+            await fetch(self._calls.ask, self._replica.member_id, list(request.sources), begin, watch)
         except KvError as error:
             return error
         except (SnapshotFailed, OSError) as error:

@@ -147,28 +147,28 @@ async def open_member(
     path = config.data_dir
     lock = take_lock(path)
     try:
-        found = adopt_restored(path) or read_identity(path)
+        stored = adopt_restored(path) or read_identity(path)
         if config.discovery.domain:
-            config = await discovered(config, has_data=found is not None and found.bootstrapped)
+            config = await discovered(config, has_data=stored is not None and stored.bootstrapped)
+
         joining = None
         is_bootstrapping = False
-        if found is None or not found.bootstrapped:
+        if stored is None or not stored.bootstrapped:
             _check_no_restore(path)
             config, joining = await _find_cluster(config, channel_factory, server_factory)
             is_bootstrapping = joining is None
             if is_bootstrapping and before_bootstrap is not None:
                 await before_bootstrap(config, channel_factory, server_factory)
-                found = adopt_restored(path) or found
+                stored = adopt_restored(path) or stored
         else:
-            await _check_restart(config, found, channel_factory)
+            await _check_restart(config, stored, channel_factory)
+
         members = first_members(config) if joining is None else joining.first
-        if config.force_new_cluster:
-            (path / FORCED_FILE).touch()  # the file becomes durable with the next write of member.json
-        else:
-            (path / FORCED_FILE).unlink(missing_ok=True)
-        identity = _identify(path, config, members, found, joining, new_instance)
+        _mark_forced(config)
+        identity = _identify(path, config, members, stored, joining, new_instance)
         if is_bootstrapping:
             (path / FEATURES_FILE).touch()  # the file becomes durable with the next write of member.json
+
         disk = OsFileSystem(FSYNCS.timed(sync_data), WRITES.timed(os.pwritev))
         open_log = open_log or partial(SegmentedStorage, segment_bytes=config.log_segment_bytes, file_system=disk)
         options = store_options or StoreOptions()
@@ -182,10 +182,19 @@ async def open_member(
         if isinstance(error, JoinRefused):
             raise BootstrapError(str(error)) from error
         if isinstance(error, (RaftError, StoreError, FolderError)):
-            raise BootstrapError(_guided(path, str(error))) from error
+            raise BootstrapError(_describe_problem(path, str(error))) from error
         if isinstance(error, OSError):
-            raise BootstrapError(_unusable(path, error)) from error
+            raise BootstrapError(_describe_os_error(path, error)) from error
         raise
+
+
+def _mark_forced(config: ServerConfig) -> None:
+    """Record whether this start has --force-new-cluster. That becomes durable with the next write of member.json."""
+    marker = config.data_dir / FORCED_FILE
+    if config.force_new_cluster:
+        marker.touch()
+    else:
+        marker.unlink(missing_ok=True)
 
 
 def adopt_restored(path: Path) -> Identity | None:
@@ -195,8 +204,12 @@ def adopt_restored(path: Path) -> Identity | None:
     start resumes an interrupted move.
     """
     restored = path / RESTORED_DIRECTORY
-    if not (restored / MEMBER_FILE).exists() or ((own := read_identity(path)) is not None and own.bootstrapped):
+    if not (restored / MEMBER_FILE).exists():
         return None
+    identity = read_identity(path)
+    if identity is not None and identity.bootstrapped:
+        return None
+
     sync_directory(path)
     for source in sorted(restored.iterdir(), key=lambda source: source.name == MEMBER_FILE):
         shutil.rmtree(path / source.name, ignore_errors=True)  # remove the remains of an interrupted bootstrap
@@ -249,6 +262,7 @@ async def _open_healthy(
         decide(config.data_dir)
     if is_marked_corrupt(config.data_dir):
         await repair.run()
+
     try:
         return await open_()
     except StoreCorrupt as error:
@@ -272,30 +286,30 @@ def is_log_failure(error: BaseException) -> bool:
     return type(error) is StorageError
 
 
-def _guided(path: Path, problem: str) -> str:
+def _describe_problem(path: Path, problem: str) -> str:
     return f"data directory {path} cannot be used: {problem}"
 
 
-def _unusable(path: Path, error: OSError) -> str:
-    return (
-        f"data directory {path} cannot be used: {error.strerror or error}; "
-        "check its path, owner, mode and free space; give another --data-dir only to a member that has no data yet"
-    )
+def _describe_os_error(path: Path, error: OSError) -> str:
+    advice = "check its path, owner, mode and free space; give another --data-dir only to a member that has no data yet"
+    return _describe_problem(path, f"{error.strerror or error}; {advice}")
 
 
 def take_lock(path: Path) -> int:
+    """Create the directory if necessary, lock it, and return the lock's file descriptor. Raises BootstrapError."""
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
-        raise BootstrapError(_unusable(path, error)) from error
+        raise BootstrapError(_describe_os_error(path, error)) from error
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         owner = os.pread(lock, 32, 0).decode(errors="replace").strip()
         os.close(lock)
+        pid_note = f" (pid {owner})" if owner else ""
         raise BootstrapError(
-            f"data directory {path} is in use by another process{f' (pid {owner})' if owner else ''}; "
+            f"data directory {path} is in use by another process{pid_note}; "
             "stop that process first, or if this is another member, give it a --data-dir of its own"
         ) from None
     os.ftruncate(lock, 0)
@@ -307,7 +321,7 @@ def _identify(
     path: Path,
     config: ServerConfig,
     members: list[Member],
-    found: Identity | None,
+    stored: Identity | None,
     joining: Joining | None,
     new_instance: Callable[[], int],
 ) -> Identity:
@@ -318,13 +332,15 @@ def _identify(
     else:
         own = joining.member_id
         cluster = joining.cluster_id
-    if found is None:
+
+    if stored is None:
         _check_empty(path)
-        found = new_identity(config, cluster, own, new_instance())
-    elif not found.bootstrapped:
-        found = replace(found, cluster_id=cluster, member_id=own, name=config.name)
+        stored = new_identity(config, cluster, own, new_instance())
+    elif not stored.bootstrapped:
+        stored = replace(stored, cluster_id=cluster, member_id=own, name=config.name)
+
     fail("startBeforeIdentity")
-    identity = replace(found, boot=found.boot + 1, joined=found.joined or joining is not None)
+    identity = replace(stored, boot=stored.boot + 1, joined=stored.joined or joining is not None)
     write_identity(path, identity)
     return identity
 
@@ -357,43 +373,51 @@ def _check_empty(path: Path) -> None:
         )
 
 
-async def _check_restart(config: ServerConfig, found: Identity, channel_factory: ChannelFactory) -> None:
+async def _check_restart(config: ServerConfig, stored: Identity, channel_factory: ChannelFactory) -> None:
     """Check that the member may restart on its existing data. As in etcd, the --initial-* flags are ignored."""
     path = config.data_dir
-    if found.name != config.name:
+    if stored.name != config.name:
         raise BootstrapError(
-            f"data directory {path} belongs to member {found.name!r}, not to --name={config.name}; "
-            f"give this member's own --data-dir, or --name={found.name}"
+            f"data directory {path} belongs to member {stored.name!r}, not to --name={config.name}; "
+            f"give this member's own --data-dir, or --name={stored.name}"
         )
     with suppress(FileNotFoundError):
-        raise BootstrapError(_guided(path, (path / LOST_ENTRIES_FILE).read_text(encoding="utf-8").strip()))
+        raise BootstrapError(_describe_problem(path, (path / LOST_ENTRIES_FILE).read_text(encoding="utf-8").strip()))
+
+    names_new_cluster = config.initial_cluster_given and config.initial_cluster_state != "existing"
     if config.join:
-        await check_cluster(config, found.cluster_id, channel_factory)
-    elif config.initial_cluster_given and not found.joined and config.initial_cluster_state != "existing":
+        await check_cluster(config, stored.cluster_id, channel_factory)
+    elif names_new_cluster and not stored.joined:
         own = next(member.id for member in first_members(config) if member.name == config.name)
-        if own != found.member_id:
-            await check_cluster(config, found.cluster_id, channel_factory)
+        if own != stored.member_id:
+            await check_cluster(config, stored.cluster_id, channel_factory)
             log.warning(
                 "ignoring --initial-cluster and --initial-cluster-token, because this member already has data",
-                cluster=f"{found.cluster_id:x}",
+                cluster=f"{stored.cluster_id:x}",
             )
 
 
 def _check_address(config: ServerConfig, member: OpenMember) -> None:
     """Warn if the peer URLs that the cluster has recorded for this member differ from those in its settings."""
     row = member.cluster.member(member.identity.member_id)
+    if row is None:
+        return
+
     urls = config.initial_advertise_peer_urls
-    if row is not None and urls not in ((), (LOCAL_PEER,)) and sorted(row.peer_urls) != sorted(urls):
+    are_given = urls not in ((), (LOCAL_PEER,))
+    if are_given and sorted(row.peer_urls) != sorted(urls):
         log.warning(
             "this member's data has other peer URLs for it than --initial-advertise-peer-urls",
             peer_urls=list(row.peer_urls),
             what_to_do=f"unless that is done already: kvctl member update {row.id:x} --peer-urls={','.join(urls)}; "
             "if most members have moved, see docs/operations/membership.md#change-a-members-address",
         )
-    known = {url for one in member.cluster.members() for url in one.peer_urls}
-    listed = first_members(config) if row is not None and config.initial_cluster_given else []
-    if unknown := [one.name for one in listed if known.isdisjoint(one.peer_urls)]:  # also normal after a removal
-        log.info("--initial-cluster adds no members once there is data; see `kvctl member add`", ignored=unknown)
+
+    if config.initial_cluster_given:
+        known_urls = {url for peer in member.cluster.members() for url in peer.peer_urls}
+        unknown = [peer.name for peer in first_members(config) if known_urls.isdisjoint(peer.peer_urls)]
+        if unknown:  # this is normal after a removal
+            log.info("--initial-cluster adds no members once there is data; see `kvctl member add`", ignored=unknown)
 
 
 def read_identity(path: Path) -> Identity | None:
@@ -428,7 +452,10 @@ def write_identity(path: Path, identity: Identity) -> None:
 def _check_version(store: MvccStore) -> None:
     """Refuse to start if this release is older than the cluster version, since it may not understand all entries."""
     cluster = read_versions(store.get).cluster
-    if cluster is not None and cluster > (parse_minor(ETCD_VERSION) or cluster):
+    own = parse_minor(ETCD_VERSION)
+    if cluster is None or own is None:
+        return
+    if cluster > own:
         raise BootstrapError(
             f"the cluster is at version {long(cluster)} and this member at {ETCD_VERSION}: start a newer release, or "
             f"downgrade the cluster first (kvctl downgrade enable)"
@@ -444,6 +471,7 @@ async def _open(
     open_log: Callable[[Path], SegmentedStorage],
     store_options: StoreOptions,
 ) -> OpenMember:
+    """Open the log and the store, write their first rows if they are new, and check that they fit together."""
     storage = open_log(path / LOG_DIRECTORY)
     store: MvccStore | None = None
     try:
@@ -451,6 +479,7 @@ async def _open(
         folders = StateFolders(path)
         store = MvccStore.open(folders.find(), store_options)
         cluster = ClusterTable(store)
+
         if not identity.bootstrapped:
             configuration = Configuration(tuple(member.id for member in members))
             storage.reset(0, 0, configuration)
@@ -459,8 +488,9 @@ async def _open(
             await store.flush()
             identity = replace(identity, bootstrapped=True)
             write_identity(path, identity)
-        loaded = _meet_snapshot(folders, storage, loaded, store)
-        _check_whole(folders, storage, loaded, store, cluster)
+
+        loaded = _finish_installation(folders, storage, loaded, store)
+        _check_log_fits_store(folders, storage, loaded, store, cluster)
         _check_version(store)
         folders.remove_orphans()
     except BaseException:
@@ -481,16 +511,16 @@ async def _open(
     )
 
 
-def _meet_snapshot(folders: StateFolders, storage: SegmentedStorage, loaded: Loaded, store: MvccStore) -> Loaded:
+def _finish_installation(folders: StateFolders, storage: SegmentedStorage, loaded: Loaded, store: MvccStore) -> Loaded:
     """Finish an interrupted snapshot installation: if the state was replaced but the log was not, reset the log."""
-    began_here = folders.installed_index == store.applied_index > 0
-    if not began_here or not loaded.configuration.voters:
+    is_just_installed = store.applied_index > 0 and store.applied_index == folders.installed_index
+    if not is_just_installed or not loaded.configuration.voters:
         return loaded  # Nothing to reset: this state is not a freshly installed snapshot, or there is no log.
     configuration, context = configuration_of(store)
     return repair_log(storage, loaded, SnapshotMeta(store.applied_index, store.applied_term, configuration, context))
 
 
-def _check_whole(
+def _check_log_fits_store(
     folders: StateFolders, storage: SegmentedStorage, loaded: Loaded, store: MvccStore, cluster: ClusterTable
 ) -> None:
     """Check that the log has no gap after the store's applied index, and does not end before that index."""

@@ -24,7 +24,7 @@ from google.protobuf.message import DecodeError
 from kvstore.errors import TIMEOUT_CONNECTION_LOST, Code, KvError
 from kvstore.mvcc.slices import in_thread
 from kvstore.pb.peer_pb2 import OpenStateRequest, OpenStateResponse, ReadStateRequest, ReadStateResponse
-from kvstore.server.data.snapshots import CorruptFile, FolderWriter
+from kvstore.server.data.snapshot_writer import CorruptFile, FolderWriter
 from kvstore.server.members.leader_calls import OPEN_STATE, READ_STATE, Ask
 from raft.errors import MalformedMessage
 from raft.snapshot import SnapshotArrival, SnapshotFile, SnapshotHeader
@@ -88,94 +88,110 @@ class _Transfer:
         self._header = header
         self._files = header.files
         self._arrival = arrival
-        self._here = list(arrival.offsets)  # how many bytes of each file have arrived
+        self._received = list(arrival.offsets)  # how many bytes of each file have arrived
         # The indexes of the incomplete files that are not being fetched.
-        self._left = [at for at, file in enumerate(self._files) if self._here[at] < file.size]
+        self._pending = [index for index, file in enumerate(self._files) if self._received[index] < file.size]
         self._common: dict[int, set[int]] = {}  # for each member, the indexes of the files that it also has
-        self._given: dict[int, int] = {}  # by member: the bytes that it has sent
+        self._sent_bytes: dict[int, int] = {}  # by member: the bytes that it has sent
 
     async def run(self, others: list[int]) -> None:
-        found = await asyncio.gather(*[self._compare(other) for other in others])
-        self._common = dict(zip(others, found, strict=True))
-        self._left.sort(key=lambda at: -sum([at in common for common in found]))
-        work = [self._take_rest() for _ in range(CONCURRENT_FILES)]
-        work += [self._take_common(other) for other in others for _ in range(CONCURRENT_FILES)]
-        tasks = [asyncio.create_task(one) for one in work]
+        common_files = await asyncio.gather(*[self._compare(other) for other in others])
+        self._common = dict(zip(others, common_files, strict=True))
+        self._pending.sort(key=self._count_other_sources, reverse=True)
+
+        workers = [self._fetch_rest() for _ in range(CONCURRENT_FILES)]
+        for other in others:
+            workers += [self._fetch_common(other) for _ in range(CONCURRENT_FILES)]
+        tasks = [asyncio.create_task(worker) for worker in workers]
         try:
             await asyncio.gather(*tasks)
-            await self._take_rest()  # fetch the files that other sources failed to provide
+            await self._fetch_rest()  # fetch the files that other sources failed to provide
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        log.info("fetched a snapshot", bytes_by_member={f"{member:x}": size for member, size in self._given.items()})
+        log.info(
+            "fetched a snapshot", bytes_by_member={f"{member:x}": size for member, size in self._sent_bytes.items()}
+        )
+
+    def _count_other_sources(self, index: int) -> int:
+        return len([files for files in self._common.values() if index in files])
 
     async def _compare(self, member: int) -> set[int]:
+        """Return the indexes of the snapshot's files that this member has too."""
         request = OpenStateRequest(header=encode_header(self._header)).SerializeToString()
         try:
-            answer = OpenStateResponse.FromString(await self._ask(member, OPEN_STATE, request, COMPARE_SECONDS))
+            response = OpenStateResponse.FromString(await self._ask(member, OPEN_STATE, request, COMPARE_SECONDS))
         except _PEER_ERRORS as error:
             log.info("member cannot provide snapshot files", member=f"{member:x}", reason=str(error))
             return set()
-        return set(answer.common)
+        return set(response.common)
 
-    async def _take_rest(self) -> None:
+    async def _fetch_rest(self) -> None:
         """Fetch the remaining files from the first source, beginning with those that no other source has."""
-        while self._left:
-            await self._take(self._left.pop(), self._first)
+        while self._pending:
+            await self._fetch_file(self._pending.pop(), self._first)
 
-    async def _take_common(self, member: int) -> None:
-        while (at := next((one for one in self._left if one in self._common[member]), None)) is not None:
-            self._left.remove(at)
+    async def _fetch_common(self, member: int) -> None:
+        """Fetch from one of the other sources the files that it has too."""
+        while True:
+            available = (index for index in self._pending if index in self._common[member])
+            index = next(available, None)
+            if index is None:
+                return
+            self._pending.remove(index)
             try:
-                await self._take(at, member)
+                await self._fetch_file(index, member)
             except _PEER_ERRORS as error:
                 log.info("could not fetch a snapshot file from a member", member=f"{member:x}", reason=str(error))
-                self._left.append(at)
+                self._pending.append(index)
                 if isinstance(error, KvError) and error.code is Code.NOT_FOUND:
-                    self._common[member].discard(at)  # a RocksDB compaction has removed that member's copy
+                    self._common[member].discard(index)  # a RocksDB compaction has removed that member's copy
                 else:
                     self._common[member].clear()
 
-    async def _take(self, at: int, member: int) -> None:
-        file = self._files[at]
-        began = self._here[at]
-        size = 0
+    async def _fetch_file(self, index: int, member: int) -> None:
+        file = self._files[index]
+        resumed_at = self._received[index]
+        piece_bytes = 0
         try:
-            while self._here[at] < file.size:
+            while self._received[index] < file.size:
                 # The source chooses the piece size, so fetch one piece first and then the others in parallel.
-                offsets = range(self._here[at], min(self._here[at] + AHEAD_BYTES, file.size), size or file.size)
-                reads = [self._read(at, offset, member) for offset in offsets]
+                end = min(self._received[index] + AHEAD_BYTES, file.size)
+                offsets = range(self._received[index], end, piece_bytes or file.size)
+                reads = [self._read(index, offset, member) for offset in offsets]
                 pieces = await asyncio.gather(*reads, return_exceptions=True)
                 for piece in pieces:  # keep the pieces that precede the first failed read
                     if isinstance(piece, BaseException):
                         raise piece
-                    await self._arrival.write(at, self._here[at], piece)
-                    self._here[at] += len(piece)
-                    self._given[member] = self._given.get(member, 0) + len(piece)
-                    size = size or len(piece)
+                    await self._arrival.write(index, self._received[index], piece)
+                    self._received[index] += len(piece)
+                    self._sent_bytes[member] = self._sent_bytes.get(member, 0) + len(piece)
+                    piece_bytes = piece_bytes or len(piece)
         except CorruptFile:
-            self._here[at] = 0
-            if not began:
+            self._received[index] = 0
+            if not resumed_at:
                 raise
             # The corrupt bytes may come from an earlier, interrupted transfer, so fetch the whole file again.
-            await self._take(at, member)
+            await self._fetch_file(index, member)
 
-    async def _read(self, at: int, offset: int, member: int) -> bytes:
-        file = self._files[at]
-        request = ReadStateRequest(file=at, offset=offset)
+    async def _read(self, index: int, offset: int, member: int) -> bytes:
+        file = self._files[index]
+        request = ReadStateRequest(file=index, offset=offset)
         if member == self._first:
             request.number = self._number
         else:
-            request.name, request.size = file.name, file.size
-        answer = ReadStateResponse.FromString(await self._try(member, request.SerializeToString()))
-        piece = decode_piece(answer.piece)
-        if (piece.file, piece.offset) != (at, offset) or offset + len(piece.data) > file.size:
+            request.name = file.name
+            request.size = file.size
+        response = ReadStateResponse.FromString(await self._request_piece(member, request.SerializeToString()))
+        piece = decode_piece(response.piece)
+        if (piece.file, piece.offset) != (index, offset) or offset + len(piece.data) > file.size:
             raise MalformedMessage("received a snapshot chunk other than the requested one")
         return piece.data
 
-    async def _try(self, member: int, request: bytes) -> bytes:
-        for _ in range(TRIES - 1 if member == self._first else 0):
+    async def _request_piece(self, member: int, request: bytes) -> bytes:
+        retries = TRIES - 1 if member == self._first else 0
+        for _ in range(retries):
             try:
                 return await self._ask(member, READ_STATE, request, READ_SECONDS)
             except KvError as error:
@@ -189,14 +205,16 @@ def into(writer: FolderWriter) -> Begin:
     """Return a `begin` callback for `fetch` that writes into the data directory of a member that is not running."""
 
     async def begin(header: SnapshotHeader) -> SnapshotArrival:
-        here = await in_thread(lambda: writer.begin(header.meta, header.files))
-        return _Arrival(writer, header.files, [here[file.name] for file in header.files])
+        received = await in_thread(lambda: writer.begin(header.meta, header.files))
+        return _Arrival(writer, header.files, [received[file.name] for file in header.files])
 
     return begin
 
 
 @final
 class _Arrival(SnapshotArrival):
+    """Passes a fetched snapshot to a FolderWriter, whose methods block."""
+
     def __init__(self, writer: FolderWriter, files: list[SnapshotFile], offsets: list[int]) -> None:
         self.offsets = offsets
         self._writer = writer

@@ -101,10 +101,10 @@ class StateFolders:
         return name
 
     def _check_new(self) -> None:
-        found = sorted(path.name for path in self.path.iterdir() if _STATE.fullmatch(path.name))
-        if found:
+        states = sorted(path.name for path in self.path.iterdir() if _STATE.fullmatch(path.name))
+        if states:
             raise FolderError(
-                f"{self.path} has {', '.join(found)} but no {CURRENT_FILE}; restore that file. {RECOVERY}"
+                f"{self.path} has {', '.join(states)} but no {CURRENT_FILE}; restore that file. {RECOVERY}"
             )
 
     def _write(self, name: str) -> None:
@@ -134,13 +134,14 @@ class StateFolders:
 
     def arrived(self) -> Index:
         """Return the index of the partially received snapshot, or 0 if there is none."""
-        found = [_PART.fullmatch(path.name) for path in self.path.iterdir()]
-        return max([int(match[1]) for match in found if match], default=0)
+        matches = [_PART.fullmatch(path.name) for path in self.path.iterdir()]
+        return max([int(match[1]) for match in matches if match], default=0)
 
     def orphans(self) -> list[Path]:
         """Return the paths that an earlier process left behind. This also matches this process's snapshot folders."""
-        found = [path for path in self.path.iterdir() if _OURS.fullmatch(path.name)]
-        return sorted(path for path in found if path not in (self.current, self.arriving(self.arrived())))
+        ours = [path for path in self.path.iterdir() if _OURS.fullmatch(path.name)]
+        in_use = (self.current, self.arriving(self.arrived()))
+        return sorted(path for path in ours if path not in in_use)
 
     def remove_orphans(self) -> None:
         for path in self.orphans():

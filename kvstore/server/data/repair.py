@@ -14,7 +14,6 @@ unknown, and nothing is replaced.
 
 import asyncio
 import json
-from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,7 +28,7 @@ from kvstore.mvcc.store import StoreOptions
 from kvstore.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from kvstore.server.data.fetching import fetch, into
 from kvstore.server.data.folders import StateFolders
-from kvstore.server.data.snapshots import FolderWriter
+from kvstore.server.data.snapshot_writer import FolderWriter
 from kvstore.server.members.leader_calls import HASH_KV, Ask, ChannelFactory, MemberChannels, query
 from kvstore.server.members.static_join import hear
 from kvstore.settings.config import ServerConfig
@@ -88,23 +87,34 @@ async def agreeing(ask: Ask, members: list[Member], own: int) -> list[int]:
     Raises NO_MAJORITY unless that group is a majority of all voters.
     """
     voters = [member.id for member in members if not member.is_learner]
-    others = [voter for voter in voters if voter != own]
-    values: dict[int, tuple[int, int]] = {}
+    hashes = await _hashes_at_one_revision(ask, [voter for voter in voters if voter != own])
+
+    groups: dict[tuple[int, int], list[int]] = {}
+    for member, response in hashes.items():
+        groups.setdefault((response.hash, response.compact_revision), []).append(member)
+    for group in groups.values():
+        if len(group) > len(voters) // 2:
+            return group
+    raise NO_MAJORITY.fresh()
+
+
+async def _hashes_at_one_revision(ask: Ask, members: list[int]) -> dict[int, HashKVResponse]:
+    """Return the hash of each member that responds. The first one to respond determines the revision."""
+    hashes: dict[int, HashKVResponse] = {}
     revision = 0
-    for member in others:
-        first = await _hash(ask, member, 0)
-        if not isinstance(first, KvError):
-            values[member], revision = (first.hash, first.compact_revision), first.hash_revision
+    for member in members:
+        response = await _hash(ask, member, 0)
+        if not isinstance(response, KvError):
+            hashes[member] = response
+            revision = response.hash_revision
             break
-    rest = [member for member in others if member not in values]
-    answers = await asyncio.gather(*[_hash(ask, member, revision) for member in rest])
-    for member, answer in zip(rest, answers, strict=True):
-        if not isinstance(answer, KvError):
-            values[member] = answer.hash, answer.compact_revision
-    [(most, count)] = Counter(values.values()).most_common(1) or [((0, 0), 0)]
-    if count <= len(voters) // 2:
-        raise NO_MAJORITY.fresh()
-    return [member for member, value in values.items() if value == most]
+
+    rest = [member for member in members if member not in hashes]
+    responses = await asyncio.gather(*[_hash(ask, member, revision) for member in rest])
+    for member, response in zip(rest, responses, strict=True):
+        if not isinstance(response, KvError):
+            hashes[member] = response
+    return hashes
 
 
 async def _hash(ask: Ask, member: int, revision: int) -> HashKVResponse | KvError:
@@ -127,28 +137,30 @@ class Repair:
         path = self.config.data_dir
         marked = json.loads((path / DAMAGED).read_bytes())
         log.warning("repairing this member from its peers before serving", reason=marked["reason"])
-        while not await self._try(marked["peer_urls"]):  # noqa: ASYNC110
+        while not await self._try_repair(marked["peer_urls"]):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_SECONDS)
         (path / SUSPECT).unlink(missing_ok=True)
         (path / DAMAGED).replace(path / REPAIRED)
         await in_thread(lambda: sync_directory(path))
 
-    async def _try(self, urls: list[str]) -> bool:
+    async def _try_repair(self, urls: list[str]) -> bool:
         reported = await hear(self.config, self.identity.cluster_id, self.channel_factory, urls)
         if reported is None:
             log.warning("no other member is reachable yet")
             return False
+
         urls_of = {member.id: list(member.peer_urls) for member in reported.members}
         channels = MemberChannels(self.identity, self.channel_factory, urls_of.__getitem__)
         try:
-            return await self._take(channels.ask, await agreeing(channels.ask, reported.members, self.identity.node_id))
+            sources = await agreeing(channels.ask, reported.members, self.identity.node_id)
+            return await self._copy_state(channels.ask, sources)
         except KvError as error:
             log.warning("this member cannot be repaired yet", reason=error.message)
         finally:
             await channels.close()
         return False
 
-    async def _take(self, ask: Ask, members: list[int]) -> bool:
+    async def _copy_state(self, ask: Ask, members: list[int]) -> bool:
         """Replace this member's state by a copy from `members`. Returns whether that succeeded."""
         folders = StateFolders(self.config.data_dir)
         folders.find()

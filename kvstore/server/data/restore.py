@@ -79,8 +79,10 @@ def expiry_notes(store: MvccStore) -> list[str]:
     now = time.time_ns()
     scan = store.scan(deadline_row(0), deadline_row(now))
     while rows := scan.keys(64):
-        if any((kv := store.get_latest(key)) and store.deadline_of(key, kv) < now for key in deadline_keys(rows)):
-            return ["the TTLs of some restored keys have passed, so these keys expire when the cluster starts"]
+        for key in deadline_keys(rows):
+            kv = store.get_latest(key)
+            if kv and store.deadline_of(key, kv) < now:
+                return ["the TTLs of some restored keys have passed, so these keys expire when the cluster starts"]
     return []
 
 
@@ -110,29 +112,29 @@ def restore(
             raise RestoreError(str(file.unusable(path, error))) from error
         cluster = cluster_id([member.id for member in members])
         own = complete_directory(config, part, cluster, load.INDEX, load.TERM)
-    return Restored(cluster, own, loaded, not is_bumped, tuple(notes))
+    return Restored(cluster, own, loaded, repeats_tokens=not is_bumped, notes=tuple(notes))
 
 
 @contextmanager
-def new_directory(place: Path) -> Iterator[Path]:
-    """Yield an empty directory. It becomes `place` if the `with` block succeeds, and is removed if the block fails.
+def new_directory(target: Path) -> Iterator[Path]:
+    """Yield an empty directory. It becomes `target` if the `with` block succeeds, and is removed if the block fails.
 
     Raises RestoreError. File errors inside the block are converted to RestoreError too.
     """
     # An existing directory may be a mount point, a link or the working directory, so fill it instead of replacing it.
-    whole = place / RESTORED_DIRECTORY if place.is_dir() else place
-    part = Path(f"{whole}{PART}")
+    finished = target / RESTORED_DIRECTORY if target.is_dir() else target
+    part = Path(f"{finished}{PART}")
     try:
-        _check_place(place)
+        _check_target(target)
         lock = take_lock(part)
         try:
-            _remove_rest(part)
+            _remove_leftovers(part)
             yield part
             (part / LOCK_FILE).unlink()
             sync_directory(part)
-            part.rename(whole)
-            sync_directory(whole.parent)
-            adopt_restored(place)
+            part.rename(finished)
+            sync_directory(finished.parent)
+            adopt_restored(target)
         except BaseException:
             shutil.rmtree(part, ignore_errors=True)
             raise
@@ -141,7 +143,7 @@ def new_directory(place: Path) -> Iterator[Path]:
     except (BootstrapError, SnapshotFileError, StoreError, RaftError) as error:
         raise RestoreError(str(error)) from error
     except OSError as error:
-        raise RestoreError(f"{error.filename or place}: {error.strerror or error}") from error
+        raise RestoreError(f"{error.filename or target}: {error.strerror or error}") from error
 
 
 def work_bytes(path: Path, *, skip_hash_check: bool) -> int:
@@ -149,16 +151,20 @@ def work_bytes(path: Path, *, skip_hash_check: bool) -> int:
     return path.stat().st_size * (1 if skip_hash_check else 2)
 
 
-def _check_place(place: Path) -> None:
-    if place.exists() and (not place.is_dir() or set(os.listdir(place)) - _LEFTOVERS):
-        raise RestoreError(f"{place} already exists; give another --data-dir, or move it away")
-    if (place / LOCK_FILE).exists():
+def _check_target(target: Path) -> None:
+    if target.exists() and not _is_empty_directory(target):
+        raise RestoreError(f"{target} already exists; give another --data-dir, or move it away")
+    if (target / LOCK_FILE).exists():
         # A failed start leaves the lock file behind, so test the lock itself. This fails if a member holds it.
-        os.close(take_lock(place))
-    place.parent.mkdir(parents=True, exist_ok=True)
+        os.close(take_lock(target))
+    target.parent.mkdir(parents=True, exist_ok=True)
 
 
-def _check_room(place: Path, part: Path, needed: int) -> None:
+def _is_empty_directory(path: Path) -> bool:
+    return path.is_dir() and _LEFTOVERS.issuperset(os.listdir(path))
+
+
+def _check_room(target: Path, part: Path, needed: int) -> None:
     """Check that the disk has room for the store.
 
     The store is about as large as the snapshot file: it keeps small values twice, but is compressed.
@@ -166,11 +172,11 @@ def _check_room(place: Path, part: Path, needed: int) -> None:
     free = free_disk_bytes(part)
     if free < needed + ROOM_BYTES:
         raise RestoreError(
-            f"{place} needs about {needed} bytes of disk, {free} are free; free up space, or use another disk"
+            f"{target} needs about {needed} bytes of disk, {free} are free; free up space, or use another disk"
         )
 
 
-def _remove_rest(part: Path) -> None:
+def _remove_leftovers(part: Path) -> None:
     """Remove what an interrupted attempt has left."""
     for path in part.iterdir():
         if path.is_dir():
@@ -184,12 +190,14 @@ def complete_directory(config: ServerConfig, part: Path, cluster: int, index: in
     members = first_members(config)
     own = next(member.id for member in members if member.name == config.name)
     StateFolders(part).switch_to(index)
+
     storage = SegmentedStorage(part / LOG_DIRECTORY, segment_bytes=config.log_segment_bytes)
     try:
         storage.load()
         storage.reset(index, term, Configuration(tuple(member.id for member in members)))
     finally:
         storage.close()
+
     (part / FEATURES_FILE).touch()
     identity = new_identity(config, cluster, own, random_instance())
     write_identity(part, replace(identity, bootstrapped=True))
@@ -199,6 +207,7 @@ def complete_directory(config: ServerConfig, part: Path, cluster: int, index: in
 def _build_store(
     folder: Path, members: list[Member], path: Path, bump: int, on_progress: OnProgress
 ) -> tuple[load.Loaded, bool, list[str]]:
+    """Load a snapshot file. Returns a summary, whether fencing tokens were bumped, and notes for the operator."""
     with file.open_database(path) as reader, closing(MvccStore.open(folder)) as store:
         ClusterTable(store).bootstrap(members)
         loaded = load.load(reader, store, bump, on_progress)

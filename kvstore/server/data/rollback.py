@@ -42,12 +42,15 @@ class RollbackGuard:
     def check(self, sequence: int) -> None:
         """Exit if the log has a request from this member that is later than `sequence`, the last one that it sent."""
         replica = self._replica
-        seen = replica.store.seen.get(replica.member_id, (0, 0))
-        if seen <= (self._identity.boot, sequence) or self._has_failed or not self._is_current():
+        logged_boot, logged_sequence = replica.store.seen.get(replica.member_id, (0, 0))
+        if (logged_boot, logged_sequence) <= (self._identity.boot, sequence):
             return
+        if self._has_failed or not self._is_current():
+            return
+
         self._has_failed = True
         with suppress(OSError):  # if the write fails, the next start detects the rollback again
-            write_identity(replica.config.data_dir, replace(self._identity, boot=seen[0]))
+            write_identity(replica.config.data_dir, replace(self._identity, boot=logged_boot))
         replica.fail(
             RolledBack(
                 "this member was reset to an older copy of its data directory or of its machine. It has caught up, "
@@ -56,18 +59,20 @@ class RollbackGuard:
         )
 
     def _is_current(self) -> bool:
+        """Whether this member has applied an entry of the current leader's term."""
         replica = self._replica
         return bool(replica.leader_id) and replica.store.applied_term == replica.node.status().term
 
     def stay_out(self, error: LostEntries) -> RolledBack:
         """Mark the data directory so that the member cannot restart on it, and return the error to exit with."""
         replica = self._replica
-        others = [url for one in self._peers.table() if one.id != replica.member_id for url in one.client_urls]
+        others = [member for member in self._peers.table() if member.id != replica.member_id]
+        urls = [url for member in others for url in member.client_urls]
         reason = (
             f"this member has lost log entries that it had acknowledged ({error}): its disk ignored fsync, or it was "
             "reset to an older copy. It may have lost a vote too, so it must stay out. If a newer data directory of it "
             f"exists, put that back. Otherwise, while the others have a quorum, run kvctl member remove "
-            f"{replica.member_id:x}{endpoints_of(others)}; then move its data directory away and start it with --join "
+            f"{replica.member_id:x}{endpoints_of(urls)}; then move its data directory away and start it with --join "
             "(docs/operations/membership.md#a-member-lost-its-disk)"
         )
         file = replica.config.data_dir / LOST_ENTRIES_FILE

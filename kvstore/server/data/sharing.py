@@ -57,57 +57,68 @@ class StateSource:
         calls.methods[OPEN_STATE] = self._answer_open
         calls.methods[READ_STATE] = self._answer_read
 
-    async def _answer_open(self, request: bytes) -> bytes:
+    async def _answer_open(self, raw: bytes) -> bytes:
         """Serve OpenState. The new frozen copy has everything that was committed before the call."""
-        asked = OpenStateRequest.FromString(request)
-        if asked.header:
-            return await self._compare(asked.header)
+        request = OpenStateRequest.FromString(raw)
+        if request.header:
+            return await self._compare(request.header)
         await self._replica.linearizable()
         if len(self._open) >= OPEN_MAX:
             raise TOO_MANY_REQUESTS.fresh()
+
         reader = await self._snapshots.take()
         self._number += 1
-        end = self._traffic.begin("send", asked.member)
+        end = self._traffic.begin("send", request.member)
         self._open[self._number] = _Shared(reader, end, self._close_later(self._number))
         header = SnapshotHeader(reader.meta, self._replica.member_id, self._replica.node.term, reader.files)
         return OpenStateResponse(number=self._number, header=encode_header(header)).SerializeToString()
 
-    async def _compare(self, other: bytes) -> bytes:
+    async def _compare(self, header: bytes) -> bytes:
+        """Report which files of another member's frozen copy this member's store has too."""
         try:
-            files = decode_header(other, self._replica.member_id).files
+            files = decode_header(header, self._replica.member_id).files
         except MalformedMessage as error:
             raise MALFORMED.fresh() from error
         sizes = await in_thread(self._snapshots.sizes_used)
-        common = [at for at, file in enumerate(files) if is_fixed(file.name) and sizes.get(file.name) == file.size]
+        common = [
+            index for index, file in enumerate(files) if is_fixed(file.name) and sizes.get(file.name) == file.size
+        ]
         return OpenStateResponse(common=common).SerializeToString()
 
-    async def _answer_read(self, request: bytes) -> bytes:
-        wanted = ReadStateRequest.FromString(request)
-        if wanted.done:
-            self._close(wanted.number, arrived=True)
+    async def _answer_read(self, raw: bytes) -> bytes:
+        request = ReadStateRequest.FromString(raw)
+        if request.done:
+            self._close(request.number, arrived=True)
             return ReadStateResponse().SerializeToString()
+
         await fail_async("stateBeforeRead")
-        data = await (self._read_used(wanted) if wanted.name else self._read(wanted))
+        read = self._read_current if request.name else self._read_frozen
+        data = await read(request)
         if not data:
             raise GONE.fresh()
         await self._pace.spend(len(data))
-        return ReadStateResponse(piece=encode_piece(Piece(wanted.file, wanted.offset, data))).SerializeToString()
+        return ReadStateResponse(piece=encode_piece(Piece(request.file, request.offset, data))).SerializeToString()
 
-    async def _read(self, wanted: ReadStateRequest) -> bytes:
-        shared = self._open.get(wanted.number)
-        if shared is None or wanted.file >= len(shared.reader.files):
+    async def _read_frozen(self, request: ReadStateRequest) -> bytes:
+        """Read a piece of a frozen copy, and keep that copy open. Returns b"" if there is no such piece."""
+        shared = self._open.get(request.number)
+        if shared is None or request.file >= len(shared.reader.files):
             return b""
         shared.timer.cancel()
-        shared.timer = self._close_later(wanted.number)
-        reader = shared.reader
-        file = reader.files[wanted.file]
-        size = min(PIECE_BYTES_MAX, file.size - wanted.offset)
-        return await in_thread(lambda: reader.read(file.name, wanted.offset, size)) if size > 0 else b""
+        shared.timer = self._close_later(request.number)
 
-    async def _read_used(self, wanted: ReadStateRequest) -> bytes:
-        if not is_fixed(wanted.name):
+        reader = shared.reader
+        file = reader.files[request.file]
+        size = min(PIECE_BYTES_MAX, file.size - request.offset)
+        if size <= 0:
             return b""
-        return await in_thread(lambda: self._snapshots.read_used(wanted.name, wanted.size, wanted.offset))
+        return await in_thread(lambda: reader.read(file.name, request.offset, size))
+
+    async def _read_current(self, request: ReadStateRequest) -> bytes:
+        """Read a piece of an immutable file of the store in use. Returns b"" if there is no such piece."""
+        if not is_fixed(request.name):
+            return b""
+        return await in_thread(lambda: self._snapshots.read_used(request.name, request.size, request.offset))
 
     def _close_later(self, number: int) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(KEEP_SECONDS, self._close, number)

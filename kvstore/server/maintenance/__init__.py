@@ -1,1 +1,1 @@
-"""Background maintenance: compaction, history retention, defragmentation, corruption checks, quota and alarms."""
+"""Background maintenance: alarms, the expiry of keys, erasure, defragmentation and corruption checks."""

@@ -30,7 +30,7 @@ class Alarms:
         self._versions = versions
         # The callbacks waiting for each pending alarm, keyed by (member, type).
         self._raising: dict[tuple[int, int], list[Callable[[], None]]] = {}
-        self._early: set[tuple[int, AlarmType.ValueType]] = set()  # alarms to raise once the cluster has a version
+        self._postponed: set[tuple[int, AlarmType.ValueType]] = set()  # alarms to raise once the cluster has a version
         self.active: list[AlarmMember] = read_alarms(replica.store)  # sorted by type, then by member
 
     def refresh(self) -> None:
@@ -43,10 +43,11 @@ class Alarms:
         for alarm in before:
             if alarm not in self.active:
                 log.info("alarm disarmed", type=name_of(alarm), member=f"{alarm.memberID:x}")
-        if self._early and self._versions.state.cluster is not None:
-            early = self._early
-            self._early = set()
-            for member, kind in sorted(early):
+
+        if self._postponed and self._versions.state.cluster is not None:
+            postponed = self._postponed
+            self._postponed = set()
+            for member, kind in sorted(postponed):
                 self.raise_alarm(kind, member)
 
     async def answer(self, request: AlarmRequest) -> AlarmResponse:
@@ -55,6 +56,7 @@ class Alarms:
         if request.action == AlarmRequest.GET:
             await self._replica.linearizable()
             return AlarmResponse(alarms=of_type(self.active, request.alarm))
+
         is_new = AlarmMember(memberID=request.memberID, alarm=request.alarm) not in self.active
         if request.action == AlarmRequest.ACTIVATE and is_new and len(self.active) >= ALARMS_MAX:
             raise KvError(Code.RESOURCE_EXHAUSTED, f"kvstore: {ALARMS_MAX} alarms are active; disarm some first")
@@ -70,12 +72,13 @@ class Alarms:
         postponed and `done` is called at once.
         """
         if self._versions.state.cluster is None:
-            self._early.add((member, kind))
+            self._postponed.add((member, kind))
             done()
             return
         if AlarmMember(memberID=member, alarm=kind) in self.active:
             done()
             return
+
         waiting = self._raising.get((member, kind))
         if waiting is not None:
             waiting.append(done)
@@ -85,8 +88,8 @@ class Alarms:
         def ended(result: Result) -> None:
             if isinstance(result, KvError):
                 log.warning("could not raise an alarm", type=AlarmType.Name(kind), reason=result.message)
-            for one in self._raising.pop((member, kind)):
-                one()
+            for callback in self._raising.pop((member, kind)):
+                callback()
 
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member, alarm=kind)
         self._replica.propose([Proposal(Op.ALARM, request.SerializeToString(), ended)])

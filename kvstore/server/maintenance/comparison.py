@@ -38,7 +38,7 @@ NOBODY: Final = 0  # stands in for the member id if the corrupt member cannot be
 
 
 @dataclass(slots=True)
-class Found:
+class Report:
     """The result of comparing some consecutive key ranges."""
 
     revision: int
@@ -56,25 +56,25 @@ class Comparison:
         self._replica = replica
         self._calls = calls
         self._peers = peers
-        self._one = asyncio.Lock()  # only one hash is computed at a time
+        self._hashing = asyncio.Lock()  # only one hash is computed at a time
         calls.methods[HASH_RANGES] = self._answer
 
     async def run(self) -> dict[int, list[bytes]]:
-        """Compare all keys, and return the first differing keys of each member, as in `Found.wrong`. Raises KvError."""
+        """Compare all keys, and return the first differing keys of each member. Raises KvError."""
         wrong: dict[int, list[bytes]] = {}
-        found = await self.part(b"", 0)
+        report = await self.part(b"", 0)
         while True:
-            for member, keys in found.wrong.items():
+            for member, keys in report.wrong.items():
                 wrong[member] = (wrong.get(member, []) + keys)[:WRONG_MAX]
-            if not found.next_key:
+            if not report.next_key:
                 return wrong
-            found = await self.part(found.next_key, found.revision)
+            report = await self.part(report.next_key, report.revision)
 
-    async def part(self, key: bytes, revision: int) -> Found:
+    async def part(self, key: bytes, revision: int) -> Report:
         """Compare the next ranges from `key` on. Raises KvError."""
         for _ in range(ATTEMPTS):
             try:
-                return await self._part(key, revision)
+                return await self._compare_ranges(key, revision)
             except KvError as error:
                 if error != COMPACTED:
                     raise
@@ -82,128 +82,150 @@ class Comparison:
                 await self._replica.linearizable()
         raise COMPACTED.fresh()
 
-    async def _part(self, key: bytes, revision: int) -> Found:
+    async def _compare_ranges(self, key: bytes, revision: int) -> Report:
         store = self._replica.store
-        found = Found(revision or store.current_revision, store.compact_revision)
-        request = partial(
-            HashRangesRequest, revision=found.revision, compact_revision=found.compact_revision, erasures=store.erasures
+        report = Report(revision or store.current_revision, store.compact_revision)
+        make_request = partial(
+            HashRangesRequest,
+            revision=report.revision,
+            compact_revision=report.compact_revision,
+            erasures=store.erasures,
         )
-        wanted = request(key=key)
-        own = await self._own(wanted)
-        found.next_key = own.ranges[-1].end
-        wanted.ends.extend([one.end for one in own.ranges])
-        answers = {self._replica.member_id: own} | await self._others(wanted, found)
-        for member, answer in answers.items():
-            found.hashes[member] = crc32(b"".join([one.hash.to_bytes(4, "big") for one in answer.ranges]))
-        for position, end in enumerate(wanted.ends):
-            wrong = self._wrong_members({member: answer.ranges[position] for member, answer in answers.items()})
-            if any(len(found.wrong.get(member, [])) < WRONG_MAX for member in wrong):
-                await self._name(request(key=key, ends=[end], by_key=True), found)
-            key = end
-        return found
 
-    async def _name(self, wanted: HashRangesRequest, found: Found) -> None:
+        request = make_request(key=key)
+        own = await self._hash_locally(request)
+        report.next_key = own.ranges[-1].end
+        request.ends.extend([range_hash.end for range_hash in own.ranges])
+        responses = {self._replica.member_id: own} | await self._query_others(request, report)
+        for member, response in responses.items():
+            hashes = [range_hash.hash.to_bytes(4, "big") for range_hash in response.ranges]
+            report.hashes[member] = crc32(b"".join(hashes))
+
+        for position, end in enumerate(request.ends):
+            wrong = self._wrong_members({member: response.ranges[position] for member, response in responses.items()})
+            if any(len(report.wrong.get(member, [])) < WRONG_MAX for member in wrong):
+                await self._find_differing_keys(make_request(key=key, ends=[end], by_key=True), report)
+            key = end
+        return report
+
+    async def _find_differing_keys(self, request: HashRangesRequest, report: Report) -> None:
         """Find the keys of this range that differ."""
-        answers = {self._replica.member_id: await self._own(wanted)} | await self._others(wanted, found)
-        by_member = {member: {one.end: one for one in answer.ranges} for member, answer in answers.items()}
+        responses = {self._replica.member_id: await self._hash_locally(request)} | await self._query_others(
+            request, report
+        )
+        by_member = {}
+        for member, response in responses.items():
+            by_member[member] = {key_hash.end: key_hash for key_hash in response.ranges}
+
         # A truncated response says nothing about later keys, so compare only up to the earliest truncation.
-        last = min([answer.ranges[-1].end for answer in answers.values() if answer.more], default=None)
+        last = min([response.ranges[-1].end for response in responses.values() if response.more], default=None)
         for key in sorted(set().union(*by_member.values())):
             if last is not None and key > last:
                 break
-            absent = RangeHash()
-            for member in self._wrong_members({member: keys.get(key, absent) for member, keys in by_member.items()}):
-                keys = found.wrong.setdefault(member, [])
+            hashes = {member: by_key.get(key, RangeHash()) for member, by_key in by_member.items()}
+            for member in self._wrong_members(hashes):
+                keys = report.wrong.setdefault(member, [])
                 if len(keys) < WRONG_MAX:
                     keys.append(key)
 
     def _wrong_members(self, hashes: dict[int, RangeHash]) -> set[int]:
         """Return the members whose data differs from the majority's or is internally inconsistent."""
-        damaged = {member for member, one in hashes.items() if one.damaged}
-        others = {member: one.hash for member, one in hashes.items() if member not in damaged}
+        damaged = {member for member, range_hash in hashes.items() if range_hash.damaged}
+        others = {member: range_hash.hash for member, range_hash in hashes.items() if member not in damaged}
         return damaged | differing(others, len(self._peers.table()))
 
     # Requests between members
 
-    async def _others(self, wanted: HashRangesRequest, found: Found) -> dict[int, HashRangesResponse]:
-        """Return the responses of all other members, and record their errors in `found`. Raises COMPACTED."""
+    async def _query_others(self, request: HashRangesRequest, report: Report) -> dict[int, HashRangesResponse]:
+        """Return the responses of all other members, and record their errors in `report`. Raises COMPACTED."""
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
         # Wait for a reconnect only on the first request. Otherwise a member that is down would delay every request.
-        ask = self._ask if wanted.key or wanted.by_key else self._ask_until_connected
-        answers = await asyncio.gather(*[ask(member, wanted) for member in members])
-        given: dict[int, HashRangesResponse] = {}
-        for member, answer in zip(members, answers, strict=True):
-            if isinstance(answer, HashRangesResponse):
-                given[member] = answer
-            elif answer == COMPACTED:
-                raise answer.fresh()
+        is_first = not request.key and not request.by_key
+        ask = self._ask_until_connected if is_first else self._ask
+        responses = await asyncio.gather(*[ask(member, request) for member in members])
+        by_member: dict[int, HashRangesResponse] = {}
+        for member, response in zip(members, responses, strict=True):
+            if isinstance(response, HashRangesResponse):
+                by_member[member] = response
+            elif response == COMPACTED:
+                raise response.fresh()
             else:
-                found.errors[member] = answer
-        return given
+                report.errors[member] = response
+        return by_member
 
-    async def _ask_until_connected(self, member: int, wanted: HashRangesRequest) -> HashRangesResponse | KvError:
+    async def _ask_until_connected(self, member: int, request: HashRangesRequest) -> HashRangesResponse | KvError:
         for _ in range(RECONNECT_ATTEMPTS):
-            answer = await self._ask(member, wanted)
-            if answer != TIMEOUT_CONNECTION_LOST:
-                return answer
+            response = await self._ask(member, request)
+            if response != TIMEOUT_CONNECTION_LOST:
+                return response
             await asyncio.sleep(RECONNECT_PAUSE_SECONDS)
-        return await self._ask(member, wanted)
+        return await self._ask(member, request)
 
-    async def _ask(self, member: int, wanted: HashRangesRequest) -> HashRangesResponse | KvError:
-        request = wanted.SerializeToString()
-        answer = await query(self._calls.ask, member, HASH_RANGES, request, RESPONSE_SECONDS, HashRangesResponse)
-        if isinstance(answer, KvError) or wanted.by_key or len(answer.ranges) == len(wanted.ends):
-            return answer
-        return MALFORMED
+    async def _ask(self, member: int, request: HashRangesRequest) -> HashRangesResponse | KvError:
+        raw = request.SerializeToString()
+        response = await query(self._calls.ask, member, HASH_RANGES, raw, RESPONSE_SECONDS, HashRangesResponse)
+        if isinstance(response, KvError):
+            return response
+        if not request.by_key and len(response.ranges) != len(request.ends):
+            return MALFORMED
+        return response
 
-    async def _answer(self, request: bytes) -> bytes:
+    async def _answer(self, raw: bytes) -> bytes:
         """Serve the RPC HashRanges. Raises KvError."""
-        wanted = HashRangesRequest.FromString(request)
+        request = HashRangesRequest.FromString(raw)
         store = self._replica.store
-        if wanted.revision > store.current_revision or wanted.erasures > store.erasures:
+        if request.revision > store.current_revision or request.erasures > store.erasures:
             await self._replica.linearizable()  # catch up with the caller, which has applied more entries
-        return (await self._own(wanted)).SerializeToString()
+        return (await self._hash_locally(request)).SerializeToString()
 
-    async def _own(self, wanted: HashRangesRequest) -> HashRangesResponse:
-        async with self._one:
+    async def _hash_locally(self, request: HashRangesRequest) -> HashRangesResponse:
+        async with self._hashing:
             with await comparable_view(self._replica.store) as view:
-                if view.erasures != wanted.erasures:
+                if view.erasures != request.erasures:
                     # An erasure changes past values as a compaction does, so the hashes are not comparable.
                     raise COMPACTED.fresh()
-                return await (_by_key(view, wanted) if wanted.by_key else _by_range(view, wanted))
+                if request.by_key:
+                    return await _by_key(view, request)
+                return await _by_range(view, request)
 
 
-async def _by_key(view: ReadView, wanted: HashRangesRequest) -> HashRangesResponse:
-    answer = HashRangesResponse()
+async def _by_key(view: ReadView, request: HashRangesRequest) -> HashRangesResponse:
+    """Hash each key of one range. In the response, the `end` of each item is the key."""
+    response = HashRangesResponse()
     size = 0
-    end = wanted.ends[0] if wanted.ends else b""
-    async with aclosing(hash_keys(view, wanted.key, end, wanted.compact_revision, wanted.revision)) as keys:
-        async for one in keys:
-            if len(answer.ranges) >= KEYS_MAX or size >= KEYS_BYTES_MAX:
-                answer.more = True
+    end = request.ends[0] if request.ends else b""
+    async with aclosing(hash_keys(view, request.key, end, request.compact_revision, request.revision)) as keys:
+        async for key_hash in keys:
+            if len(response.ranges) >= KEYS_MAX or size >= KEYS_BYTES_MAX:
+                response.more = True
                 break
-            if one.versions or one.damaged:
-                answer.ranges.add(end=one.key, hash=one.hash, damaged=one.damaged)
-                size += len(one.key)
-    return answer
+            if key_hash.versions or key_hash.damaged:
+                response.ranges.add(end=key_hash.key, hash=key_hash.hash, damaged=key_hash.damaged)
+                size += len(key_hash.key)
+    return response
 
 
-async def _by_range(view: ReadView, wanted: HashRangesRequest) -> HashRangesResponse:
-    answer = HashRangesResponse()
+async def _by_range(view: ReadView, request: HashRangesRequest) -> HashRangesResponse:
+    """Hash the requested ranges. If the request names no ends, this member chooses the ranges."""
+    response = HashRangesResponse()
     size = 0
-    ends = list(wanted.ends)
-    async with aclosing(hash_ranges(view, wanted.key, ends, wanted.compact_revision, wanted.revision)) as ranges:
-        async for one in ranges:
-            answer.ranges.add(end=one.end, hash=one.hash, damaged=one.damaged)
-            size += len(one.end)
-            if not ends and (len(answer.ranges) >= RANGES_MAX or size >= ENDS_BYTES_MAX):
+    ends = list(request.ends)
+    async with aclosing(hash_ranges(view, request.key, ends, request.compact_revision, request.revision)) as ranges:
+        async for range_hash in ranges:
+            response.ranges.add(end=range_hash.end, hash=range_hash.hash, damaged=range_hash.damaged)
+            size += len(range_hash.end)
+            is_full = len(response.ranges) >= RANGES_MAX or size >= ENDS_BYTES_MAX
+            if is_full and not ends:
                 break
-    return answer
+    return response
 
 
 def differing(hashes: dict[int, int], members: int) -> set[int]:
     """Return the members whose hash differs from the majority's, or {NOBODY} if no hash has a majority."""
-    [(most, count)] = Counter(hashes.values()).most_common(1) or [(0, 0)]
-    if count == len(hashes):
+    counts = Counter(hashes.values())
+    if len(counts) <= 1:
         return set()
-    return {member for member, value in hashes.items() if value != most} if count > members // 2 else {NOBODY}
+    [(commonest, count)] = counts.most_common(1)
+    if count <= members // 2:
+        return {NOBODY}
+    return {member for member, value in hashes.items() if value != commonest}

@@ -44,6 +44,8 @@ START_SECONDS: Final = 60.0  # timeout for peers' responses at startup; the memb
 
 @final
 class Corruption:
+    """Compares this member's data with that of its peers, and raises alarms or starts repairs."""
+
     def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, alarms: Alarms) -> None:
         self._replica = replica
         self._calls = calls
@@ -51,7 +53,7 @@ class Corruption:
         self._alarms = alarms
         self.tasks = TaskHashes(replica, calls, peers)
         self.comparison = Comparison(replica, calls, peers)
-        self._one = asyncio.Lock()  # only one hash is computed at a time
+        self._hashing = asyncio.Lock()  # only one hash is computed at a time
         self._compared_compact_revision = 0
         self.damaged = asyncio.Event()  # set when this member must stop, and restart with another member's state
         calls.methods[HASH_KV] = self.answer
@@ -70,10 +72,12 @@ class Corruption:
                 repair.mark(config.data_dir, str(error), self._peers.table())
                 self.damaged.set()
                 await asyncio.get_running_loop().create_future()  # block until this member stops, so it never serves
+
         if was_repaired:
             log.info("this member is repaired: its state matches its peers")
             repair.settle(config.data_dir)
             spawn(self._disarm())
+
         if config.corrupt_check_time:
             spawn(self._run(config.corrupt_check_time, lambda: True))
         if config.compact_hash_check:
@@ -86,10 +90,10 @@ class Corruption:
         revision = parse_request(HashKVRequest, request).revision
         if revision > self._replica.store.current_revision:
             await self._replica.linearizable()  # catch up with the caller, which has applied that revision
-        return (await self._own(revision)).SerializeToString()
+        return (await self._hash_locally(revision)).SerializeToString()
 
-    async def _own(self, revision: int) -> MemberHash:
-        async with self._one:
+    async def _hash_locally(self, revision: int) -> MemberHash:
+        async with self._hashing:
             with await comparable_view(self._replica.store) as view:
                 key = await corrupt_key(view)
                 if key is not None:
@@ -98,16 +102,16 @@ class Corruption:
                     )
                     raise CORRUPT.fresh()
                 with HASHES_BY_REVISION.time():
-                    value, compact, at = await hash_kv(view, revision)
+                    value, compact_revision, hash_revision = await hash_kv(view, revision)
                 return MemberHash(
                     header=self._replica.header_message(view.current_revision),
                     hash=value,
-                    compact_revision=compact,
-                    hash_revision=at,
+                    compact_revision=compact_revision,
+                    hash_revision=hash_revision,
                     erasures=view.erasures,
                 )
 
-    async def _others(self, revision: int, timeout: float) -> dict[int, MemberHash | KvError]:
+    async def _query_others(self, revision: int, timeout: float) -> dict[int, MemberHash | KvError]:
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
         request = HashKVRequest(revision=revision).SerializeToString()
         queries = [query(self._calls.ask, member, HASH_KV, request, timeout, MemberHash) for member in members]
@@ -123,19 +127,19 @@ class Corruption:
         else:
             await self._calls.ask(member, REPAIR, request, RESPONSE_SECONDS)
 
-    async def _answer_repair(self, request: bytes) -> bytes:
+    async def _answer_repair(self, raw: bytes) -> bytes:
         """Serve the RPC Repair: mark this member's state as corrupt, so that it restarts with a healthy copy.
 
         Raises KvError if the correct state is unknown or the disk has no room for a copy. The member then keeps
         serving.
         """
-        wanted = RepairRequest.FromString(request)
+        request = RepairRequest.FromString(raw)
         if not self.damaged.is_set():
             # Check for disk space first. The copy is stored next to the old state, and the member is down meanwhile.
             engine = self._replica.store.engine
             require_disk("repair this member", engine.path, engine.size_bytes())
             await repair.agreeing(self._calls.ask, self._peers.table(), self._replica.member_id)
-            repair.mark(self._replica.config.data_dir, wanted.reason, self._peers.table())
+            repair.mark(self._replica.config.data_dir, request.reason, self._peers.table())
             self.damaged.set()
         return b""
 
@@ -155,19 +159,20 @@ class Corruption:
     async def check_at_start(self) -> None:
         """Compare this member with the peers that respond in time. Raises StoreCorrupt if it must not serve."""
         try:
-            own = await self._own(0)
+            own = await self._hash_locally(0)
         except KvError as error:
-            raise self._damaged("its rows are inconsistent") from error
-        answers = await self._others(own.hash_revision, START_SECONDS)
-        found = _comparable(own, answers)
-        differing = [self._peers.name_of(member) for member, value in found.items() if value != own.hash]
-        agreeing = 1 + len(found) - len(differing)
-        log.info("compared the store with other members", revision=own.hash_revision, members=len(found))
-        if differing and agreeing <= len(self._peers.table()) // 2:
-            names = ", ".join(sorted(differing))
-            raise self._damaged(f"at revision {own.hash_revision} it differs from that of {names}")
+            raise self._corruption_error("its rows are inconsistent") from error
 
-    def _damaged(self, what: str) -> StoreCorrupt:
+        responses = await self._query_others(own.hash_revision, START_SECONDS)
+        hashes = _comparable(own, responses)
+        dissenters = [self._peers.name_of(member) for member, value in hashes.items() if value != own.hash]
+        agreeing = 1 + len(hashes) - len(dissenters)
+        log.info("compared the store with other members", revision=own.hash_revision, members=len(hashes))
+        if dissenters and agreeing <= len(self._peers.table()) // 2:
+            names = ", ".join(sorted(dissenters))
+            raise self._corruption_error(f"at revision {own.hash_revision} it differs from that of {names}")
+
+    def _corruption_error(self, what: str) -> StoreCorrupt:
         return StoreCorrupt(
             f"found data inconsistency with peers: the store in {self._replica.store.engine.path}: {what}. Start it "
             "with --repair-from-peers: it will copy its peers' data and keep its own log"
@@ -189,34 +194,40 @@ class Corruption:
     async def compare(self) -> None:
         """Compare all members, and raise an alarm for each that differs from the others."""
         replica = self._replica
-        damaged: set[int] = set()
+        corrupt: set[int] = set()
         revision = replica.store.current_revision
         own = None
         self._compared_compact_revision = replica.store.compact_revision
         try:
-            own = await self._own(revision)
+            own = await self._hash_locally(revision)
         except KvError as error:
             if error != CORRUPT:
                 # The revision was compacted meanwhile.
                 log.info("could not compare the members", reason=error.message)
                 return
-            damaged.add(replica.member_id)
-        answers = await self._others(revision, RESPONSE_SECONDS)
-        damaged |= {member for member, answer in answers.items() if answer == CORRUPT}
+            corrupt.add(replica.member_id)
+
+        responses = await self._query_others(revision, RESPONSE_SECONDS)
+        corrupt |= {member for member, response in responses.items() if response == CORRUPT}
         if own is not None:
-            hashes = _comparable(own, answers) | {replica.member_id: own.hash}
-            damaged |= differing(hashes, len(self._peers.table()))
-            log.info("compared the members", revision=revision, members=len(hashes), corrupt=len(damaged))
+            hashes = _comparable(own, responses) | {replica.member_id: own.hash}
+            corrupt |= differing(hashes, len(self._peers.table()))
+            log.info("compared the members", revision=revision, members=len(hashes), corrupt=len(corrupt))
+
         hashes = await self.tasks.compare()
-        damaged |= differing(hashes, len(self._peers.table())) if hashes else set()
-        for member in sorted(damaged):
+        corrupt |= differing(hashes, len(self._peers.table()))
+        if corrupt:
+            await self._handle_corrupt(sorted(corrupt))
+
+    async def _handle_corrupt(self, members: list[int]) -> None:
+        repairs = self._replica.config.repair_from_peers
+        for member in members:
             log.error("member is corrupt", member=self._name(member))
-            if not replica.config.repair_from_peers:
+            if not repairs:
                 self._alarms.raise_alarm(AlarmType.CORRUPT, member)
-        if damaged:
-            await self._log_differing_keys()
-        if replica.config.repair_from_peers:
-            for member in sorted(damaged):
+        await self._log_differing_keys()
+        if repairs:
+            for member in members:
                 await self._repair_or_alarm(member)
 
     async def _repair_or_alarm(self, member: int) -> None:
@@ -243,12 +254,14 @@ class Corruption:
         return self._peers.name_of(member) if member else "unknown"
 
 
-def _comparable(own: MemberHash, answers: dict[int, MemberHash | KvError]) -> dict[int, int]:
+def _comparable(own: MemberHash, responses: dict[int, MemberHash | KvError]) -> dict[int, int]:
     """Return the hashes that have the same revision, compact revision and number of erasures as `own`."""
-    return {
-        member: answer.hash
-        for member, answer in answers.items()
-        if isinstance(answer, MemberHash)
-        and (answer.hash_revision, answer.compact_revision) == (own.hash_revision, own.compact_revision)
-        and answer.erasures == own.erasures
-    }
+    hashes = {}
+    for member, response in responses.items():
+        if isinstance(response, MemberHash) and _scope(response) == _scope(own):
+            hashes[member] = response.hash
+    return hashes
+
+
+def _scope(member_hash: MemberHash) -> tuple[int, int, int]:
+    return member_hash.hash_revision, member_hash.compact_revision, member_hash.erasures

@@ -31,12 +31,12 @@ class Defragmenter:
     def __init__(self, replica: Replica, compactor: Compactor) -> None:
         self._replica = replica
         self._compactor = compactor
-        self._one = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._waiting = 0
 
     @property
     def running(self) -> bool:
-        return self._one.locked()
+        return self._lock.locked()
 
     async def run(self) -> None:
         """Defragment the store.
@@ -47,7 +47,7 @@ class Defragmenter:
             raise TOO_MANY_REQUESTS.fresh()
         self._waiting += 1
         try:
-            async with self._one:
+            async with self._lock:
                 with DEFRAGMENTS.time():
                     await self._run()
         finally:
@@ -58,6 +58,7 @@ class Defragmenter:
         pruned = replica.store.first_revision
         while self._compactor.done_revision < pruned:  # noqa: ASYNC110  # rows that still exist would be kept
             await asyncio.sleep(POLL_SECONDS)
+
         engine = replica.store.engine
         begun = replica.now()
         before = engine.size_bytes()
@@ -66,6 +67,7 @@ class Defragmenter:
         needed = min(before, 2 * replica.store.size_bytes() + history_bytes(replica.store))
         require_disk("defragment", engine.path, needed)
         require_memory("defragment", BUFFER_BYTES)  # the flush starts a new memtable
+
         log.info("defragmenting", bytes=before)
         logged_at = begun
         await fail_async("defragBeforeMerge")

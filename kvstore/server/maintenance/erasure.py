@@ -3,12 +3,12 @@
 Every member does this by itself when it finds an erasure in its state, whether the log or a snapshot brought it. So
 the work needs no leader, and a member that was down does it when it returns.
 
-    step                                                     recorded in
-    1. empty the values in the rows (mvcc/history/erasing.py)  the row `m erased`
+    step                                                        recorded in
+    1. empty the values in the rows (mvcc/history/erasing.py)   the row `m erased`
     2. delete the log's files up to its present end
-    3. rewrite the store's files (mvcc/engine/scrubbing.py)           the row `m scrubbed`
+    3. rewrite the store's files (mvcc/engine/scrubbing.py)     the row `m scrubbed`
     4. wait until older frozen copies and files are removed
-    5. replace the log that is shipped to --backup-dir         the file DATA/erased
+    5. replace the log that is shipped to --backup-dir          the file DATA/erased
 
 The two rows describe the database, so a snapshot includes them. The file describes this data directory, and names the
 state that it was written for. After a snapshot has replaced that state, the first four steps run again.
@@ -16,7 +16,7 @@ state that it was written for. After a snapshot has replaced that state, the fir
 
 import asyncio
 from contextlib import closing, suppress
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import structlog
 
@@ -57,6 +57,13 @@ RESPONSE_SECONDS: Final = 1.5
 _TIMERS: Final = 256  # timers that are read at once
 
 
+class _Finished(NamedTuple):
+    """The content of FINISHED_FILE."""
+
+    erasures: int = 0  # how many erasures are finished
+    state: str = ""  # the name of the state's directory
+
+
 @final
 class Eraser:
     def __init__(
@@ -79,8 +86,8 @@ class Eraser:
         self._snapshot_files = snapshot_files
         self._rows_due = asyncio.Event()
         self._files_due = asyncio.Event()
-        self._activity = self._problem = ""
-        # The content of FINISHED_FILE: the number of finished erasures, and the name of the state's directory.
+        self._activity = ""  # the current step, for the operator
+        self._problem = ""  # why that step cannot proceed
         self._recorded = self._read_finished()
         calls.methods[ERASED] = self._answer
 
@@ -89,50 +96,51 @@ class Eraser:
     async def check_possible(self, user: str) -> None:
         """Raises KvError if a member runs an older version, or lacks the disk space to rewrite its files."""
         await self._features.require_level("erasing history", schema.LEVEL_DELIVERY, user)
-        for one in await self._ask_all():
-            if one.no_room:
-                raise KvError(Code.RESOURCE_EXHAUSTED, f"{one.no_room} (on member {one.name})")
+        for progress in await self._ask_all():
+            if progress.no_room:
+                raise KvError(Code.RESOURCE_EXHAUSTED, f"{progress.no_room} (on member {progress.name})")
 
-    async def propose(self, wanted: Erasure, who: Identity, tag: bytes = b"") -> Erasure:
+    async def propose(self, erasure: Erasure, who: Identity, tag: bytes = b"") -> Erasure:
         """Propose an erasure, and return it as it was recorded. Raises KvError."""
-        command = HistoryCommand(erase=wanted)
+        command = HistoryCommand(erase=erasure)
         command.erase.time = self._replica.agreed_time()
         raw = command.SerializeToString()
         result = await self._replica.propose_one(Op.HISTORY, raw, who.user, who.revision, tag=tag)
         return Erasure.FromString(result.body)
 
     async def progress_of_all(self) -> list[ErasureProgress]:
-        found = await self._ask_all()
-        for one in found:
-            one.no_room = ""
-        return found
+        reports = await self._ask_all()
+        for progress in reports:
+            progress.no_room = ""
+        return reports
 
     async def _ask_all(self) -> list[ErasureProgress]:
         return await asyncio.gather(*[self._ask(member.id) for member in self._peers.table()])
 
     async def _ask(self, member: int) -> ErasureProgress:
         if member == self._replica.member_id:
-            found: ErasureProgress | KvError = self._progress()
+            progress: ErasureProgress | KvError = self._progress()
         else:
-            found = await query(self._calls.ask, member, ERASED, b"", RESPONSE_SECONDS, ErasureProgress)
-        if isinstance(found, KvError):
+            progress = await query(self._calls.ask, member, ERASED, b"", RESPONSE_SECONDS, ErasureProgress)
+        if isinstance(progress, KvError):
             unreachable = "unreachable; it erases the values when it is back"
-            found = ErasureProgress(problem=found.message if found == MALFORMED else unreachable)
-        found.member, found.name = member, self._peers.name_of(member)
-        return found
+            progress = ErasureProgress(problem=progress.message if progress == MALFORMED else unreachable)
+        progress.member = member
+        progress.name = self._peers.name_of(member)
+        return progress
 
     async def _answer(self, _: bytes) -> bytes:
         return self._progress().SerializeToString()
 
     def _progress(self) -> ErasureProgress:
         activity = "erasing the values" if self._store.erased < self._store.erasures else self._activity
-        found = ErasureProgress(finished=self.finished, activity=activity, problem=self._problem)
+        progress = ErasureProgress(finished=self.finished, activity=activity, problem=self._problem)
         if self._store.erasures and any(name.startswith("state-") for name in self._other_folders()):
             # Report no progress while a snapshot arrives: its sender may not have erased the values yet.
-            found.finished = 0
-            found.activity = "receiving a snapshot"
-        found.no_room = self._no_room()
-        return found
+            progress.finished = 0
+            progress.activity = "receiving a snapshot"
+        progress.no_room = self._no_room()
+        return progress
 
     def _no_room(self) -> str:
         """Return an error message if the disk has no room for a second copy of the store, or "" if it has."""
@@ -147,8 +155,10 @@ class Eraser:
     @property
     def finished(self) -> int:
         """The number of erasures whose values have been removed from all files of this member."""
-        number, state = self._recorded
-        return number if state == self._store.engine.path.name and number <= self._store.erasures else 0
+        is_same_state = self._recorded.state == self._store.engine.path.name
+        if is_same_state and self._recorded.erasures <= self._store.erasures:
+            return self._recorded.erasures
+        return 0
 
     def refresh(self) -> None:
         """Wake `run_rows` if an erasure is unfinished. Call this whenever an erasure may have been applied."""
@@ -181,12 +191,14 @@ class Eraser:
             state = store.engine.path.name
             if self.finished >= number:
                 continue
+
             log.info("removing erased values from the files", erasure=number)
             await self._purge_log(shipper)
             await self._scrub_store(compactor, number, state)
             await self._wait_for_old_files(state)
-            if number != self._recorded[0] and store.engine.path.name == state:
+            if number != self._recorded.erasures and store.engine.path.name == state:
                 await self._replace_shipped_log(shipper)
+
             await fail_async("eraseBeforeFinish")
             if store.engine.path.name == state:
                 await self._record_finished(number, state)
@@ -199,6 +211,7 @@ class Eraser:
         store = self._store
         self._activity = "deleting the Raft log's files"
         await replica.node.seal_log()
+
         deadline = replica.now() + CATCH_UP_SECONDS
         durable = 0
         while (last := self._storage.sealed_index) is not None:
@@ -214,26 +227,32 @@ class Eraser:
 
     async def _scrub_store(self, compactor: Compactor, number: int, state: str) -> None:
         store = self._store
-        if int.from_bytes(store.get(schema.META_SCRUBBED) or b"", "big") >= number:
+        scrubbed = int.from_bytes(store.get(schema.META_SCRUBBED) or b"", "big")
+        if scrubbed >= number:
             return
+
         self._activity = "rewriting the store's files"
         # Wait for pending deletions. Pruned history and the keys of a large lease revocation are already invisible, but
         # their rows still hold values.
         while compactor.running or compactor.pending or any(store.ended.values()):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
         await self._wait_for_journals()
-        while problem := self._no_room().removeprefix("etcdserver: "):
-            if not self._problem:
-                log.warning("cannot finish an erasure yet", reason=problem)
-            self._problem = problem
-            await asyncio.sleep(ROOM_POLL_SECONDS)
-        self._problem = ""
+        await self._wait_for_room()
+
         await fail_async("eraseBeforeScrub")
         if store.engine.path.name == state and await scrub(store):
             batch = store.engine.batch()
             batch.put(schema.META_SCRUBBED, schema.pack_u64(number))
             store.write(batch)
             await store.flush()
+
+    async def _wait_for_room(self) -> None:
+        while problem := self._no_room().removeprefix("etcdserver: "):
+            if not self._problem:
+                log.warning("cannot finish an erasure yet", reason=problem)
+            self._problem = problem
+            await asyncio.sleep(ROOM_POLL_SECONDS)
+        self._problem = ""
 
     async def _wait_for_journals(self) -> None:
         """Wait until the timers have deleted the journals of the workflow runs that are deleted by now."""
@@ -275,16 +294,17 @@ class Eraser:
     def _other_folders(self) -> set[str]:
         """Return the names of all frozen copies, snapshot files, incoming states and replaced states."""
         folders = self._folders
-        return {path.name for path in (*folders.orphans(), folders.arriving(folders.arrived())) if path.exists()}
+        paths = [*folders.orphans(), folders.arriving(folders.arrived())]
+        return {path.name for path in paths if path.exists()}
 
-    def _read_finished(self) -> tuple[int, str]:
+    def _read_finished(self) -> _Finished:
         if self._store.erasures:
             with suppress(OSError, ValueError):  # if the file is missing or unreadable, the steps run again
                 number, state = (self._folders.path / FINISHED_FILE).read_text(encoding="ascii").split()
-                return int(number), state
-        return 0, ""
+                return _Finished(int(number), state)
+        return _Finished()
 
     async def _record_finished(self, number: int, state: str) -> None:
         path = self._folders.path / FINISHED_FILE
         await in_thread(lambda: path.write_text(f"{number} {state}\n", encoding="ascii"))
-        self._recorded = number, state
+        self._recorded = _Finished(number, state)

@@ -87,7 +87,9 @@ class KeyExpiry:
         requests = sum([sequence for _, sequence in self._store.seen.values()])
         if requests != self._requests + 1:  # a request other than our own last proposal was applied
             self._busy_at = now
-        keys = (BUSY_KEYS if self._is_busy(now) else IDLE_KEYS) + max(created - self._created, 0)
+
+        keys = BUSY_KEYS if self._is_busy(now) else IDLE_KEYS
+        keys += max(created - self._created, 0)
         self._requests = requests
         self._created = created
         return min(keys, EXPIRED_KEYS_MAX)
@@ -108,12 +110,13 @@ class KeyExpiry:
 
     async def sweep(self) -> None:
         """Remove the rows of cancelled TTLs with distant deadlines. They would count towards the quota until then."""
-        at = deadline_row(self._replica.log_time() + SWEEP_AFTER_NS)
-        while at and self._is_in_charge():
-            cancelled, at = self._find_cancelled(at)
+        next_row = deadline_row(self._replica.log_time() + SWEEP_AFTER_NS)
+        while next_row and self._is_in_charge():
+            cancelled, next_row = self._find_cancelled(next_row)
             if cancelled:
                 await self._propose(KeysExpiry(limit=len(cancelled), cancelled=cancelled))
-            await asyncio.sleep(GATHER_SECONDS if len(cancelled) > SWEEP_KEYS // 2 else SWEEP_SECONDS)
+            has_many = len(cancelled) > SWEEP_KEYS // 2
+            await asyncio.sleep(GATHER_SECONDS if has_many else SWEEP_SECONDS)
 
     def _find_cancelled(self, first: bytes) -> tuple[list[bytes], bytes]:
         """Scan some deadline rows, starting at the row `first`.
@@ -122,15 +125,15 @@ class KeyExpiry:
         """
         store = self._store
         size = 0
-        at = b""
+        next_row = b""
         cancelled = []
         for row in store.scan(first, schema.after(schema.DEADLINE)).keys(SWEEP_KEYS):
-            key = split_deadline(row)[1]
-            at = row + b"\0"
+            _, key = split_deadline(row)
+            next_row = row + b"\0"
             kv = store.get_latest(key)
             if kv is None or store.deadline_of(key, kv) == NEVER:
                 cancelled.append(key)
             size += len(kv or key)
             if size > SWEEP_BYTES:
                 break
-        return cancelled, at
+        return cancelled, next_row

@@ -48,30 +48,31 @@ class TaskHashes:
         self._calls = calls
         self._peers = peers
         # The asyncio task that hashes the state at the newest mark, keyed by the mark's id.
-        self._found: dict[int, asyncio.Task[int]] = {}
+        self._hashing: dict[int, asyncio.Task[int]] = {}
         calls.methods[HASH_TASKS] = self._answer
 
     def marked(self, mark: int) -> None:
         """Start hashing the state, because the entry with this mark has just been applied."""
-        for task in self._found.values():
+        for task in self._hashing.values():
             task.cancel()
         view = self._replica.store.view()
         hashing = asyncio.get_running_loop().create_task(hash_tasks(view))
         hashing.add_done_callback(lambda _: view.close())  # runs even if the task is cancelled before it starts
-        self._found = {mark: hashing}
+        self._hashing = {mark: hashing}
 
     async def _answer(self, request: bytes) -> bytes:
         await self._replica.linearizable()  # wait until this member has applied the mark's log entry
-        return _HASH.pack(await self.own(_MARK.unpack(request)[0]))
+        [mark] = _MARK.unpack(request)
+        return _HASH.pack(await self.own(mark))
 
     async def own(self, mark: int) -> int:
         """Return this member's hash as of the log entry `mark`. Raises KvError if a newer mark has been applied."""
-        found = self._found.get(mark)
-        if found is not None:
-            await asyncio.wait([found])
-        if found is None or found.cancelled():
+        hashing = self._hashing.get(mark)
+        if hashing is not None:
+            await asyncio.wait([hashing])
+        if hashing is None or hashing.cancelled():
             raise TIMEOUT.fresh()
-        return found.result()
+        return hashing.result()
 
     async def compare(self) -> dict[int, int]:
         """Return the hash of each responding member, including this one, or {} if there are no tasks or no quorum."""
@@ -84,10 +85,11 @@ class TaskHashes:
         except KvError as error:
             log.info("could not compare the tasks of the members", reason=error.message)
             return {}
+
         members = [member.id for member in self._peers.table() if member.id != self._replica.member_id]
         hashes = await asyncio.gather(*[self._ask(member, mark) for member in members])
-        found = dict(zip(members, hashes, strict=True)) | {self._replica.member_id: own}
-        return {member: value for member, value in found.items() if value is not None}
+        by_member = dict(zip(members, hashes, strict=True)) | {self._replica.member_id: own}
+        return {member: value for member, value in by_member.items() if value is not None}
 
     async def _ask(self, member: int, mark: int) -> int | None:
         try:

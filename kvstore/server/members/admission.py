@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError
 from kvstore.errors import NO_LEADER, NOT_LEADER, TOO_MANY_REQUESTS, Code, KvError
 from kvstore.pb.command_pb2 import Invitation
 from kvstore.pb.peer_pb2 import JoinRequest, JoinResponse, MemberView
+from kvstore.server.members.features import supported_level
 from kvstore.server.members.leader_calls import JOIN, LeaderCalls, ask_members, parse_request
 from kvstore.server.members.membership import Membership
 from kvstore.server.members.peers import Peers
@@ -41,6 +42,8 @@ INVITED_MAX: Final = 1000  # maximum number of open invitations
 
 @final
 class Admission:
+    """Serves join requests, and issues invitations."""
+
     def __init__(
         self,
         replica: Replica,
@@ -57,28 +60,28 @@ class Admission:
         self._waiting = 0
         calls.methods[JOIN] = self.answer
 
-    async def answer(self, request: bytes) -> bytes:
+    async def answer(self, raw: bytes) -> bytes:
         """Serve the RPC Join, which comes from a new member or is forwarded by the member that it contacted."""
         replica = self._replica
-        asked = parse_request(JoinRequest, request)
-        urls = good_peer_urls(asked.peer_urls)
-        tls = replica.config.client_tls
-        if not asked.token and (replica.store.auth.enabled or (tls is not None and tls.client_auth)):
-            self._check_proven()
+        request = parse_request(JoinRequest, raw)
+        urls = good_peer_urls(request.peer_urls)
+        if not request.token and self._clients_must_authenticate():
+            self._require_peer_certificate()
         if len(urls) > URLS_MAX:
             raise _refused(f"a member can have at most {URLS_MAX} peer URLs, not {len(urls)}")
         if not replica.leads:
-            return await self._forward(asked)
+            return await self._forward(request)
+
         if self._waiting >= WAITING_MAX:
             raise TOO_MANY_REQUESTS.fresh()
         self._waiting += 1
         try:
             for url in urls:
-                await self._call_back(url, asked.ticket)
-            member_id = await self._membership.admit(urls, asked.token)
+                await self._call_back(url, request.ticket)
+            member_id = await self._membership.admit(urls, request.token)
         finally:
             self._waiting -= 1
-        log.info("admitted a new member", name=asked.name, member=f"{member_id:x}", peer_urls=urls)
+        log.info("admitted a new member", name=request.name, member=f"{member_id:x}", peer_urls=urls)
         return JoinResponse(member_id=member_id, view=self._peers.view()).SerializeToString()
 
     async def invite(self, seconds: int) -> str:
@@ -87,15 +90,23 @@ class Admission:
         if not 0 <= seconds <= INVITED_SECONDS_MAX:
             raise _refused(f"an invitation can be valid for at most {INVITED_SECONDS_MAX // 86400} days")
         now = self._replica.agreed_time() // 1_000_000_000
-        if sum([until > now for until in self._replica.cluster.invitations().values()]) >= INVITED_MAX:
+        open_invitations = [until for until in self._replica.cluster.invitations().values() if until > now]
+        if len(open_invitations) >= INVITED_MAX:
             raise _refused(f"{INVITED_MAX} invitations are open; wait until one expires")
+
         token = secrets.token_hex(24)
         invitation = Invitation(hash=token_hash(token), until=now + (seconds or INVITED_SECONDS), made=now)
         publish.invitation.CopyFrom(invitation)
         await self._replica.propose_one(Op.MEMBER_PUBLISH, publish.SerializeToString())
         return token
 
-    def _check_proven(self) -> None:
+    def _clients_must_authenticate(self) -> bool:
+        if self._replica.store.auth.enabled:
+            return True
+        tls = self._replica.config.client_tls
+        return tls is not None and tls.client_auth
+
+    def _require_peer_certificate(self) -> None:
         """Refuse a new member without a token, unless the peer port has verified its certificate."""
         tls = self._replica.config.peer_tls
         if tls is None or not tls.client_auth:
@@ -104,12 +115,12 @@ class Admission:
                 "`kvctl member invite` prints a token for its --join-token"
             )
 
-    async def _forward(self, asked: JoinRequest) -> bytes:
-        if asked.forwarded:
+    async def _forward(self, request: JoinRequest) -> bytes:
+        if request.forwarded:
             raise NOT_LEADER.fresh()
-        asked.forwarded = True
+        request.forwarded = True
         try:
-            return await self._calls.call(JOIN, asked.SerializeToString(), self._replica.config.request_timeout)
+            return await self._calls.call(JOIN, request.SerializeToString(), self._replica.config.request_timeout)
         except KvError as error:
             if error.code is Code.UNIMPLEMENTED:
                 # The process at the leader's address is waiting to join, so the leader has lost its data.
@@ -117,6 +128,7 @@ class Admission:
             raise
 
     async def _call_back(self, url: str, ticket: str) -> None:
+        """Check that the new member responds at `url`, and supports the cluster's feature level. Raises KvError."""
         try:
             view = MemberView.FromString(await ask_members(url, CALL_BACK_SECONDS, self._transport.channel_factory))
         except (KvError, DecodeError) as error:
@@ -126,6 +138,7 @@ class Admission:
                 f"the leader {leader} cannot reach the new member at {url}; correct its "
                 f"--initial-advertise-peer-urls, --listen-peer-urls or the firewall ({reason})"
             ) from None
+
         if view.cluster_id:
             is_own = view.cluster_id == self._replica.cluster_id
             cluster = "this cluster" if is_own else f"another cluster, {view.cluster_id:x}"
@@ -135,8 +148,9 @@ class Admission:
             )
         if not ticket or view.ticket != ticket:
             raise _refused(f"{url} is the address of another new member; correct --initial-advertise-peer-urls")
+
         level = self._replica.store.feature_level
-        if max(view.feature_level, view.held_level) < level:
+        if supported_level(view) < level:
             raise _refused(
                 f"the cluster is at feature level {level}, which the new member's release does not support; "
                 "upgrade the new member"

@@ -39,17 +39,20 @@ ServerFactory = Callable[[list[tuple[str, Any]]], Any]  # creates the server for
 
 async def join(config: ServerConfig, channel_factory: ChannelFactory, server_factory: ServerFactory) -> Joining:
     """Join the cluster of the members that --join names. Raises JoinRefused."""
-    own = config.initial_advertise_peer_urls or await reachable_at(config)
-    others = [url for url in config.join if url not in own]
-    if not others:
+    own_urls = config.initial_advertise_peer_urls or await reachable_at(config)
+    other_urls = [url for url in config.join if url not in own_urls]
+    if not other_urls:
         raise JoinRefused(
             f"--join={','.join(config.join)} is this member's own address; give the address of another member"
         )
+
     ticket = secrets.token_hex(16)
-    request = JoinRequest(name=config.name, peer_urls=own, ticket=ticket, token=config.join_token).SerializeToString()
+    request = JoinRequest(
+        name=config.name, peer_urls=own_urls, ticket=ticket, token=config.join_token
+    ).SerializeToString()
     async with serve_identity(config, server_factory, ticket):
-        answer = await _ask(others, request, channel_factory)
-    return Joining.of(answer.view, answer.member_id)
+        response = await _request_admission(other_urls, request, channel_factory)
+    return Joining.of(response.view, response.member_id)
 
 
 async def check_cluster(config: ServerConfig, cluster_id: int, channel_factory: ChannelFactory) -> None:
@@ -57,12 +60,14 @@ async def check_cluster(config: ServerConfig, cluster_id: int, channel_factory: 
 
     If no peer responds, the restart is allowed. Raises JoinRefused.
     """
-    flag, urls = ("--join", config.join) if config.join else ("--initial-cluster", tuple(other_peer_urls(config)))
-    found = [view.cluster_id for view in (await look(urls, channel_factory)).values() if view.cluster_id]
-    if found and cluster_id not in found:
+    flag = "--join" if config.join else "--initial-cluster"
+    urls = config.join or tuple(other_peer_urls(config))
+    views = await look(urls, channel_factory)
+    clusters = [view.cluster_id for view in views.values() if view.cluster_id]
+    if clusters and cluster_id not in clusters:
         raise JoinRefused(
             f"data directory {config.data_dir} belongs to cluster {cluster_id:x}, but {flag}={','.join(urls)} "
-            f"leads to cluster {found[0]:x}; correct --data-dir or remove {flag}. Keep this directory: a member "
+            f"leads to cluster {clusters[0]:x}; correct --data-dir or remove {flag}. Keep this directory: a member "
             "that joins the other cluster does not bring its data along"
         )
 
@@ -75,7 +80,9 @@ async def reachable_at(config: ServerConfig) -> tuple[str, ...]:
         host = parts.hostname or ""
         if host in ANY_HOSTS:
             host = await asyncio.to_thread(_own_address, config.join[0])
-        urls.append(f"{parts.scheme}://{f'[{host}]' if ':' in host else host}:{parts.port}")
+        if ":" in host:  # an IPv6 address
+            host = f"[{host}]"
+        urls.append(f"{parts.scheme}://{host}:{parts.port}")
     return tuple(sorted(urls))
 
 
@@ -87,9 +94,9 @@ def _own_address(url: str) -> str:
     parts = urlsplit(url)
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind, protocol) as asking:
-            asking.connect(address)
-            return str(asking.getsockname()[0])
+        with socket.socket(family, kind, protocol) as probe:
+            probe.connect(address)
+            return str(probe.getsockname()[0])
     except OSError as error:
         raise JoinRefused(f"--join={url}: {error.strerror or error}") from None
 
@@ -118,27 +125,29 @@ async def serve_identity(
         await server.stop(None)
 
 
-async def _ask(urls: list[str], request: bytes, channel_factory: ChannelFactory) -> JoinResponse:
+async def _request_admission(urls: list[str], request: bytes, channel_factory: ChannelFactory) -> JoinResponse:
     """Send Join to each URL in turn, until a member admits this one or a retry is pointless."""
     loop = asyncio.get_running_loop()
-    until = loop.time() + WAIT_SECONDS
+    deadline = loop.time() + WAIT_SECONDS
     while True:
         reasons = []
-        may_pass = False
+        is_transient = False
         for url in urls:
             try:
-                return _checked(await ask_peer(url, JOIN, request, RESPONSE_SECONDS, channel_factory))
+                return _decode_response(await ask_peer(url, JOIN, request, RESPONSE_SECONDS, channel_factory))
             except KvError as error:
-                may_pass = may_pass or error.code in TRANSIENT_CODES
-                reasons.append(f"{url}: {await _explained(url, error, channel_factory)}")
+                if error.code in TRANSIENT_CODES:
+                    is_transient = True
+                reasons.append(f"{url}: {await _explain_failure(url, error, channel_factory)}")
+
         reason = "; ".join(reasons)
-        if not may_pass or loop.time() >= until:
+        if not is_transient or loop.time() >= deadline:
             raise JoinRefused(f"cannot join: {reason}")
         log.info("cannot join yet", reason=reason)
         await asyncio.sleep(POLL_SECONDS)
 
 
-def _checked(answer: bytes) -> JoinResponse:
+def _decode_response(answer: bytes) -> JoinResponse:
     """Decode and validate the response to Join. Raises KvError."""
     try:
         response = JoinResponse.FromString(answer)
@@ -148,7 +157,7 @@ def _checked(answer: bytes) -> JoinResponse:
     return response
 
 
-async def _explained(url: str, error: KvError, channel_factory: ChannelFactory) -> str:
+async def _explain_failure(url: str, error: KvError, channel_factory: ChannelFactory) -> str:
     """Explain to the operator why the member at `url` did not admit this one."""
     if error.code is Code.UNIMPLEMENTED:
         if await look((url,), channel_factory):
@@ -166,11 +175,11 @@ async def _explained(url: str, error: KvError, channel_factory: ChannelFactory) 
 async def look(urls: tuple[str, ...], channel_factory: ChannelFactory) -> dict[str, MemberView]:
     """Return the member view of each URL that responds."""
 
-    async def one(url: str) -> MemberView | None:
+    async def view_at(url: str) -> MemberView | None:
         try:
             return MemberView.FromString(await ask_members(url, POLL_SECONDS, channel_factory))
         except (KvError, DecodeError):
             return None
 
-    views = await asyncio.gather(*[one(url) for url in urls])
+    views = await asyncio.gather(*[view_at(url) for url in urls])
     return {url: view for url, view in zip(urls, views, strict=True) if view is not None}

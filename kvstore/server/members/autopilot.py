@@ -70,138 +70,203 @@ class Autopilot:
         self._voters_max = voters_max
         self._replace_after = replace_after
         self._unreachable_since: dict[int, float] = {}  # keyed by voter
-        self._looked = float("-inf")
+        self._polled_at = float("-inf")
         self._last_index = 0  # the leader's last log index at the previous poll
         self.keeps_up: dict[int, float] = {}  # for each member that kept up at the last poll, when it began to
 
-    def look(self, now: float, last_index: int, members: Iterable[Seen], wanted: int = 0) -> list[Plan]:
+    def look(self, now: float, last_index: int, members: Iterable[Seen], target: int = 0) -> list[Plan]:
         """Return a plan for each learner, each unreachable voter and one surplus voter.
 
-        At most one of the plans promotes or demotes. `wanted` is the target number of voters; 0 if none is set, which
+        At most one of the plans promotes or demotes. `target` is the target number of voters; 0 if none is set, which
         allows up to `voters_max`.
         """
-        if now - self._looked > PAUSE_SECONDS:
+        members = list(members)
+        self._observe(now, last_index, members)
+        learners = [member for member in members if member.is_learner]
+        voters = [member for member in members if not member.is_learner]
+        unreachable = _unreachable(voters)
+        surplus = _describe_surplus(voters, target)
+
+        plans = [self._plan_unreachable(now, voter, surplus) for voter in unreachable]
+        if surplus and not unreachable:
+            plans.append(self._plan_surplus(now, voters, surplus))
+        learners.sort(key=lambda learner: self._voters_in_zone(now, learner, voters))
+        plans += [self._plan_learner(now, last_index, learner, voters, target) for learner in learners]
+        return _one_at_a_time(plans)
+
+    def _observe(self, now: float, last_index: int, members: list[Seen]) -> None:
+        """Note since when each member has kept up, and since when each voter has been unreachable."""
+        if now - self._polled_at > PAUSE_SECONDS:
             self.keeps_up.clear()
             self._unreachable_since.clear()
             self._last_index = last_index
-        members = list(members)
-        learners = [one for one in members if one.is_learner]
-        voters = [one for one in members if not one.is_learner]
-        current = [one.id for one in members if one.answers and one.match_index >= self._last_index]
-        self.keeps_up = {one: self.keeps_up.get(one, now) for one in current}
-        away = [one for one in voters if not one.answers]
-        self._unreachable_since = {
-            one.id: self._unreachable_since.get(one.id, now) for one in away if not one.is_reached
-        }
-        self._looked = now
-        self._last_index = last_index
-        too_many = f"there are {len(voters)} voters, and {wanted} are wanted" if 0 < wanted < len(voters) else ""
-        plans = [self._plan_unreachable(now, one, too_many) for one in away]
-        if too_many and not away:
-            plans.append(self._plan_surplus(now, voters, too_many))
-        learners.sort(key=lambda learner: self._in_zone(now, learner, voters))
-        plans += [self._plan_learner(now, last_index, one, voters, wanted) for one in learners]
-        return _one_at_a_time(plans)
 
-    def _in_zone(self, now: float, learner: Seen, voters: list[Seen]) -> int:
+        keeps_up = {}
+        unreachable_since = {}
+        for member in members:
+            if member.answers:
+                if member.match_index >= self._last_index:
+                    keeps_up[member.id] = self.keeps_up.get(member.id, now)
+            elif not member.is_learner and not member.is_reached:
+                unreachable_since[member.id] = self._unreachable_since.get(member.id, now)
+
+        self.keeps_up = keeps_up
+        self._unreachable_since = unreachable_since
+        self._polled_at = now
+        self._last_index = last_index
+
+    def _voters_in_zone(self, now: float, learner: Seen, voters: list[Seen]) -> int:
         """Return the number of voters in the learner's zone, not counting those that are due for replacement."""
-        return sum([one.zone == learner.zone and not self._is_lost(now, one) for one in voters])
+        zones = [voter.zone for voter in voters if not self._is_lost(now, voter)]
+        return zones.count(learner.zone)
 
     def _is_lost(self, now: float, voter: Seen) -> bool:
-        return 0 < self._replace_after <= now - self._unreachable_since.get(voter.id, now)
+        """Whether the voter has been unreachable for long enough to be replaced."""
+        if self._replace_after <= 0:
+            return False
+        return now - self._unreachable_since.get(voter.id, now) >= self._replace_after
 
-    def _plan_unreachable(self, now: float, voter: Seen, too_many: str) -> Plan:
+    def _plan_unreachable(self, now: float, voter: Seen, surplus: str) -> Plan:
         if voter.is_reached:
             return Plan(member=voter.id, text=f"stays a voter: {CUT_OFF}")
-        unreachable = now - self._unreachable_since[voter.id]
-        left = self._replace_after - unreachable
+
+        seconds = now - self._unreachable_since[voter.id]
+        seconds_left = self._replace_after - seconds
         if not self._replace_after:
             text = "stays a voter"
-        elif too_many and left > 0:
-            text = f"stays a voter for {left:.0f} s, then becomes a learner, as {too_many}"
-        elif too_many:
-            text = f"becomes a learner: it has been unreachable for {unreachable:.0f} s, and {too_many}"
+        elif surplus and seconds_left > 0:
+            text = f"stays a voter for {seconds_left:.0f} s, then becomes a learner, as {surplus}"
+        elif surplus:
+            text = f"becomes a learner: it has been unreachable for {seconds:.0f} s, and {surplus}"
             return Plan(member=voter.id, demote=True, text=text)
-        elif left > 0:
-            text = f"stays a voter for {left:.0f} s, then a learner that keeps up can take its vote"
+        elif seconds_left > 0:
+            text = f"stays a voter for {seconds_left:.0f} s, then a learner that keeps up can take its vote"
         else:
             text = "stays a voter until a learner that keeps up can take its vote"
         return Plan(member=voter.id, text=text + _what_to_do(voter))
 
-    def _plan_surplus(self, now: float, voters: list[Seen], too_many: str) -> Plan:
+    def _plan_surplus(self, now: float, voters: list[Seen], surplus: str) -> Plan:
         """Choose the voter to demote when there are too many and all are reachable."""
-        others = [one for one in voters if not one.leads]
-        able = [one for one in others if one.forwards]
-        if not able:
+        followers = [voter for voter in voters if not voter.leads]
+        candidates = [voter for voter in followers if voter.forwards]
+        if not candidates:
             text = (
-                f"stays a voter, although {too_many}: as a learner it would refuse its clients; start it with "
-                f"--learner-forwards, or `kvctl member remove {others[0].id:x}`"
+                f"stays a voter, although {surplus}: as a learner it would refuse its clients; start it with "
+                f"--learner-forwards, or `kvctl member remove {followers[0].id:x}`"
             )
-            return Plan(member=others[0].id, text=text)
-        zones = [one.zone for one in voters]
-        chosen = max(able, key=lambda one: (one.id not in self.keeps_up, zones.count(one.zone), one.vote_after > 0))
-        unsteady = {one.id for one in voters if now - self.keeps_up.get(one.id, now) < STEADY_SECONDS}
-        waits = " and ".join([one.name for one in voters if one.id in unsteady - {chosen.id}])
-        if waits:
-            return Plan(member=chosen.id, text=f"becomes a learner when {waits} can be relied on, as {too_many}")
-        where = f"; zone {chosen.zone} has {zones.count(chosen.zone)} of them" if chosen.zone else ""
-        return Plan(member=chosen.id, demote=True, text=f"becomes a learner: {too_many}{where}")
+            return Plan(member=followers[0].id, text=text)
 
-    def _plan_learner(self, now: float, last_index: int, learner: Seen, voters: list[Seen], wanted: int) -> Plan:
-        waits = self._not_ready(now, last_index, learner)
-        if waits:
-            return Plan(member=learner.id, text=waits)
-        away = [one for one in voters if not one.answers]
-        lost = [one for one in away if self._is_lost(now, one)]
-        beside = self._in_zone(now, learner, voters)
-        where = f"; zone {learner.zone} has {beside or 'no'} other voter{'s' * (beside != 1)}" if learner.zone else ""
-        if lost and not 0 < wanted < len(voters):
-            unreachable = now - self._unreachable_since[lost[0].id]
-            text = f"takes the vote of {lost[0].name}, which has been unreachable for {unreachable:.0f} s{where}"
-            return Plan(member=learner.id, promote=True, text=text, replaces=lost[0].id)
-        waits = self._no_room(learner, voters, away, wanted)
-        text = waits or f"becomes a voter: it has kept up for {learner.vote_after:g} s{where}"
-        return Plan(member=learner.id, promote=not waits, text=text)
+        zones = [voter.zone for voter in voters]
+
+        def demotion_rank(voter: Seen) -> tuple[bool, int, bool]:
+            is_lagging = voter.id not in self.keeps_up
+            can_be_promoted_again = voter.vote_after > 0
+            return is_lagging, zones.count(voter.zone), can_be_promoted_again
+
+        chosen = max(candidates, key=demotion_rank)
+        remaining = [voter for voter in voters if voter.id != chosen.id]
+        unsteady = [voter for voter in remaining if now - self.keeps_up.get(voter.id, now) < STEADY_SECONDS]
+        if unsteady:
+            text = f"becomes a learner when {_names(unsteady)} can be relied on, as {surplus}"
+            return Plan(member=chosen.id, text=text)
+
+        text = f"becomes a learner: {surplus}"
+        if chosen.zone:
+            text += f"; zone {chosen.zone} has {zones.count(chosen.zone)} of them"
+        return Plan(member=chosen.id, demote=True, text=text)
+
+    def _plan_learner(self, now: float, last_index: int, learner: Seen, voters: list[Seen], target: int) -> Plan:
+        obstacle = self._not_ready(now, last_index, learner)
+        if obstacle:
+            return Plan(member=learner.id, text=obstacle)
+
+        zone_note = _describe_zone(learner.zone, self._voters_in_zone(now, learner, voters))
+        lost = [voter for voter in _unreachable(voters) if self._is_lost(now, voter)]
+        if lost and not _describe_surplus(voters, target):
+            replaced = lost[0]
+            seconds = now - self._unreachable_since[replaced.id]
+            text = f"takes the vote of {replaced.name}, which has been unreachable for {seconds:.0f} s{zone_note}"
+            return Plan(member=learner.id, promote=True, text=text, replaces=replaced.id)
+
+        obstacle = self._no_room(learner, voters, target)
+        if obstacle:
+            return Plan(member=learner.id, text=obstacle)
+        text = f"becomes a voter: it has kept up for {learner.vote_after:g} s{zone_note}"
+        return Plan(member=learner.id, promote=True, text=text)
 
     def _not_ready(self, now: float, last_index: int, learner: Seen) -> str:
         """Return why the learner cannot become a voter now, or "" if it can."""
         if not learner.answers:
-            return f"stays a learner{f': {CUT_OFF}' if learner.is_reached else _what_to_do(learner)}"
+            if learner.is_reached:
+                return f"stays a learner: {CUT_OFF}"
+            return "stays a learner" + _what_to_do(learner)
         if not learner.vote_after:
             return f"stays a learner until `kvctl member promote {learner.id:x}`: automatic promotion is off for it"
+
         since = self.keeps_up.get(learner.id)
         if since is None:
             return f"stays a learner: it is catching up and {last_index - learner.match_index:,} log entries behind"
-        left = learner.vote_after - (now - since)
-        return f"becomes a voter in {left:.0f} s if it keeps up" if left > 0 else ""
+        seconds_left = learner.vote_after - (now - since)
+        return f"becomes a voter in {seconds_left:.0f} s if it keeps up" if seconds_left > 0 else ""
 
-    def _no_room(self, learner: Seen, voters: list[Seen], away: list[Seen], wanted: int) -> str:
+    def _no_room(self, learner: Seen, voters: list[Seen], target: int) -> str:
         """Return why no voter should be added, or "" if one may be."""
-        if len(voters) >= (wanted or self._voters_max) and not (len(voters) == wanted and _spreads(learner, voters)):
-            why = f", and {wanted} are wanted" if wanted else " (--voters-max)"
-            return f"is a standby learner: there are {len(voters)} voters{why}"
-        names = " and ".join([one.name for one in away])
-        return f"stays a learner while {names} {'are' if len(away) > 1 else 'is'} unreachable" if away else ""
+        has_enough = len(voters) >= (target or self._voters_max)
+        rebalances_zones = len(voters) == target and _spreads(learner, voters)
+        if has_enough and not rebalances_zones:
+            limit = f", and {target} are wanted" if target else " (--voters-max)"
+            return f"is a standby learner: there are {len(voters)} voters{limit}"
+
+        unreachable = _unreachable(voters)
+        if not unreachable:
+            return ""
+        verb = "are" if len(unreachable) > 1 else "is"
+        return f"stays a learner while {_names(unreachable)} {verb} unreachable"
+
+
+def _unreachable(voters: list[Seen]) -> list[Seen]:
+    return [voter for voter in voters if not voter.answers]
 
 
 def _spreads(learner: Seen, voters: list[Seen]) -> bool:
     """Whether promoting the learner and demoting some voter would spread the votes more evenly over the zones."""
-    zones = [one.zone for one in voters]
+    if not learner.zone:
+        return False
+    zones = [voter.zone for voter in voters]
+    demotable = [voter for voter in voters if voter.forwards and not voter.leads]
     # The move helps only if another zone has at least two voters more than the learner's zone.
-    least = zones.count(learner.zone) + 2
-    able = [one.zone for one in voters if one.zone and one.forwards and not one.leads]
-    return bool(learner.zone) and any(zones.count(zone) >= least for zone in able)
+    crowded = zones.count(learner.zone) + 2
+    return any(zones.count(voter.zone) >= crowded for voter in demotable if voter.zone)
 
 
 def _one_at_a_time(plans: list[Plan]) -> list[Plan]:
     """Keep the first promotion or demotion, and postpone the others to be reconsidered at a later poll."""
-    happen = [plan for plan in plans if plan.promote or plan.demote]
-    return [
-        Plan(member=plan.member, text=f"becomes a {'voter' if plan.promote else 'learner'} after the others")
-        if plan in happen[1:]
-        else plan
-        for plan in plans
-    ]
+    changes = [plan for plan in plans if plan.promote or plan.demote]
+    return [_postponed(plan) if plan in changes[1:] else plan for plan in plans]
+
+
+def _postponed(plan: Plan) -> Plan:
+    role = "voter" if plan.promote else "learner"
+    return Plan(member=plan.member, text=f"becomes a {role} after the others")
+
+
+def _describe_surplus(voters: list[Seen], target: int) -> str:
+    """Return a text that says that there are too many voters, or "" if there are not."""
+    if target and len(voters) > target:
+        return f"there are {len(voters)} voters, and {target} are wanted"
+    return ""
+
+
+def _describe_zone(zone: str, voters: int) -> str:
+    if not zone:
+        return ""
+    if voters == 1:
+        return f"; zone {zone} has 1 other voter"
+    return f"; zone {zone} has {voters or 'no'} other voters"
+
+
+def _names(members: list[Seen]) -> str:
+    return " and ".join([member.name for member in members])
 
 
 def _what_to_do(member: Seen) -> str:

@@ -17,6 +17,7 @@ from kvstore.server.members.membership import Membership
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 from kvstore.state.cluster.alarms import read_alarms
+from kvstore.state.cluster.members import Member
 from raft.types import NO_NODE, NodeId
 
 log = structlog.get_logger(__name__)
@@ -48,7 +49,10 @@ class AutopilotLoop:
     def successor(self) -> NodeId:
         """Return the voter that should take over from a stopping leader, or NO_NODE if none is preferred."""
         voters = self._replica.node.status().configuration.voters  # the ranking may predate a removal
-        return next((one for one in self._priority.preferred if one in voters and self._peers.answers(one)), NO_NODE)
+        for member in self._priority.preferred:
+            if member in voters and self._peers.answers(member):
+                return member
+        return NO_NODE
 
     def _new_autopilot(self) -> Autopilot:
         return Autopilot(self._replica.config.voters_max, self._replica.config.replace_after)
@@ -63,47 +67,57 @@ class AutopilotLoop:
                 self._priority.not_leading()
 
     async def _look(self) -> None:
+        """Poll the members once, make new plans, and act on them."""
         replica = self._replica
         members = self._peers.table()
-        wanted = replica.cluster.voters_wanted()
-        has_priorities = any(self._peers.priority_of(one.id) for one in members)
-        # Learners are always queried. Voters are queried only if one of them may be demoted or made the leader.
-        asked = members if wanted or has_priorities else [one for one in members if one.is_learner]
-        connected = [one.id for one in asked if one.name and self._peers.connected_since(one.id) is not None]
-        # A member of an older release does not report `vote_after_ms`, and so is never promoted automatically.
-        found = await query_members(self._calls, self._peers, connected)
-        views = {one: view for one, view in found.items() if view is not None}
+        voter_target = replica.cluster.voters_wanted()
+        views = await query_members(self._calls, self._peers, self._members_to_query(members, voter_target))
+
         status = replica.node.status()
         if status.term != self._term:
-            self._term, self._autopilot = status.term, self._new_autopilot()
-        seen = [
-            Seen(
-                id=one.id,
-                name=self._peers.name_of(one.id),
-                is_learner=one.is_learner,
-                leads=one.id == replica.member_id,
-                answers=self._peers.answers(one.id),
-                is_reached=self._failure_detector.is_reached(one.id),
-                zone=self._peers.zone_of(one.id),
-                match_index=status.progress[one.id].match_index,
-                vote_after=views[one.id].vote_after_ms / 1000 if one.id in views else 0.0,
-                forwards=one.id in views and views[one.id].learner_forwards,
-                priority=views[one.id].leader_priority if one.id in views else self._peers.priority_of(one.id),
-                unfit=self._unfit(one.id, views.get(one.id)),
-                chosen_term=views[one.id].chosen_term if one.id in views else self._peers.chosen_term,
-            )
-            for one in members
-            if one.id in status.progress
-        ]
+            self._term = status.term
+            self._autopilot = self._new_autopilot()
+        seen = []
+        for member in members:
+            if member.id in status.progress:
+                seen.append(self._observe(member, status.progress[member.id].match_index, views.get(member.id)))
         self._applied = replica.store.applied_index
-        changes = self._autopilot.look(replica.now(), status.last_index, seen, wanted)
-        self.plans = self._priority.look(replica.now(), status.term, seen, self._autopilot.keeps_up) + changes
-        changes_voters = any(plan.promote or plan.demote for plan in changes)
-        for plan in self.plans:
-            if (plan.promote or plan.demote) and replica.config.autopilot:
-                await self._carry_out(plan, {one.id: one.answers for one in seen if not one.is_learner})
-            elif plan.lead and replica.config.autopilot and not changes_voters and not self._peers.is_stopping:
-                await self._hand_over(plan)
+
+        voter_plans = self._autopilot.look(replica.now(), status.last_index, seen, voter_target)
+        leader_plans = self._priority.look(replica.now(), status.term, seen, self._autopilot.keeps_up)
+        self.plans = leader_plans + voter_plans
+        if replica.config.autopilot:
+            await self._act(seen)
+
+    def _members_to_query(self, members: list[Member], voter_target: int) -> list[int]:
+        """Learners are always queried. Voters are queried only if one of them may be demoted or made the leader."""
+        has_priorities = any(self._peers.priority_of(member.id) for member in members)
+        if not voter_target and not has_priorities:
+            members = [member for member in members if member.is_learner]
+        started = [member.id for member in members if member.name]
+        return [member for member in started if self._peers.connected_since(member) is not None]
+
+    def _observe(self, member: Member, match_index: int, view: MemberView | None) -> Seen:
+        """Combine what the leader knows of a member with `view`, which is the member's own report, if there is one."""
+        peers = self._peers
+        unfit = self._unfit(member.id, view)
+        if view is None:
+            view = MemberView(leader_priority=peers.priority_of(member.id), chosen_term=peers.chosen_term)
+        return Seen(
+            id=member.id,
+            name=peers.name_of(member.id),
+            is_learner=member.is_learner,
+            leads=member.id == self._replica.member_id,
+            answers=peers.answers(member.id),
+            is_reached=self._failure_detector.is_reached(member.id),
+            zone=peers.zone_of(member.id),
+            match_index=match_index,
+            vote_after=view.vote_after_ms / 1000,
+            forwards=view.learner_forwards,
+            priority=view.leader_priority,
+            unfit=unfit,
+            chosen_term=view.chosen_term,
+        )
 
     def _unfit(self, member: int, view: MemberView | None) -> str:
         """Return why a member should not become the leader now, or "" if it may."""
@@ -111,12 +125,27 @@ class AutopilotLoop:
             return "it does not respond"
         if view.is_stopping:
             return "it is stopping"
-        if view.lacks_majority or member in self._replica.node.unfit_peers:
-            return "it reaches no majority" if view.lacks_majority else "it is not fit"
+        if view.lacks_majority:
+            return "it reaches no majority"
+        if member in self._replica.node.unfit_peers:
+            return "it is not fit"
         if any(alarm.memberID == member for alarm in read_alarms(self._replica.store)):
             return "it has an alarm"
         # A member that is behind in applying the log could not serve clients as the leader.
         return "it is catching up" if view.index < self._applied else ""
+
+    async def _act(self, seen: list[Seen]) -> None:
+        """Change the voters if a plan says so. Only otherwise may leadership be transferred."""
+        changes = [plan for plan in self.plans if plan.promote or plan.demote]
+        voters = {member.id: member.answers for member in seen if not member.is_learner}
+        for plan in changes:
+            await self._carry_out(plan, voters)
+        if changes or self._peers.is_stopping:
+            return
+
+        for plan in self.plans:
+            if plan.lead:
+                await self._hand_over(plan)
 
     async def _hand_over(self, plan: Plan) -> None:
         peer = self._peers.name_of(plan.member)
@@ -128,9 +157,13 @@ class AutopilotLoop:
     async def _carry_out(self, plan: Plan, voters: dict[int, bool]) -> None:
         """Execute a plan. `voters` says which voters were reachable when the plan was made."""
         log.info("autopilot is changing the voters", peer=self._peers.name_of(plan.member), next=plan.text)
-        request = {"ID": f"{plan.member:x}", **({"replaces": f"{plan.replaces:x}"} if plan.replaces else {})}
+        action = "AutopilotDemote" if plan.demote else "AutopilotPromote"
+        request = {"ID": f"{plan.member:x}"}
+        if plan.replaces:
+            request["replaces"] = f"{plan.replaces:x}"
+
         try:
-            with recording("AutopilotDemote" if plan.demote else "AutopilotPromote", request=request):
+            with recording(action, request=request):
                 if plan.demote:
                     await self._membership.demote(plan.member, voters)
                 elif plan.replaces:

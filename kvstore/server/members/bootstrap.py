@@ -64,11 +64,12 @@ async def agree_on_members(
     )
     if own.promise and own.name not in dict(members_of(own.promise)):
         raise JoinRefused(f"this member has promised to bootstrap {own.promise}, where it has a different --name")
+
     logged = ""
     async with serve_identity(config, server_factory, ticket, own):
         while True:
-            seen = await look(config.join, channel_factory)
-            step = next_step(own, ticket, seen, may_restore=config.backup_on_bootstrap == "restore")
+            views = await look(config.join, channel_factory)
+            step = next_step(own, ticket, views, may_restore=config.backup_on_bootstrap == "restore")
             if step.action is Action.BOOTSTRAP:
                 log.info("bootstrapping cluster", members=step.text)
                 return _with_initial_members(config, step.text)
@@ -80,20 +81,22 @@ async def agree_on_members(
                 _write_promise(config.data_dir, step.text)
                 own.promise = step.text
                 continue
+
             if step.text != logged:
                 logged = step.text
                 log.info("waiting to bootstrap the cluster", reason=logged)
             await asyncio.sleep(POLL_SECONDS)
 
 
-def next_step(own: Founder, ticket: str, seen: Mapping[str, MemberView], *, may_restore: bool = False) -> Step:
-    """Decide the next step after polling the initial members. seen: the responses by URL."""
-    clusters = {view.cluster_id: url for url, view in seen.items() if view.cluster_id}
+def next_step(own: Founder, ticket: str, views: Mapping[str, MemberView], *, may_restore: bool = False) -> Step:
+    """Decide the next step after polling the initial members. `views` has their responses by URL."""
+    clusters = {view.cluster_id: url for url, view in views.items() if view.cluster_id}
     if clusters:
-        return _beside(own, clusters, may_restore)
-    if problem := _problem(own, ticket, seen):
+        return _step_beside_cluster(own, clusters, may_restore)
+    if problem := _problem(own, ticket, views):
         return Step(Action.WAIT, problem)
-    members = ",".join(sorted([f"{view.founder.name}={url}" for url, view in seen.items()]))
+
+    members = ",".join(sorted([f"{view.founder.name}={url}" for url, view in views.items()]))
     if not own.promise:
         return Step(Action.PROMISE, members)
     if own.promise != members:
@@ -102,29 +105,30 @@ def next_step(own: Founder, ticket: str, seen: Mapping[str, MemberView], *, may_
             f"already promised to bootstrap {own.promise}, but now sees {members}; "
             "use an empty --data-dir for the new list",
         )
-    others = [f"{view.founder.name} at {url}" for url, view in seen.items() if view.founder.promise != members]
-    if others:
-        return Step(Action.WAIT, f"not promised yet by {', '.join(others)}: {members}")
+
+    undecided = [f"{view.founder.name} at {url}" for url, view in views.items() if view.founder.promise != members]
+    if undecided:
+        return Step(Action.WAIT, f"not promised yet by {', '.join(undecided)}: {members}")
     return Step(Action.BOOTSTRAP, members)
 
 
-def _problem(own: Founder, ticket: str, seen: Mapping[str, MemberView]) -> str:
+def _problem(own: Founder, ticket: str, views: Mapping[str, MemberView]) -> str:
     """Return why the initial members cannot agree on a list yet, or "" if they can."""
-    missing = [url for url in own.addresses if url not in seen]
+    missing = [url for url in own.addresses if url not in views]
     if missing:
         return f"no member is reachable at {', '.join(missing)}"
-    for url, view in seen.items():
-        if (list(view.founder.addresses), view.founder.token) != (list(own.addresses), own.token):
+    for url, view in views.items():
+        if list(view.founder.addresses) != list(own.addresses) or view.founder.token != own.token:
             return f"{url} was started with another --join, --bootstrap-expect or --initial-cluster-token"
-    if ticket not in [view.ticket for view in seen.values()]:
+    if ticket not in [view.ticket for view in views.values()]:
         return "this member is not an initial member and will join after the bootstrap"
-    names = sorted([view.founder.name for view in seen.values()])
+    names = sorted([view.founder.name for view in views.values()])
     if len(set(names)) < len(names):
         return f"two of {', '.join(names)} have the same --name, or two addresses are the same"
     return ""
 
 
-def _beside(own: Founder, clusters: Mapping[int, str], may_restore: bool) -> Step:
+def _step_beside_cluster(own: Founder, clusters: Mapping[int, str], may_restore: bool) -> Step:
     """Decide the next step when some initial members already belong to a cluster.
 
     Normally the cluster id is derived from the promised member list. A restored cluster has a different id, so with
@@ -135,7 +139,7 @@ def _beside(own: Founder, clusters: Mapping[int, str], may_restore: bool) -> Ste
     promised = cluster_id([member_id([url], own.token) for _, url in members_of(own.promise)])
     if promised in clusters or may_restore:
         return Step(Action.BOOTSTRAP, own.promise)  # the cluster exists, so all initial members have promised
-    [*_, (other, url)] = clusters.items()
+    other, url = list(clusters.items())[-1]
     return Step(
         Action.REFUSE,
         f"this member has promised to bootstrap {own.promise}, but {url} belongs to another cluster, {other:x}; "
@@ -145,7 +149,11 @@ def _beside(own: Founder, clusters: Mapping[int, str], may_restore: bool) -> Ste
 
 def members_of(promise: str) -> list[tuple[str, str]]:
     """Return the name and the URL of each member in a promised list."""
-    return [(name, url) for name, _, url in (part.partition("=") for part in promise.split(","))]
+    members = []
+    for member in promise.split(","):
+        name, _, url = member.partition("=")
+        members.append((name, url))
+    return members
 
 
 def _with_initial_members(config: ServerConfig, promise: str) -> ServerConfig:

@@ -47,19 +47,23 @@ NO_AGREEMENT: Final = KvError(
 
 
 class _Reading(NamedTuple):
-    """A reading of a peer's clock: it showed `wall` between the local monotonic times `asked` and `answered`."""
+    """A reading of a peer's clock, which showed `wall` at some moment between two local monotonic times."""
 
     wall: int
-    asked: int
-    answered: int
+    sent_at: int
+    received_at: int
 
     def at(self, now: int, own_wall: int) -> int:
         """Estimate the peer's clock at `now`, as the value closest to `own_wall` within the measurement error."""
-        return min(max(own_wall, self.wall + now - self.answered), self.wall + now - self.asked)
+        earliest = self.wall + now - self.received_at
+        latest = self.wall + now - self.sent_at
+        return min(max(own_wall, earliest), latest)
 
 
 @final
 class Clocks:
+    """Measures the voters' clocks, and derives the log time, the cluster time and the agreed time."""
+
     def __init__(
         self, replica: Replica, calls: LeaderCalls, peers: Peers, features: FeatureGate, monotonic: Nanoseconds
     ) -> None:
@@ -70,11 +74,11 @@ class Clocks:
         self._monotonic = monotonic
         self._entry_clock = EntryClock(monotonic)
         self._readings: dict[int, _Reading] = {}
-        self._asked: set[int] = set()  # members to which a request is in flight
-        self._asking = Background()
-        self._is_set = False  # whether this member has learnt the time since it started
+        self._in_flight: set[int] = set()  # members to which a request is in flight
+        self._queries = Background()
+        self._knows_time = False  # whether this member has learnt the time since it started
         self._ready_term = 0  # the last term in which this member became ready to create entries as the leader
-        self._holds_since: float | None = None
+        self._waiting_since: float | None = None
         self._skewed: set[int] = set()  # members whose skew has been logged
         self._was_ahead = False
         calls.methods[CLOCK] = self._answer
@@ -87,7 +91,7 @@ class Clocks:
 
     def saw_fresh_entry(self) -> None:
         """Record that this member has applied an entry created after its start, and so knows the current time."""
-        self._is_set = True
+        self._knows_time = True
 
     # The times
 
@@ -97,8 +101,12 @@ class Clocks:
 
     def log_time(self) -> int:
         """Estimate the current log time. Works on any member, even one that has not caught up."""
-        bounds = None if self._is_set and self._replica.leads else self._bounds(self._offset)
-        return self.stamp() if bounds is None else max(self.stamp(), bounds.earliest)
+        if self._knows_time and self._replica.leads:
+            return self.stamp()
+        bounds = self._bounds(self._offset)
+        if bounds is None:
+            return self.stamp()
+        return max(self.stamp(), bounds.earliest)
 
     def expiry_time(self) -> int:
         """Estimate the log time at which TTLs are checked.
@@ -106,7 +114,9 @@ class Clocks:
         Unlike `log_time`, this estimate follows a jump of the wall clocks only gradually, as the times of log entries
         do. A member that has just started uses the wall clocks, since it does not know how long the cluster was down.
         """
-        return self.stamp() if self._is_set else max(self.stamp(), self.agreed_time() + self._offset)
+        if self._knows_time:
+            return self.stamp()
+        return max(self.stamp(), self.agreed_time() + self._offset)
 
     def _steer(self) -> None:
         self.stamp()  # advance the entry clock to the time of the last applied entry
@@ -123,10 +133,12 @@ class Clocks:
         Without a majority, return the earlier of the cluster time and this member's wall clock.
         """
         bounds = self._bounds(0)
-        if bounds is not None:
-            return bounds.earliest if bounds.earliest == bounds.latest else bounds.nearest(self.cluster_time())
-        wall = self._replica.wall_clock()
-        return min(wall, self.cluster_time()) if self._is_set else wall
+        if bounds is None:
+            wall = self._replica.wall_clock()
+            return min(wall, self.cluster_time()) if self._knows_time else wall
+        if bounds.earliest == bounds.latest:
+            return bounds.earliest
+        return bounds.nearest(self.cluster_time())
 
     @property
     def is_agreed(self) -> bool:
@@ -155,7 +167,9 @@ class Clocks:
     def _led_term(self) -> int:
         """Return the current term if this member leads and has applied an entry of that term, and otherwise 0."""
         replica = self._replica
-        return replica.node.term if replica.leads and replica.store.applied_term == replica.node.term else 0
+        if replica.leads and replica.store.applied_term == replica.node.term:
+            return replica.node.term
+        return 0
 
     # The first entry after a start
 
@@ -164,10 +178,11 @@ class Clocks:
         if self._ready_term != self._replica.node.term and self._led_term():
             self.refresh()
             self._steer()
-            self._is_set = self._is_set or self.is_agreed or self._start_without_agreement()
-            if self._is_set:
+            if not self._knows_time:
+                self._knows_time = self.is_agreed or self._start_without_agreement()
+            if self._knows_time:
                 self._ready_term = self._led_term()
-        return self._is_set
+        return self._knows_time
 
     def _start_without_agreement(self) -> bool:
         """Return whether to stop waiting for a majority to agree on the time.
@@ -176,66 +191,67 @@ class Clocks:
         """
         now = self._replica.now()
         applied_time = self._replica.store.last_entry_time
-        if self._holds_since is None:
-            self._holds_since = now
+        if self._waiting_since is None:
+            self._waiting_since = now
         clocks = self._voter_clocks(self._offset)
-        if len(clocks) < len(self._voters) and now < self._holds_since + START_SECONDS:
+        if len(clocks) < len(self._voters) and now < self._waiting_since + START_SECONDS:
             return False
+
         log.warning("no majority confirms the time", clocks=len(clocks), voters=len(self._voters))
         if len(clocks) > len(self._voters) // 2 or not applied_time:
-            start = min([clock for clock in clocks if clock >= applied_time - BEHIND_NS], default=0)
-            self._entry_clock.stamp(start)
+            plausible = [clock for clock in clocks if clock >= applied_time - BEHIND_NS]
+            self._entry_clock.stamp(min(plausible, default=0))
         return True
 
     # Measuring
 
     async def run(self) -> None:
-        ask_at = 0.0
+        query_at = 0.0
         try:
             while True:
-                if self._replica.now() >= ask_at or not self._is_set:
-                    ask_at = self._replica.now() + ASK_SECONDS
+                if self._replica.now() >= query_at or not self._knows_time:
+                    query_at = self._replica.now() + ASK_SECONDS
                     for voter in self._voters:
-                        if voter not in self._asked:
-                            self._asking.start(self._ask(voter))
-                await asyncio.sleep(TICK_SECONDS if self._is_set else STARTING_TICK_SECONDS)
+                        if voter not in self._in_flight:
+                            self._queries.start(self._read_clock(voter))
+                await asyncio.sleep(TICK_SECONDS if self._knows_time else STARTING_TICK_SECONDS)
                 self._tick()
         finally:
-            await self._asking.stop()
+            await self._queries.stop()
 
     def _tick(self) -> None:
         oldest = self._monotonic() - READING_NS
-        self._readings = {member: one for member, one in self._readings.items() if one.asked >= oldest}
+        self._readings = {member: reading for member, reading in self._readings.items() if reading.sent_at >= oldest}
         self._offset = read_offset(self._replica.store)
         self._steer()
-        if not self._is_set and self._replica.leads:
+        if not self._knows_time and self._replica.leads:
             self._replica.node.wake()
-        if self._is_set:
+        # Without the readings of a majority, it is unknown whose clock is wrong.
+        if self._knows_time and self._bounds(0) is not None:
             self._log_skews()
+            self._warn_if_ahead()
 
     async def measure(self) -> None:
         """Read the clocks of all members now, including learners."""
-        await asyncio.gather(*[self._ask(member.id) for member in self._peers.table()])
+        await asyncio.gather(*[self._read_clock(member.id) for member in self._peers.table()])
         self.refresh()
 
-    async def _ask(self, member: int) -> None:
+    async def _read_clock(self, member: int) -> None:
         if member == self._replica.member_id:
             return
-        self._asked.add(member)
-        asked = self._monotonic()
+        self._in_flight.add(member)
+        sent_at = self._monotonic()
         try:
-            answer = await query(self._calls.ask, member, CLOCK, b"", RESPONSE_SECONDS, ClockResponse)
+            response = await query(self._calls.ask, member, CLOCK, b"", RESPONSE_SECONDS, ClockResponse)
         finally:
-            self._asked.discard(member)
-        if isinstance(answer, ClockResponse):
-            self._readings[member] = _Reading(answer.wall, asked, self._monotonic())
+            self._in_flight.discard(member)
+        if isinstance(response, ClockResponse):
+            self._readings[member] = _Reading(response.wall, sent_at, self._monotonic())
 
     async def _answer(self, _request: bytes) -> bytes:
         return ClockResponse(wall=self._replica.wall_clock()).SerializeToString()
 
     def _log_skews(self) -> None:
-        if self._bounds(0) is None:
-            return  # without a majority, it is unknown whose clock is wrong
         for member, skew in self.skews().items():
             if abs(skew) > SKEW_MAX_NS and member not in self._skewed:
                 self._skewed.add(member)
@@ -246,6 +262,9 @@ class Clocks:
             elif abs(skew) < SKEW_MAX_NS // 2 and member in self._skewed:
                 self._skewed.remove(member)
                 log.info("a member's clock agrees again", member=self._peers.name_of(member))
+
+    def _warn_if_ahead(self) -> None:
+        """Warn once if the cluster's time is far ahead, and again only after it has been right in between."""
         ahead = self.cluster_time() - self.agreed_time()
         if ahead > BEHIND_NS and not self._was_ahead:
             log.warning(
@@ -253,7 +272,9 @@ class Clocks:
                 ahead_seconds=ahead // SECOND,
                 what_to_do="kvctl time --correct",
             )
-        self._was_ahead = ahead > (SKEW_MAX_NS if self._was_ahead else BEHIND_NS)
+            self._was_ahead = True
+        elif ahead <= SKEW_MAX_NS:
+            self._was_ahead = False
 
     # For operators
 
@@ -265,6 +286,7 @@ class Clocks:
             raise NO_AGREEMENT.fresh()
         if self.cluster_time() - self.agreed_time() <= SKEW_MAX_NS:
             return 0
+
         await self._features.require_level("time correction", schema.LEVEL_ISOLATION, user)
         before = self._offset
         command = TimeCommand(correct_to=self.agreed_time())

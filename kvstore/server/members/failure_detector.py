@@ -43,7 +43,9 @@ class FailureDetector:
         if self._peers.answers(member):
             return True
         record = self._gossip.records.get(member)
-        return record is not None and record.incarnation > 0 and record.state is not State.DEAD
+        if record is None or record.incarnation == 0:  # no member has ever heard from it
+            return False
+        return record.state is not State.DEAD
 
     async def run(self) -> None:
         try:
@@ -86,14 +88,14 @@ class FailureDetector:
 
         Raises DecodeError.
         """
-        answers = []
+        replies = []
         for message in _decode(data):
-            for out in self._gossip.receive(self._replica.now(), message):
-                if out.to == message.sender:
-                    answers.append(out)
+            for outgoing in self._gossip.receive(self._replica.now(), message):
+                if outgoing.to == message.sender:
+                    replies.append(outgoing)
                 else:
-                    self._send([out])
-        return answers
+                    self._send([outgoing])
+        return replies
 
     def _changed(self, member: int, before: State, state: State) -> None:
         if state is State.DEAD:
@@ -103,24 +105,30 @@ class FailureDetector:
 
 
 def _encode(messages: list[Message]) -> bytes:
-    encoded = [one._asdict() | {"updates": [update._asdict() for update in one.updates]} for one in messages]
-    return GossipMessages(messages=[GossipMessage(**fields) for fields in encoded]).SerializeToString()
+    batch = GossipMessages()
+    for message in messages:
+        fields = message._asdict()
+        fields["updates"] = [update._asdict() for update in message.updates]
+        batch.messages.append(GossipMessage(**fields))
+    return batch.SerializeToString()
 
 
 def _decode(data: bytes) -> list[Message]:
     """Decode gossip messages. Raises DecodeError."""
     try:
-        return [
-            Message(
-                to=one.to,
-                sender=one.sender,
-                incarnation=one.incarnation,
-                kind=Kind(one.kind),
-                number=one.number,
-                about=one.about,
-                updates=tuple([Update(c.member, State(c.state), c.incarnation, c.by) for c in one.updates]),
-            )
-            for one in GossipMessages.FromString(data).messages
-        ]
+        return [_from_proto(message) for message in GossipMessages.FromString(data).messages]
     except ValueError as error:
         raise DecodeError(str(error)) from None
+
+
+def _from_proto(message: GossipMessage) -> Message:
+    updates = [Update(update.member, State(update.state), update.incarnation, update.by) for update in message.updates]
+    return Message(
+        to=message.to,
+        sender=message.sender,
+        incarnation=message.incarnation,
+        kind=Kind(message.kind),
+        number=message.number,
+        about=message.about,
+        updates=tuple(updates),
+    )

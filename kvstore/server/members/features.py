@@ -34,6 +34,7 @@ from kvstore.server.members.level_needs import needed_level, refuse_raising
 from kvstore.server.members.peers import Peers
 from kvstore.server.replica import Replica
 from kvstore.server.requests.proposal import Proposal
+from kvstore.state.cluster.members import Member
 from kvstore.state.command import Op
 
 log = structlog.get_logger(__name__)
@@ -70,8 +71,13 @@ VOTER_TARGET: Final = Feature(
 )
 
 
-def supports_level(view: MemberView) -> bool:
-    return max(view.feature_level, view.held_level) >= schema.LEVEL_NEWEST
+def supported_level(view: MemberView) -> int:
+    """Return the highest level of a member's release. With --hold-feature-level, it is reported as `held_level`."""
+    return max(view.feature_level, view.held_level)
+
+
+def _supports_newest_level(view: MemberView) -> bool:
+    return supported_level(view) >= schema.LEVEL_NEWEST
 
 
 @final
@@ -138,16 +144,23 @@ class FeatureGate:
         await self.catch_up()
         if self.has_level:
             return
-        started = [one.id for one in self._peers.table() if one.name and one.id != self._replica.member_id]
-        for member, view in (await query_members(self._calls, self._peers, started)).items():
+
+        started = [member.id for member in self._other_members() if member.name]
+        views = await query_members(self._calls, self._peers, started)
+        for member, view in views.items():
             name = self._peers.name_of(member)
-            # UNAVAILABLE makes clients retry, since the member may still be starting.
-            if view is None and not feature.skips_unreachable:
+            if view is None:
+                if feature.skips_unreachable:
+                    continue
+                # UNAVAILABLE makes clients retry, since the member may still be starting.
                 raise _refusal(Code.UNAVAILABLE, feature, f"{name} is unreachable and may run an older release")
-            if view is not None and not feature.is_reported(view):
+            if not feature.is_reported(view):
                 raise _refusal(Code.FAILED_PRECONDITION, feature, f"{name} runs an older release; upgrade it")
-            if view is not None and view.held_level and feature.is_reported is supports_level:
-                raise _held(feature, name)
+            if view.held_level and feature.is_reported is _supports_newest_level:
+                raise _hold_refusal(feature, name)
+
+    def _other_members(self) -> list[Member]:
+        return [member for member in self._peers.table() if member.id != self._replica.member_id]
 
     async def catch_up(self) -> None:
         """Wait until this member has caught up after its start, so that it knows the feature level. Raises KvError."""
@@ -161,14 +174,17 @@ class FeatureGate:
 
         The result is never cached, because a member may be rolled back as long as the level has not been raised.
         """
-        feature = Feature(name, supports_level)
+        feature = Feature(name, _supports_newest_level)
         await self.catch_up()
         if self._replica.config.hold_feature_level and not self.has_level:
-            raise _held(feature, self._peers.name_of(self._replica.member_id))
+            raise _hold_refusal(feature, self._peers.name_of(self._replica.member_id))
+
         # Only members that have started can be queried. The loop below fails if any other member exists.
         queried = {member.id for member in self._peers.table() if member.name}
         await self._check_members(feature)
-        for member in () if self.has_level else self._peers.table():
+        if self.has_level:
+            return
+        for member in self._peers.table():
             if member.id not in queried:
                 raise _refusal(Code.UNAVAILABLE, feature, f"{member.id:x} has not started yet")
 
@@ -184,53 +200,65 @@ class FeatureGate:
         await self.check_raising(name)
         if not self.has_level:
             details = {"level": schema.LEVEL_NEWEST, "needed_for": name}
-            with recording("RaiseFeatureLevel", request=details, **({"user": user} if user else {})):
+            caller = {"user": user} if user else {}
+            with recording("RaiseFeatureLevel", request=details, **caller):
                 await self._replica.propose_one(Op.FEATURE_LEVEL, _NEWEST)
             log.info("raised the feature level", feature_level=schema.LEVEL_NEWEST, user=user, needed_for=name)
 
     def hold_back(self, proposals: list[Proposal]) -> list[Proposal]:
         """Return the proposals that the cluster's level allows. The others are proposed once it has been raised."""
-        store = self._replica.store
+        cluster_level = self._replica.store.feature_level
         allowed = []
-        held: dict[tuple[int, str, str], list[Proposal]] = {}
-        for one in proposals:
+        delayed: dict[tuple[int, str, str], list[Proposal]] = {}
+        for proposal in proposals:
             level = 0
             name = ""
-            if one.op in (Op.TASK, Op.KEYS, Op.QUOTA) or (
-                one.idempotency_tag and store.feature_level < schema.LEVEL_WRITES
-            ):
+            is_tagged = bool(proposal.idempotency_tag)
+            tag_needs_level = is_tagged and cluster_level < schema.LEVEL_WRITES
+            if proposal.op in (Op.TASK, Op.KEYS, Op.QUOTA) or tag_needs_level:
                 with suppress(DecodeError):  # apply reports a malformed request
-                    level, name = needed_level(one.decode(), bool(one.idempotency_tag))
-            if level <= store.feature_level:
-                allowed.append(one)
+                    level, name = needed_level(proposal.decode(), is_tagged)
+            if level <= cluster_level:
+                allowed.append(proposal)
             else:
-                held.setdefault((level, name, one.user), []).append(one)
-        for (level, name, _), waiting in held.items():
+                delayed.setdefault((level, name, proposal.user), []).append(proposal)
+
+        for (level, name, _), waiting in delayed.items():
             self._background.start(self._raise_for(waiting, name, level))
         return allowed
 
     async def _raise_for(self, proposals: list[Proposal], name: str, level: int) -> None:
+        """Raise the level for the proposals of one user, and then propose them."""
         replica = self._replica
         waiting = proposals
         try:
             await self.catch_up()
             if replica.store.feature_level < level:
                 await replica.linearizable()  # the check needs the current permissions
-                refusals = [(one, refuse_raising(replica.store, replica.tasks.ledger, one.decode())) for one in waiting]
-                waiting = [one for one, refused in refusals if refused is None]
-                for one, refused in refusals:
-                    if refused is not None:
-                        one.done(refused)
+                waiting = self._refuse_invalid(waiting)
             if waiting:
                 was_below = replica.store.feature_level < level
                 await self.require_level(name, level, waiting[0].user)
                 if was_below:
                     log.info("the cluster can no longer be rolled back, because a request has used a new feature")
         except KvError as error:
-            for one in waiting:
-                one.done(error)
+            for proposal in waiting:
+                proposal.done(error)
         else:
             replica.propose(waiting)
+
+    def _refuse_invalid(self, proposals: list[Proposal]) -> list[Proposal]:
+        """Fail the proposals that would fail at a higher level too, and return the others."""
+        store = self._replica.store
+        ledger = self._replica.tasks.ledger
+        refusals = [refuse_raising(store, ledger, proposal.decode()) for proposal in proposals]
+        valid = []
+        for proposal, refusal in zip(proposals, refusals, strict=True):
+            if refusal is None:
+                valid.append(proposal)
+            else:
+                proposal.done(refusal)
+        return valid
 
     async def run(self) -> None:
         """While this member leads a cluster whose upgrade is complete but for the level, remind the operator."""
@@ -275,35 +303,46 @@ class FeatureGate:
         highest level that the others support is chosen only if a quorum confirms it.
         """
         replica = self._replica
-        peers = self._peers
         deadline = replica.now() + BOOTSTRAP_SECONDS
         while replica.leads and replica.node.term == term:
-            others = [member.id for member in peers.table() if member.id != replica.member_id]
-            views = await query_members(self._calls, peers, others)
-            older = [peers.name_of(one) for one, view in views.items() if view is not None and not supports_level(view)]
-            missing = [one for one, view in views.items() if view is None]
-            voters = {voter.id for voter in peers.voters()}
-            has_quorum = len(voters.difference(missing)) > len(voters) // 2
-            expects_more = any(map(peers.answers, missing)) and replica.now() < deadline
-            levels = [max(view.feature_level, view.held_level) for view in views.values() if view is not None]
-            level = min([schema.LEVEL_NEWEST, *levels])
-            if self._bootstrap_term == term and (not level or (has_quorum and not expects_more)):
-                is_held = replica.config.hold_feature_level or any(one and one.held_level for one in views.values())
-                is_restored = replica.store.feature_level > 0
-                level = 0 if is_held and is_restored else level
-                if older:
-                    log.info("bootstrapping at the level of an older release", feature_level=level, members=older)
-                self._bootstrap_level = FeatureLevel(level=level).SerializeToString()  # empty for level 0
-                replica.node.wake()
+            others = [member.id for member in self._other_members()]
+            responses = await query_members(self._calls, self._peers, others)
+            views = {member: view for member, view in responses.items() if view is not None}
+            missing = [member for member in others if member not in views]
+
+            level = min([schema.LEVEL_NEWEST, *map(supported_level, views.values())])
+            is_decided = level == 0 or self._may_decide_without(missing, deadline)
+            if is_decided and self._bootstrap_term == term:
+                self._set_first_level(level, views)
                 return
             await asyncio.sleep(BOOTSTRAP_RETRY_SECONDS)
+
+    def _may_decide_without(self, missing: list[int], deadline: float) -> bool:
+        """Whether a quorum has responded. Until the deadline, all other connected members must respond too."""
+        if any(map(self._peers.answers, missing)) and self._replica.now() < deadline:
+            return False
+        voters = {voter.id for voter in self._peers.voters()}
+        return len(voters.difference(missing)) > len(voters) // 2
+
+    def _set_first_level(self, level: int, views: dict[int, MemberView]) -> None:
+        replica = self._replica
+        is_held = replica.config.hold_feature_level or any(view.held_level for view in views.values())
+        is_restored = replica.store.feature_level > 0
+        if is_held and is_restored:
+            level = 0  # the cluster keeps the level of its backup
+
+        older = [self._peers.name_of(member) for member, view in views.items() if not _supports_newest_level(view)]
+        if older:
+            log.info("bootstrapping at the level of an older release", feature_level=level, members=older)
+        self._bootstrap_level = FeatureLevel(level=level).SerializeToString()  # empty for level 0
+        replica.node.wake()
 
 
 def _refusal(code: Code, feature: Feature, reason: str) -> KvError:
     return KvError(code, f"{CANNOT_USE}{feature.name} yet: member {reason}")
 
 
-def _held(feature: Feature, member: str) -> KvError:
+def _hold_refusal(feature: Feature, member: str) -> KvError:
     reason = "holds the feature level so that the upgrade can be undone; restart it without --hold-feature-level"
     return _refusal(Code.FAILED_PRECONDITION, feature, f"{member} {reason}")
 

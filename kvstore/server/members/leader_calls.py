@@ -93,13 +93,13 @@ class LeaderCalls(ABC):
         Raises KvError: NO_LEADER, a timeout (the outcome is unknown), or the leader's error.
         """
         replica = self._replica
-        asked = replica.leader_id
+        leader = replica.leader_id
         try:
             async with asyncio.timeout(timeout):
                 try:
-                    return await self._ask(asked, method, request, timeout)
+                    return await self._ask(leader, method, request, timeout)
                 except KvError as error:
-                    if error != NOT_LEADER or replica.leader_id == asked:
+                    if error != NOT_LEADER or replica.leader_id == leader:
                         raise
                     return await self._ask(replica.leader_id, method, request, timeout)
         except TimeoutError:
@@ -152,6 +152,7 @@ class MemberChannels:
         own = self._identity
         identity = (FORMAT, own.cluster_id, own.node_id, member, own.instance)
         metadata = [(key, f"{value:x}") for key, value in zip(METADATA_KEYS, identity, strict=True)]
+
         await self._close_removed()
         urls = self._urls_of(member)
         if not urls:
@@ -163,6 +164,7 @@ class MemberChannels:
             url = urls[0]
             channel = self._channel_factory(urls[0], CHANNEL_OPTIONS)
             self._channels[member] = (url, channel)
+
         self._waiting[member] += 1
         try:
             return await peer_calls.call(channel, f"/{SERVICE}/{method}", request, timeout, metadata)
@@ -174,8 +176,10 @@ class MemberChannels:
 
         A removed leader still responds to the request that removed it, so its channel must stay open until then.
         """
-        removed = [one for one in self._channels if not self._waiting[one] and not self._urls_of(one)]
-        for _, channel in [self._channels.pop(one) for one in removed]:
+        idle = [member for member in self._channels if not self._waiting[member]]
+        removed = [member for member in idle if not self._urls_of(member)]
+        channels = [self._channels.pop(member) for member in removed]
+        for _, channel in channels:
             await channel.close()
 
     async def close(self) -> None:
@@ -214,20 +218,23 @@ class GrpcLeaderCalls(LeaderCalls):
             raise KvError(Code.FAILED_PRECONDITION, f"etcdserver: {reason}")
         if method != JOIN:
             return await self.answer(method, request)
+
         address = address_of(str(metadata.get(peer_calls.PEER, "")))
-        with recording(f"{SERVICE}/{JOIN}", address=address, request=Description(JoinRequest, request, "admin").fields):
+        fields = Description(JoinRequest, request, "admin").fields
+        with recording(f"{SERVICE}/{JOIN}", address=address, request=fields):
             return await self.answer(method, request)
 
     def _refusal(self, method: str, metadata: peer_calls.Metadata) -> str | None:
+        """Return why the sender of a call is rejected, or None if it is accepted."""
         if method in FOR_JOINING_MEMBERS:
             return None
         try:
-            form, cluster_id, sender, to, instance = [int(metadata[key], 16) for key in METADATA_KEYS]
+            version, cluster_id, sender, receiver, instance = [int(metadata[key], 16) for key in METADATA_KEYS]
         except (KeyError, ValueError):
             return "the request does not identify the member that sent it"
-        if form != FORMAT:
-            return f"this member speaks format {FORMAT} of {SERVICE}, not {form}"
-        if (cluster_id, to) != (self._identity.cluster_id, self._identity.node_id):
+        if version != FORMAT:
+            return f"this member speaks format {FORMAT} of {SERVICE}, not {version}"
+        if (cluster_id, receiver) != (self._identity.cluster_id, self._identity.node_id):
             return f"this is member {self._identity.node_id:x} of cluster {self._identity.cluster_id:x}"
         return self._transport.check_peer(PeerIdentity(cluster_id, sender, instance))
 

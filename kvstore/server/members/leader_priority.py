@@ -5,7 +5,7 @@ fails or does not last, the next one to the same voter is delayed with exponenti
 own handovers, and nothing is replicated.
 """
 
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from kvstore.server.members.autopilot import Plan, Seen
 
@@ -15,15 +15,20 @@ RECENT_SECONDS: Final = 3600.0
 CHOSEN_SECONDS: Final = 600.0  # how long priorities are ignored after an operator has chosen the leader
 
 
+class _Handover(NamedTuple):
+    target: int
+    time: float
+
+
 @final
 class LeaderPriority:
     def __init__(self, own: int) -> None:
         """`own` is this member's priority. This object keeps its state across terms."""
-        self._own = own
-        self._handovers: list[tuple[int, float]] = []  # the target and the time of each recent handover
+        self._own_priority = own
+        self._handovers: list[_Handover] = []  # those of the last RECENT_SECONDS
         self._ready_since: dict[int, float] = {}  # keyed by voter
-        self._held_term = 0
-        self._held_until = float("-inf")
+        self._chosen_term = 0  # the current term, if an operator has chosen its leader
+        self._suspended_until = float("-inf")  # priorities are ignored until this time
         self.preferred: list[int] = []  # other eligible voters that have a priority, highest priority first
 
     def look(self, now: float, term: int, members: list[Seen], keeps_up: dict[int, float]) -> list[Plan]:
@@ -31,21 +36,22 @@ class LeaderPriority:
 
         `keeps_up` maps each member to the time when it began to keep up with this leader.
         """
-        if term != self._held_term:
-            is_chosen = any(one.chosen_term == term for one in members)
-            self._held_term, self._held_until = (term, now + CHOSEN_SECONDS) if is_chosen else (0, float("-inf"))
-        self._handovers = [(to, at) for to, at in self._handovers if now - at < RECENT_SECONDS]
-        voters = [one for one in members if one.priority and one.answers and not (one.is_learner or one.leads)]
-        voters.sort(key=lambda one: (-one.priority, one.id))
-        self.preferred = [one.id for one in voters if one.id in keeps_up and not one.unfit]
-        self._ready_since = {one: max(self._ready_since.get(one, now), keeps_up[one]) for one in self.preferred}
-        plans = [
-            Plan(member=one.id, text=f"leads with priority {self._own}") for one in members if one.leads and self._own
-        ]
-        for one in [one for one in voters if one.priority > self._own]:
-            waits = self._not_ready(now, one) or ("stays a follower" if any(plan.lead for plan in plans) else "")
-            text = f"has priority {one.priority} and {waits or 'becomes the leader'}"
-            plans.append(Plan(member=one.id, lead=not waits, text=text))
+        self._note_operator_choice(now, term, members)
+        self._handovers = [handover for handover in self._handovers if now - handover.time < RECENT_SECONDS]
+
+        candidates = [member for member in members if _is_candidate(member)]
+        candidates.sort(key=lambda voter: (-voter.priority, voter.id))
+        self.preferred = [voter.id for voter in candidates if voter.id in keeps_up and not voter.unfit]
+        self._ready_since = {voter: max(self._ready_since.get(voter, now), keeps_up[voter]) for voter in self.preferred}
+
+        plans = []
+        for member in members:
+            if member.leads and self._own_priority:
+                plans.append(Plan(member=member.id, text=f"leads with priority {self._own_priority}"))
+        for voter in candidates:
+            if voter.priority > self._own_priority:
+                has_successor = any(plan.lead for plan in plans)
+                plans.append(self._plan(now, voter, has_successor))
         return plans
 
     def not_leading(self) -> None:
@@ -54,16 +60,49 @@ class LeaderPriority:
 
     def handing_over(self, now: float, to: int) -> None:
         """Record a handover, whatever its outcome."""
-        self._handovers.append((to, now))
+        self._handovers.append(_Handover(to, now))
         self._ready_since.clear()
+
+    def _note_operator_choice(self, now: float, term: int, members: list[Seen]) -> None:
+        """Suspend the priorities when a member first reports that an operator has chosen this term's leader."""
+        if term == self._chosen_term:
+            return
+        if any(member.chosen_term == term for member in members):
+            self._chosen_term = term
+            self._suspended_until = now + CHOSEN_SECONDS
+        else:
+            self._chosen_term = 0
+            self._suspended_until = float("-inf")
+
+    def _plan(self, now: float, voter: Seen, has_successor: bool) -> Plan:
+        priority = f"has priority {voter.priority}"
+        obstacle = self._not_ready(now, voter)
+        if obstacle:
+            return Plan(member=voter.id, text=f"{priority} and {obstacle}")
+        if has_successor:
+            return Plan(member=voter.id, text=f"{priority} and stays a follower")
+        return Plan(member=voter.id, lead=True, text=f"{priority} and becomes the leader")
 
     def _not_ready(self, now: float, voter: Seen) -> str:
         """Return why the voter cannot become the leader now, or "" if it can."""
         if voter.id not in self._ready_since:
             return f"stays a follower: {voter.unfit or 'it is catching up'}"
-        if now < self._held_until:
-            return f"stays a follower for {self._held_until - now:.0f} s: an operator chose the leader"
-        recent = sum([to == voter.id for to, _ in self._handovers])
-        left = self._ready_since[voter.id] + WAIT_SECONDS * BACKOFF**recent - now
-        why = " (an earlier handover failed or did not last)" if recent else ""
-        return f"becomes the leader in {left:.0f} s if it keeps up{why}" if left > 0 else ""
+        if now < self._suspended_until:
+            return f"stays a follower for {self._suspended_until - now:.0f} s: an operator chose the leader"
+
+        recent = [handover for handover in self._handovers if handover.target == voter.id]
+        wait = WAIT_SECONDS * BACKOFF ** len(recent)
+        seconds_left = self._ready_since[voter.id] + wait - now
+        if seconds_left <= 0:
+            return ""
+        text = f"becomes the leader in {seconds_left:.0f} s if it keeps up"
+        if recent:
+            text += " (an earlier handover failed or did not last)"
+        return text
+
+
+def _is_candidate(member: Seen) -> bool:
+    """Whether the member is a reachable follower with a vote and a priority."""
+    if member.is_learner or member.leads:
+        return False
+    return member.answers and member.priority != 0

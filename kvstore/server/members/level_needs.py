@@ -29,24 +29,26 @@ def needed_level(request: Request, is_tagged: bool) -> tuple[int, str]:
 
 
 def _needs(request: Request, is_tagged: bool) -> Iterator[tuple[int, str]]:
+    """Yield the level and the name of each feature that the request uses."""
     command = request.task
     txn = _txn_of(request)
     yield newest_option([*command.submit.tasks, *command.complete.tasks, command.set_schedule.schedule.task])
-    for level, name, is_used in (
+
+    changes_quota = request.quota.HasField("set") or request.quota.HasField("remove")
+    has_keep_ttl = txn is not None and keeps_ttl(txn)
+    has_task_with_keys_txn = request.HasField("task") and isinstance(txn, KeysTxnRequest)
+    schedule_owner = command.set_schedule.owner or command.delete_schedule.owner
+    features = (
         (levels.DELIVERY, "ordered subscriptions", command.HasField("add_dead_letter")),
         (levels.WRITES, "idempotency keys", is_tagged),
         (levels.WRITES, "TTLs and increments", request.HasField("keys")),
-        (levels.WRITES, "quotas", request.quota.HasField("set") or request.quota.HasField("remove")),
+        (levels.WRITES, "quotas", changes_quota),
         (levels.TRANSACTIONS, "topic limits", request.quota.set.HasField("topic")),
-        (levels.TRANSACTIONS, "keep_ttl", txn is not None and keeps_ttl(txn)),
-        (
-            levels.TRANSACTIONS,
-            "TTLs and increments with tasks",
-            request.HasField("task") and isinstance(txn, KeysTxnRequest),
-        ),
+        (levels.TRANSACTIONS, "keep_ttl", has_keep_ttl),
+        (levels.TRANSACTIONS, "TTLs and increments with tasks", has_task_with_keys_txn),
         (levels.TRANSACTIONS, "dismiss", command.cancel.dismiss),
         (levels.TRANSACTIONS, "skip_duplicates", command.submit.skip_duplicates),
-        (levels.TRANSACTIONS, "owner", command.set_schedule.owner or command.delete_schedule.owner),
+        (levels.TRANSACTIONS, "owner", schedule_owner),
         (levels.TRANSACTIONS, "if_timer", command.set_schedule.if_timer),
         (levels.WORKFLOWS, "signals", has_signals(txn)),
         (levels.WORKFLOWS, "workflows", command.complete.HasField("checkpoint")),
@@ -54,7 +56,8 @@ def _needs(request: Request, is_tagged: bool) -> Iterator[tuple[int, str]]:
         (levels.RUN_STATUS, "from_entry", command.retry.from_entry),
         (levels.TASK_INDEX, "the deletion of tasks", command.cancel.if_state),
         (levels.FINISHED_LIMIT, "a limit for finished tasks", request.quota.set.prefix.max_finished_bytes),
-    ):
+    )
+    for level, name, is_used in features:
         if is_used:
             yield level, name
 
@@ -66,30 +69,45 @@ def _txn_of(request: Request) -> AnyTxn | None:
 
 def refuse_raising(store: MvccStore, ledger: Ledger, request: Request) -> KvError | None:
     """Return the error with which the request would fail even at a higher level, if that is certain."""
+    return (
+        _refuse_user(store, ledger, request)
+        or _refuse_target(TaskRows(store), ledger, request.task)
+        or _refuse_signals(store, request)
+    )
+
+
+def _refuse_user(store: MvccStore, ledger: Ledger, request: Request) -> KvError | None:
     table = store.auth
-    txn = _txn_of(request)
-    who = Identity(request.user, request.auth_revision)
-    if table.enabled:
-        refused = table.refuse_user(who) or refuse_at_once(table, who, request, txn)
-        if request.HasField("task"):
-            refused = refused or refuse_isolated(table, request.task, who, TaskRows(store), ledger)
-        if refused is not None:
-            return refused
-    if refused := _refuse_target(TaskRows(store), ledger, request.task):
-        return refused
-    if store.feature_level < levels.WORKFLOWS:  # no run exists yet, so a signal can only be for one of this request
-        runs = {task.id for task in [*request.task.submit.tasks, *request.task.complete.tasks] if task.is_workflow}
-        for signal in signals_in(all_ops(txn)):
-            if signal.id not in runs:
-                return KvError(Code.NOT_FOUND, f"kvstore: there is no such workflow run: {signal.id[:256]}")
-    return None
+    if not table.enabled:
+        return None
+    identity = Identity(request.user, request.auth_revision)
+    refusal = table.refuse_user(identity) or refuse_at_once(table, identity, request, _txn_of(request))
+    if refusal is None and request.HasField("task"):
+        return refuse_isolated(table, request.task, identity, TaskRows(store), ledger)
+    return refusal
 
 
 def _refuse_target(rows: TaskRows, ledger: Ledger, command: TaskCommand) -> KvError | None:
     """Check that what the command names exists. Otherwise it has no queue, and no permission has been checked."""
-    kind = command.WhichOneof("command")
-    if kind in ("cancel", "retry") and queue_of(rows, getattr(command, kind).id) is None:
-        return NO_TASK
-    if kind == "delete_schedule" and not has_schedule(rows, command.delete_schedule.name):
-        return NO_SCHEDULE
-    return STALE_ATTEMPT if kind == "complete" and command.complete.token not in ledger.held else None
+    match command.WhichOneof("command"):
+        case "cancel" if queue_of(rows, command.cancel.id) is None:
+            return NO_TASK
+        case "retry" if queue_of(rows, command.retry.id) is None:
+            return NO_TASK
+        case "delete_schedule" if not has_schedule(rows, command.delete_schedule.name):
+            return NO_SCHEDULE
+        case "complete" if command.complete.token not in ledger.held:
+            return STALE_ATTEMPT
+    return None
+
+
+def _refuse_signals(store: MvccStore, request: Request) -> KvError | None:
+    """Below the level of workflows no run exists yet, so a signal can only be for a run that this request starts."""
+    if store.feature_level >= levels.WORKFLOWS:
+        return None
+    new_tasks = [*request.task.submit.tasks, *request.task.complete.tasks]
+    runs = {task.id for task in new_tasks if task.is_workflow}
+    for signal in signals_in(all_ops(_txn_of(request))):
+        if signal.id not in runs:
+            return KvError(Code.NOT_FOUND, f"kvstore: there is no such workflow run: {signal.id[:256]}")
+    return None

@@ -75,6 +75,8 @@ Ids = tuple[int, ...]
 
 @final
 class Membership:
+    """Adds, removes, promotes and demotes members, for operators, for --join and for the autopilot."""
+
     def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers, failure_detector: FailureDetector) -> None:
         self._replica = replica
         self._calls = calls
@@ -92,7 +94,7 @@ class Membership:
 
     def check_quorum(self, learner: bool) -> None:
         """Refuse to add a member if there is no quorum, with a clear error instead of a timeout. Raises KvError."""
-        if self._connected_voters(0) <= len(self._voters()) // 2:
+        if self._connected_voters(0) < _quorum(len(self._voters())):
             self._check_quorum_of_new(learner)
 
     async def change(self, change: MemberChange) -> ChangeMembersResponse:
@@ -109,6 +111,7 @@ class Membership:
                 if error not in (NO_LEADER, NOT_LEADER) or replica.now() + RETRY_SECONDS >= deadline:
                     raise
             await asyncio.sleep(RETRY_SECONDS)
+
         response = ChangeMembersResponse.FromString(answer)
         try:
             async with asyncio.timeout(SEEN_SECONDS):
@@ -151,14 +154,20 @@ class Membership:
         deadline = replica.now() + replica.config.request_timeout
         self._term = replica.node.status().term
         await replica.linearizable()
-        while (status := replica.node.status()).pending_change or (self._detached and not self._detached.done()):
+
+        while self._is_change_in_progress():
             if replica.now() >= deadline:
                 raise TIMEOUT.fresh()
             await asyncio.sleep(RETRY_SECONDS)
         try:
-            await replica.node.wait_applied(status.commit)
+            await replica.node.wait_applied(replica.node.status().commit)
         except Stopped:
             raise STOPPED.fresh() from None
+
+    def _is_change_in_progress(self) -> bool:
+        if self._replica.node.status().pending_change:
+            return True
+        return self._detached is not None and not self._detached.done()
 
     async def admit(self, peer_urls: list[str], token: str = "") -> int:
         """Add a reachable process that has requested to join, as a learner, and return its id. Raises KvError.
@@ -167,7 +176,7 @@ class Membership:
         token: the token of an invitation; if one is given, it must be valid.
         """
         async with self._turn():
-            known = next((one for one in self._peers.table() if not set(peer_urls).isdisjoint(one.peer_urls)), None)
+            known = self._member_at(peer_urls)
             if known is not None:
                 self._check_unstarted(known, peer_urls)
                 # A token counts as used once a member has the id derived from it. So the member must join under that
@@ -179,15 +188,16 @@ class Membership:
                         f"`kvctl member remove {known.id:x}`, then start it again",
                     )
                 return known.id
+
             if token:
                 self._check_invitation(token)
-            new = invited_id(token) if token else self._new_id(peer_urls)
-            added = Member(id=new, peer_urls=tuple(peer_urls), is_learner=True)
-            if sum([member.is_learner for member in self._peers.table()]) >= JOINED_LEARNERS_MAX:
+            new_id = invited_id(token) if token else self._new_id(peer_urls)
+            added = Member(id=new_id, peer_urls=tuple(peer_urls), is_learner=True)
+            if len(self._learners()) >= JOINED_LEARNERS_MAX:
                 unreachable = self._longest_unreachable_learner()
                 with recording("AutopilotRemove", request={"ID": f"{unreachable:x}"}):
                     await self._remove(unreachable)
-            await self._configure(MemberChange(op=MemberChange.ADD, member=added.message()), learners=(new,))
+            await self._configure(MemberChange(op=MemberChange.ADD, member=added.message()), learners=(new_id,))
             return added.id
 
     def _longest_unreachable_learner(self) -> int:
@@ -197,13 +207,12 @@ class Membership:
         """
         config = self._replica.config
         latest = self._replica.now() - config.replace_after
-        learners = [
-            one.id for one in self._peers.table() if one.is_learner and not self._failure_detector.is_reached(one.id)
-        ]
-        unreachable = [(since, one) for one, _, since in self._peers.links() if one in learners and since <= latest]
-        if not unreachable or not config.autopilot or not config.replace_after:
+        learners = [learner for learner in self._learners() if not self._failure_detector.is_reached(learner)]
+        links = [link for link in self._peers.links() if link.member in learners and link.since <= latest]
+        may_remove = config.autopilot and config.replace_after
+        if not links or not may_remove:
             raise TOO_MANY_LEARNERS.fresh()
-        return min(unreachable)[1]
+        return min(links, key=lambda link: (link.since, link.member)).member
 
     async def promote(self, learner: int) -> None:
         """Promote a learner for the autopilot, if it and all voters respond now. Raises KvError.
@@ -237,10 +246,9 @@ class Membership:
         `seen` says which voters were reachable when the demotion was decided. If that has changed, the call fails.
         """
         async with self._turn():
-            if seen != {one.id: self._peers.answers(one.id) for one in self._peers.voters()}:
+            if seen != {member.id: self._peers.answers(member.id) for member in self._peers.voters()}:
                 raise KvError(Code.FAILED_PRECONDITION, "kvstore: the voters have changed in the meantime")
-            # Encode the demotion as "promote the leader in place of `voter`". An older release without demotions sees
-            # only the promotion, which changes nothing because the leader is already a voter.
+            # The log encodes a demotion as "promote the leader, which is a voter already, in place of `voter`".
             own = rpc_pb2.Member(ID=self._replica.member_id)
             demotion = MemberChange(op=MemberChange.PROMOTE, member=own, replaces=voter)
             await self._configure(demotion, learners=(voter,))
@@ -256,9 +264,11 @@ class Membership:
 
     def _check_invitation(self, token: str) -> None:
         cluster = self._replica.cluster
-        if invited_id(token) in [*cluster.removed(), *[member.id for member in cluster.members()]]:
+        used_ids = [member.id for member in cluster.members()] + cluster.removed()
+        expires_at = cluster.invitations().get(token_hash(token), 0) * 1_000_000_000
+        if invited_id(token) in used_ids:
             reason = "has been used by another member"
-        elif cluster.invitations().get(token_hash(token), 0) * 1_000_000_000 <= self._replica.agreed_time():
+        elif expires_at <= self._replica.agreed_time():
             reason = "is unknown or has expired"
         else:
             return
@@ -271,14 +281,15 @@ class Membership:
 
         Such a learner has acknowledged nothing, so its id is safe to reuse.
         """
-        if known.is_learner and not known.instance and sorted(known.peer_urls) == sorted(peer_urls):
-            return
         if not known.instance and sorted(known.peer_urls) == sorted(peer_urls):
+            if known.is_learner:
+                return
             raise KvError(
                 Code.FAILED_PRECONDITION,
                 f"kvstore: this member was added as a voter ({known.id:x}) and has never started; start it with "
                 "--initial-cluster and --initial-cluster-state, instead of --join",
             )
+
         what = f"{known.name or 'a member'} ({known.id:x}) has these peer URLs"
         remove = f"kvctl member remove {known.id:x}{endpoints_of(self._replica.config.advertise_client_urls)}"
         raise KvError(
@@ -294,13 +305,7 @@ class Membership:
             update = rpc_pb2.MemberUpdateRequest(ID=change.member.ID, peerURLs=change.member.peerURLs)
             await asyncio.shield(self._detach(replica.propose_one(Op.MEMBER_UPDATE, update.SerializeToString())))
         elif op == MemberChange.ADD:
-            change.member.ID = self._check_add(list(change.member.peerURLs), change.member.isLearner)
-            if change.member.isLearner:
-                await self._configure(change, learners=(change.member.ID,))
-            elif len(self._peers.voters()) > 1:
-                await self._configure(change, voters=(change.member.ID,))
-            else:
-                await self._add_second_voter(change)
+            await self._add(change)
         elif op == MemberChange.REMOVE:
             self._check_remove(change.member.ID)
             await self._remove(change.member.ID)
@@ -310,12 +315,27 @@ class Membership:
         else:
             raise KvError(Code.UNIMPLEMENTED, f"unknown membership change of type {op}: upgrade this member")
         log.info("changed the membership", change=MemberChange.Op.Name(op), member=f"{change.member.ID:x}")
-        members = {one.id: one.message() for one in replica.cluster.members()}
-        if op == MemberChange.ADD:  # `_add_second_voter` returns before the addition is applied
+        return self._response_to(change).SerializeToString()
+
+    def _response_to(self, change: MemberChange) -> ChangeMembersResponse:
+        members = {member.id: member.message() for member in self._replica.cluster.members()}
+        if change.op == MemberChange.ADD:  # `_add_second_voter` returns before the addition is applied
             members.setdefault(change.member.ID, change.member)
-        after = [members[one] for one in sorted(members)]
-        index = replica.store.applied_index
-        return ChangeMembersResponse(index=index, member=change.member, members=after).SerializeToString()
+        return ChangeMembersResponse(
+            index=self._replica.store.applied_index,
+            member=change.member,
+            members=[members[id_] for id_ in sorted(members)],
+        )
+
+    async def _add(self, change: MemberChange) -> None:
+        member = change.member
+        member.ID = self._check_add(list(member.peerURLs), member.isLearner)
+        if member.isLearner:
+            await self._configure(change, learners=(member.ID,))
+        elif len(self._peers.voters()) > 1:
+            await self._configure(change, voters=(member.ID,))
+        else:
+            await self._add_second_voter(change)
 
     async def _remove(self, member: int) -> None:
         change = MemberChange(op=MemberChange.REMOVE, member=rpc_pb2.Member(ID=member))
@@ -330,11 +350,11 @@ class Membership:
         Returning early is safe, because an entry on the disk of the only voter cannot be lost.
         """
         added = change.member.ID
-        done = self._detach(self._configure(change, voters=(added,)))
-        while not done.done() and not self._peers.is_pending(added):  # noqa: ASYNC110
+        task = self._detach(self._configure(change, voters=(added,)))
+        while not task.done() and not self._peers.is_pending(added):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_SECONDS)
-        if done.done():
-            await done
+        if task.done():
+            await task
 
     def _detach(self, change: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         self._detached = asyncio.get_running_loop().create_task(change)
@@ -347,12 +367,12 @@ class Membership:
         """Change Raft's configuration, with `change` as its context, and wait until it is applied. Raises KvError."""
         node = self._replica.node
         context = change.SerializeToString(deterministic=True)
-        wanted = ConfigurationChange(voters=voters, learners=learners, removed=removed, context=context)
+        raft_change = ConfigurationChange(voters=voters, learners=learners, removed=removed, context=context)
         await fail_async("memberBeforePropose")
         try:
             if node.term != self._term:  # another leader may have changed the membership since the checks
                 raise LEADER_CHANGED.fresh()
-            await node.change_configuration(wanted)
+            await node.change_configuration(raft_change)
         except ChangeRefused as error:
             raise KvError(Code.FAILED_PRECONDITION, f"etcdserver: {error}") from None
         except NotLeader:
@@ -371,58 +391,76 @@ class Membership:
         """Validate an addition, and return the id for the new member."""
         members = self._peers.table()
         self._check_quorum_of_new(learner)
-        new = self._new_id(peer_urls)
-        if new in [member.id for member in members]:
+        new_id = self._new_id(peer_urls)
+        if new_id in [member.id for member in members]:
             raise MEMBER_ID_EXISTS.fresh()
-        if not {url for member in members for url in member.peer_urls}.isdisjoint(peer_urls):
+        if self._member_at(peer_urls) is not None:
             raise PEER_URL_EXISTS.fresh()
-        if learner and sum([member.is_learner for member in members]) >= self._replica.config.max_learners:
+        if learner and len(self._learners()) >= self._replica.config.max_learners:
             raise TOO_MANY_LEARNERS.fresh()
-        return new
+        return new_id
 
     def _new_id(self, peer_urls: list[str]) -> int:
         """Derive an id from the URLs and the time, as etcd does, but never that of a removed member."""
         removed = self._replica.cluster.removed()
         seconds = self._replica.wall_clock() // 1_000_000_000
-        while (new := member_id(peer_urls, str(seconds))) in removed or not new:
+        while True:
+            new_id = member_id(peer_urls, str(seconds))
+            if new_id and new_id not in removed:
+                return new_id
             seconds += 1  # a member with these URLs was added and removed within this second
-        return new
 
     def _check_remove(self, removed: int) -> None:
         replica = self._replica
         member = self._peers.row(removed)
         voters = self._peers.voters()
-        if replica.config.strict_reconfig_check and not (member is not None and member.is_learner):
-            others = [voter for voter in voters if voter.id != removed]
-            if sum([bool(voter.name) for voter in others]) < len(others) // 2 + 1:
-                self._reject("too few started members would remain", NOT_ENOUGH_STARTED)
-            away = removed != replica.member_id and self._peers.connected_since(removed) is None
-            # A member that is down contributes nothing to the quorum, so removing it is always allowed.
-            if not away and self._connected_voters(self._health_seconds) - 1 < 1 + (len(voters) - 1) // 2:
-                self._reject("too few members have been connected for long enough", UNHEALTHY)
+        is_learner = member is not None and member.is_learner
+        if replica.config.strict_reconfig_check and not is_learner:
+            self._check_quorum_without(removed, voters)
         # An earlier release may have left a removed member in Raft's configuration, so allow removing it again.
         if member is None and removed not in replica.node.status().configuration.members():
             raise MEMBER_NOT_FOUND.fresh()
         if [voter.id for voter in voters] == [removed]:
             raise NOT_ENOUGH_STARTED.fresh()  # even without strict checks: no voter would be left
 
+    def _check_quorum_without(self, removed: int, voters: list[Member]) -> None:
+        others = [voter for voter in voters if voter.id != removed]
+        if _count_started(others) < _quorum(len(others)):
+            self._reject("too few started members would remain", NOT_ENOUGH_STARTED)
+        if not self._peers.answers(removed):
+            return  # a member that is down contributes nothing to the quorum
+        if self._connected_voters(self._health_seconds) - 1 < _quorum(len(voters) - 1):
+            self._reject("too few members have been connected for long enough", UNHEALTHY)
+
     def _check_promote(self, promoted: int) -> None:
         replica = self._replica
         member = self._peers.row(promoted)
         if member is None:
             raise MEMBER_NOT_FOUND.fresh()
+
         progress = replica.node.status().progress
         if promoted in progress:
-            lead = progress[replica.member_id].match_index
-            if progress[promoted].match_index * 100 < lead * READY_PERCENT:
+            leader_index = progress[replica.member_id].match_index
+            if progress[promoted].match_index * 100 < leader_index * READY_PERCENT:
                 raise LEARNER_NOT_READY.fresh()
+
         voters = self._peers.voters()
         if replica.config.strict_reconfig_check:
-            started = 1 + sum([bool(voter.name) for voter in voters])
-            if started < (len(voters) + 1) // 2 + 1:
+            started = _count_started(voters) + 1
+            if started < _quorum(len(voters) + 1):
                 self._reject("not enough members have started", NOT_ENOUGH_STARTED)
         if not member.is_learner:
             raise NOT_A_LEARNER.fresh()
+
+    def _member_at(self, peer_urls: list[str]) -> Member | None:
+        """Return the member that has any of these URLs."""
+        for member in self._peers.table():
+            if not set(peer_urls).isdisjoint(member.peer_urls):
+                return member
+        return None
+
+    def _learners(self) -> list[int]:
+        return [member.id for member in self._peers.table() if member.is_learner]
 
     def _voters(self) -> list[Member]:
         """Return the voters, including those being added, since Raft already counts them."""
@@ -440,15 +478,15 @@ class Membership:
     def _is_ready_to_add(self) -> bool:
         """Whether the voters that have started would be a quorum even without the new one."""
         voters = self._voters()
-        started = sum([bool(voter.name) for voter in voters])
+        started = _count_started(voters)
         if started == 1 and len(voters) == 1:
             return True  # otherwise a cluster of one could never grow
-        return started >= (len(voters) + 1) // 2 + 1
+        return started >= _quorum(len(voters) + 1)
 
     def is_healthy(self) -> bool:
         """Whether the connected voters would still be a quorum if one more member is added and never starts."""
         voters = len(self._voters())
-        return voters == 1 or self._connected_voters(self._health_seconds) > (voters + 1) // 2
+        return voters == 1 or self._connected_voters(self._health_seconds) >= _quorum(voters + 1)
 
     def _connected_voters(self, seconds: float) -> int:
         """How many voters have been connected for `seconds`, including this member."""
@@ -457,7 +495,9 @@ class Membership:
         count = 0
         for voter in self._voters():
             since = self._peers.connected_since(voter.id)
-            count += voter.id == replica.member_id or (since is not None and since <= latest)
+            is_steady = since is not None and since <= latest
+            if is_steady or voter.id == replica.member_id:
+                count += 1
         return count
 
     def _reject(self, reason: str, error: KvError) -> NoReturn:
@@ -465,7 +505,16 @@ class Membership:
         raise error.fresh()
 
 
-def _note_failed(done: "asyncio.Task[Any]") -> None:
+def _quorum(voters: int) -> int:
+    return voters // 2 + 1
+
+
+def _count_started(members: list[Member]) -> int:
+    """Count the members that have published their names, which an added member does at its first start."""
+    return len([member for member in members if member.name])
+
+
+def _note_failed(task: "asyncio.Task[Any]") -> None:
     """Log the failure of a detached change, whose caller may be gone."""
-    if not done.cancelled() and done.exception() is not None:
-        log.warning("could not complete a membership change", reason=str(done.exception()))
+    if not task.cancelled() and task.exception() is not None:
+        log.warning("could not complete a membership change", reason=str(task.exception()))

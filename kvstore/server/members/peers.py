@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from shlex import quote
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import structlog
 
@@ -86,10 +86,9 @@ def configuration_of(store: MvccStore) -> tuple[Configuration, bytes]:
     if row is not None:
         return decode_configuration(row)
     members = ClusterTable(store).members()  # no configuration row: the members have never changed
-    return Configuration(
-        tuple(member.id for member in members if not member.is_learner),
-        tuple(member.id for member in members if member.is_learner),
-    ), b""
+    voters = tuple(member.id for member in members if not member.is_learner)
+    learners = tuple(member.id for member in members if member.is_learner)
+    return Configuration(voters, learners), b""
 
 
 def _with_vote(member: Member, configuration: Configuration) -> Member:
@@ -97,9 +96,23 @@ def _with_vote(member: Member, configuration: Configuration) -> Member:
 
     This corrects the member rows of older releases, which did not record demotions.
     """
-    if member.is_learner or member.id not in configuration.learners or member.id in configuration.voters_outgoing:
-        return member
-    return replace(member, is_learner=True)
+    is_learner = member.id in configuration.learners and member.id not in configuration.voters_outgoing
+    if is_learner and not member.is_learner:
+        return replace(member, is_learner=True)
+    return member
+
+
+class PeerLink(NamedTuple):
+    member: NodeId
+    is_connected: bool
+    since: float  # the monotonic time at which `is_connected` last changed
+
+
+class _Leaving(NamedTuple):
+    """A removed member, and the monotonic time until which its streams stay open."""
+
+    member: Member
+    until: float
 
 
 @final
@@ -115,9 +128,10 @@ class ReportedMembers:
         self.removed = list(view.removed)
         if not all(member.id and member.peer_urls for member in self.members):
             raise ValueError("a member without id or URLs")
-        for url in [url for member in self.members for url in member.peer_urls]:
-            if problem := peer_url_problem(url):
-                raise ValueError(f"{url}: {problem}")
+        for member in self.members:
+            for url in member.peer_urls:
+                if problem := peer_url_problem(url):
+                    raise ValueError(f"{url}: {problem}")
 
 
 @final
@@ -130,28 +144,33 @@ class Peers:
         self._replica = replica
         self._calls = calls
         self._transport = transport
-        self._reported = reported
-        self._is_removed = False
-        is_initial = any(one.id == replica.member_id for one in replica.cluster.first())
-        self._was_voter = is_initial or (replica.config.data_dir / VOTED_FILE).exists()
         self.traffic = PeerTraffic(transport)
-        # Members being added, each with the log index that completes its addition
-        self._pending: list[tuple[Index, Member]] = []
-        self._to_ask: set[NodeId] = set()
-        self._wanted = asyncio.Event()  # set while `_to_ask` is not empty
-        # Removed members, each with the time until which its streams stay open.
-        self._leaving: dict[NodeId, tuple[Member, float]] = {}
-        self._refusals: dict[NodeId, PeerRefused] = {}  # the rejection that each peer has sent to this member
-        self._connected: dict[NodeId, float] = {}  # the time at which each connected peer connected
-        self._zones: dict[NodeId, str] = {}  # the zone that each peer reported when it last connected
-        self._priorities: dict[NodeId, int] = {}  # the leader priority that each peer last reported
-        self.is_stopping = False  # whether this member is shutting down
+
+        # This member
+        is_initial = any(member.id == replica.member_id for member in replica.cluster.first())
+        self._was_voter = is_initial or (replica.config.data_dir / VOTED_FILE).exists()
+        self._is_removed = False
+        self.is_stopping = False
         self.chosen_term = 0  # the last term whose leader an operator has chosen, as far as this member knows
-        self._changed: dict[NodeId, float] = {}  # when each peer last connected or disconnected, or became known
-        self._unreachable: set[NodeId] = set()  # the peers that have been disconnected for UNREACHABLE_SECONDS
+
+        # The member lists
         self._table: dict[NodeId, Member] = {}
-        self._members: dict[NodeId, Member] = {}
+        self._pending: list[tuple[Index, Member]] = []  # each with the log index that completes its addition
+        self._reported = reported
+        self._members: dict[NodeId, Member] = {}  # the three lists combined
         self._removed: set[NodeId] = set()
+        self._leaving: dict[NodeId, _Leaving] = {}
+        self._to_exchange: set[NodeId] = set()  # the peers with which to exchange lists next
+        self._exchange_due = asyncio.Event()
+
+        # The state of each peer
+        self._connected: dict[NodeId, float] = {}  # when it connected
+        self._changed: dict[NodeId, float] = {}  # when it last connected or disconnected, or became known
+        self._unreachable: set[NodeId] = set()  # those that have been disconnected for UNREACHABLE_SECONDS
+        self._refusals: dict[NodeId, PeerRefused] = {}  # the rejection that it has sent to this member
+        self._zones: dict[NodeId, str] = {}  # the zone that it reported when it last connected
+        self._priorities: dict[NodeId, int] = {}  # the leader priority that it last reported
+
         calls.methods[MEMBERS] = self.answer
         self.refresh()
 
@@ -188,7 +207,9 @@ class Peers:
 
     def name_of(self, node_id: NodeId) -> str:
         member = self._members.get(node_id)
-        return (member.name if member is not None else "") or f"{node_id:x}"
+        if member is not None and member.name:
+            return member.name
+        return f"{node_id:x}"
 
     def urls_of(self, node_id: NodeId) -> list[str]:
         member = self._members.get(node_id)
@@ -202,10 +223,10 @@ class Peers:
         """Whether a member is connected to this member, or is this member."""
         return node_id == self._replica.member_id or node_id in self._connected
 
-    def links(self) -> list[tuple[NodeId, bool, float]]:
-        """Return each other member, whether it is connected, and when that last changed."""
-        own = self._replica.member_id
-        return [(one, one in self._connected, self._changed[one]) for one in self._members if one != own]
+    def links(self) -> list[PeerLink]:
+        """Return the state of the connection to each other member."""
+        peers = [node_id for node_id in self._members if node_id != self._replica.member_id]
+        return [PeerLink(peer, peer in self._connected, self._changed[peer]) for peer in peers]
 
     def zone_of(self, node_id: NodeId) -> str:
         """Return a member's zone, or "" if it has none or was never connected."""
@@ -243,36 +264,50 @@ class Peers:
     # Updating the member lists
 
     def refresh(self) -> None:
+        former_members = self.table()
+        self._read_table()
+        self._combine_lists()
+        if self._replica.member_id in self._removed:
+            self.removed()
+
+        now = self._replica.now()
+        self._refusals = {peer: error for peer, error in self._refusals.items() if peer in self._members}
+        self._changed = {peer: self._changed.get(peer, now) for peer in self._members}
+        self._keep_streams_to([member for member in former_members if member.id in self._removed])
+        self._update_transport()
+
+    def _read_table(self) -> None:
         cluster = self._replica.cluster
-        applied = self._replica.store.applied_index
         configuration, _ = configuration_of(self._replica.store)
-        before = self._table
-        self._table = {one.id: _with_vote(one, configuration) for one in cluster.members()}
+        self._table = {member.id: _with_vote(member, configuration) for member in cluster.members()}
         self._note_own_vote()
         self._removed = set(cluster.removed())
         # An earlier release could promote a removed member, which put that member back into Raft's configuration.
-        for gone in sorted(self._removed.intersection(configuration.members())):
-            log.warning("a removed member still counts for the quorum; remove it again", member=f"{gone:x}")
-        self._members = dict(self._table)
-        if self._reported is not None and self._reported.index <= applied:
-            self._reported = None
-        if self._reported is not None:
+        for node_id in sorted(self._removed.intersection(configuration.members())):
+            log.warning("a removed member still counts for the quorum; remove it again", member=f"{node_id:x}")
+
+    def _combine_lists(self) -> None:
+        applied = self._replica.store.applied_index
+        if self._reported is not None and self._reported.index > applied:
             self._members = {member.id: member for member in self._reported.members}
             self._removed.update(self._reported.removed)
-        if self._replica.member_id in self._removed:
-            self.removed()
+        else:
+            self._reported = None
+            self._members = dict(self._table)
+
         self._pending = [(until, member) for until, member in self._pending if until > applied]
         for _, member in self._pending:
             self._members.setdefault(member.id, member)
-        self._refusals = {one: error for one, error in self._refusals.items() if one in self._members}
-        now = self._replica.now()
-        self._changed = {one: self._changed.get(one, now) for one in self._members}
-        self._keep_streams_to([member for member in before.values() if member.id in self._removed])
-        peers = [*self._members.values(), *(member for member, _ in self._leaving.values())]
-        self._transport.set_peers({one.id: list(one.peer_urls) for one in peers if one.id != self._replica.member_id})
+
+    def _update_transport(self) -> None:
+        members = list(self._members.values())
+        members += [leaving.member for leaving in self._leaving.values()]
+        urls = {member.id: list(member.peer_urls) for member in members if member.id != self._replica.member_id}
+        self._transport.set_peers(urls)
 
     def _note_own_vote(self) -> None:
-        if not self._was_voter and self.own is not None and not self.own.is_learner:
+        is_voter = self.own is not None and not self.own.is_learner
+        if is_voter and not self._was_voter:
             self._was_voter = True
             with suppress(OSError):  # this runs during apply, which must not fail
                 (self._replica.config.data_dir / VOTED_FILE).touch()
@@ -284,14 +319,14 @@ class Peers:
         """
         replica = self._replica
         now = replica.now()
-        self._leaving = {one: left for one, left in self._leaving.items() if left[1] > now}
+        self._leaving = {node_id: leaving for node_id, leaving in self._leaving.items() if leaving.until > now}
         seconds = LEAVING_ELECTIONS * replica.config.election_timeout / 1000
         for member in removed:
-            self._leaving[member.id] = (member, now + seconds)
+            self._leaving[member.id] = _Leaving(member, now + seconds)
 
     def tick(self, now: float) -> None:
         """Close the streams to removed members when their time is up, and notice connects and disconnects."""
-        if self._leaving and min([until for _, until in self._leaving.values()]) <= now:
+        if any(leaving.until <= now for leaving in self._leaving.values()):
             self.refresh()
         connected = self._transport.connected()
         if connected != self._connected.keys():
@@ -316,10 +351,11 @@ class Peers:
     def on_configuration(self, configurations: list[tuple[Index, Configuration, bytes]]) -> None:
         """Update the pending members after the configurations in the log have changed."""
         pending = []
-        for index, configuration, context in configurations:
+        for number, (index, configuration, context) in enumerate(configurations, 1):
             # A joint configuration does not change the table. Its added members stay pending until the final
             # configuration (C_new) is in the log.
-            until = NEVER if configuration.voters_outgoing and index == configurations[-1][0] else index
+            is_still_joint = configuration.voters_outgoing and number == len(configurations)
+            until = NEVER if is_still_joint else index
             if context and until > self._replica.store.applied_index:
                 change = MemberChange.FromString(context)
                 if change.op == MemberChange.ADD:
@@ -332,7 +368,7 @@ class Peers:
             log.info("peer connected", peer=self.name_of(node_id))
             self._connected[node_id] = self._changed[node_id] = now
             self._refusals.pop(node_id, None)
-            self._ask([node_id])
+            self._schedule_exchange([node_id])
         for node_id in sorted(self._connected.keys() - connected):
             log.info("peer disconnected", peer=self.name_of(node_id))
             self.traffic.disconnects[node_id] += 1
@@ -347,7 +383,7 @@ class Peers:
             return REMOVED
         member = self._members.get(peer.node_id)
         if member is None:
-            self._ask(list(self._members))
+            self._schedule_exchange(list(self._members))
             return None
         if member.instance in (0, peer.instance):
             return None
@@ -362,10 +398,11 @@ class Peers:
             self._replica.fail(error)
         elif SOMEBODY_ELSE in text:
             # Another member listens at that address now, so our table is stale. Get a newer list from the peers.
-            self._ask(list(self._members))
+            self._schedule_exchange(list(self._members))
         else:
-            self._refusals[int(text.partition(" ")[0], 16)] = error
-            self._ask(list(self._members))
+            peer_id, _, _ = text.partition(" ")
+            self._refusals[int(peer_id, 16)] = error
+            self._schedule_exchange(list(self._members))
 
     def removed(self) -> None:
         """Handle this member's permanent removal: exit after REMOVED_GRACE_SECONDS."""
@@ -381,20 +418,20 @@ class Peers:
             (self._replica.config.data_dir / REMOVED_FILE).touch()
         self._replica.fail(PeerRefused(REMOVED))
 
-    def _ask(self, node_ids: list[NodeId]) -> None:
-        self._to_ask.update(node_ids)
-        self._wanted.set()
+    def _schedule_exchange(self, node_ids: list[NodeId]) -> None:
+        self._to_exchange.update(node_ids)
+        self._exchange_due.set()
 
     async def run(self) -> None:
-        """Exchange lists of members with those in `_to_ask`, until the server stops."""
+        """Exchange lists of members with those in `_to_exchange`, until the server stops."""
         if self.own is None:
-            self._ask(list(self._members))
+            self._schedule_exchange(list(self._members))
         while True:
-            await self._wanted.wait()
-            self._wanted.clear()
-            asked = sorted(self._to_ask - {self._replica.member_id})
-            self._to_ask = set()
-            await asyncio.gather(*[self.exchange(node_id) for node_id in asked])
+            await self._exchange_due.wait()
+            self._exchange_due.clear()
+            peers = sorted(self._to_exchange - {self._replica.member_id})
+            self._to_exchange = set()
+            await asyncio.gather(*[self.exchange(node_id) for node_id in peers])
             self._exit_if_rejected()
             await asyncio.sleep(LOOK_UP_SECONDS)
 
@@ -406,7 +443,7 @@ class Peers:
             log.debug("could not query the member list", peer=self.name_of(node_id), reason=str(view))
             # Retry, because this member or the peer may still need the other's list to find the leader.
             if node_id in self._connected:
-                self._ask([node_id])
+                self._schedule_exchange([node_id])
             return
         self._zones[node_id] = view.zone
         self._priorities[node_id] = view.leader_priority
@@ -414,25 +451,29 @@ class Peers:
 
     def _learn(self, view: MemberView) -> None:
         """Adopt a peer's member list if it is newer than both our own and the last one that was adopted."""
-        known = self._replica.store.applied_index if self._reported is None else self._reported.index
-        if view.cluster_id == self._replica.cluster_id and view.index > max(known, self._replica.store.applied_index):
-            try:
-                self._reported = ReportedMembers(view)
-            except ValueError as error:
-                log.warning("ignored an invalid member list from a peer", reason=str(error))
-                return
-            self.refresh()
+        known_index = self._replica.store.applied_index
+        if self._reported is not None:
+            known_index = max(known_index, self._reported.index)
+        if view.cluster_id != self._replica.cluster_id or view.index <= known_index:
+            return
 
-    async def answer(self, request: bytes) -> bytes:
+        try:
+            self._reported = ReportedMembers(view)
+        except ValueError as error:
+            log.warning("ignored an invalid member list from a peer", reason=str(error))
+            return
+        self.refresh()
+
+    async def answer(self, raw: bytes) -> bytes:
         """Serve the RPC Members, which may also come from a member that is about to join."""
-        asked = parse_request(MembersRequest, request)
-        if asked.HasField("view"):
-            self._learn(asked.view)
+        request = parse_request(MembersRequest, raw)
+        if request.HasField("view"):
+            self._learn(request.view)
             # Update the peer's priority here too, because it may have restarted without a noticeable disconnect.
-            if asked.view.member in self._members:
-                self._priorities[asked.view.member] = asked.view.leader_priority
-                if asked.view.chosen_term == self._replica.node.term:
-                    self.chosen_term = asked.view.chosen_term
+            if request.view.member in self._members:
+                self._priorities[request.view.member] = request.view.leader_priority
+                if request.view.chosen_term == self._replica.node.term:
+                    self.chosen_term = request.view.chosen_term
         return self.view().SerializeToString()
 
     def view(self) -> MemberView:
@@ -441,8 +482,8 @@ class Peers:
         return MemberView(
             cluster_id=self._replica.cluster_id,
             index=self._replica.store.applied_index,
-            members=[MemberRow(member=one.message(), instance=one.instance) for one in self.rows()],
-            first=[one.message() for one in cluster.first()],
+            members=[MemberRow(member=member.message(), instance=member.instance) for member in self.rows()],
+            first=[member.message() for member in cluster.first()],
             removed=cluster.removed(),
             timeline=cluster.timeline(),
             version=ETCD_VERSION,
@@ -459,15 +500,22 @@ class Peers:
             learner_forwards=self.forwards_as_learner,
             leader_priority=self._replica.config.leader_priority,
             is_stopping=self.is_stopping,
-            lacks_majority=2 * sum([self.answers(one.id) for one in self.voters()]) <= len(self.voters()),
+            lacks_majority=not self._reaches_majority(),
             chosen_term=self.chosen_term,
             member=self._replica.member_id,
         )
 
+    def _reaches_majority(self) -> bool:
+        voters = self.voters()
+        connected = [voter for voter in voters if self.answers(voter.id)]
+        return len(connected) > len(voters) // 2
+
     def _exit_if_rejected(self) -> None:
         """Exit if so many peers reject this member that the rest cannot be a quorum."""
-        left = len(self._members) - len(self._refusals)
-        if self.own is not None and self._refusals and left <= len(self._members) // 2:
+        if self.own is None or not self._refusals:
+            return
+        accepting = len(self._members) - len(self._refusals)
+        if accepting <= len(self._members) // 2:
             text = str(next(iter(self._refusals.values())))
             if _OF_ANOTHER_CLUSTER in text:
                 text += (

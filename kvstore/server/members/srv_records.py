@@ -28,6 +28,7 @@ async def discovered(config: ServerConfig, has_data: bool) -> ServerConfig:
         log.warning("continuing without SRV records", domain=srv.domain, reason=str(error))
         return config
     log.info("found SRV records", domain=srv.domain, members=urls)
+
     if config.initial_cluster_state == "existing" and not has_data:
         return replace(config, initial_cluster=tuple((url, (url,)) for url in urls))
     if config.bootstrap_expect not in (0, len(urls)):

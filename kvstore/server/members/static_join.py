@@ -19,6 +19,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from kvstore.errors import KvError
+from kvstore.pb import rpc_pb2
 from kvstore.pb.peer_pb2 import MemberView
 from kvstore.server.members.leader_calls import ChannelFactory, ask_members
 from kvstore.server.members.peers import ReportedMembers, endpoints_of, lost_data
@@ -47,7 +48,7 @@ class Joining:
 
     @classmethod
     def of(cls, view: MemberView, member_id: int) -> Self:
-        first = [Member.of(one) for one in view.first]
+        first = [Member.of(member) for member in view.first]
         return cls(view.cluster_id, member_id, first, view.has_history_state, ReportedMembers(view))
 
 
@@ -59,9 +60,9 @@ async def ask_to_join(config: ServerConfig, channel_factory: ChannelFactory) -> 
             "--initial-cluster-state=existing needs an --initial-cluster that lists this member and the existing ones"
         )
     for attempt in range(ROUNDS):
-        answers = await _ask(urls, channel_factory)
-        if answers:
-            return _joining(config, answers)
+        views = await _query_views(urls, channel_factory)
+        if views:
+            return _find_own_member(config, views)
         log.info("no member is reachable yet", urls=urls)
         if attempt + 1 < ROUNDS:
             await asyncio.sleep(1)
@@ -80,20 +81,26 @@ async def hear(
     """
     more = [url for url in more if url not in config.initial_advertise_peer_urls]
     urls = list(dict.fromkeys([*other_peer_urls(config), *more]))
-    answers = [answer for answer in await _ask(urls, channel_factory) if answer.cluster_id == cluster_id]
-    return ReportedMembers(max(answers, key=lambda view: view.index)) if answers else None
+    views = await _query_views(urls, channel_factory)
+    views = [view for view in views if view.cluster_id == cluster_id]
+    if not views:
+        return None
+    return ReportedMembers(max(views, key=lambda view: view.index))
 
 
 def other_peer_urls(config: ServerConfig) -> list[str]:
     """Return the peer URLs of the other members that --initial-cluster or --join names."""
-    own = config.initial_advertise_peer_urls
-    return [
-        url for urls in (*[urls for _, urls in config.initial_cluster], config.join) for url in urls if url not in own
-    ]
+    urls: list[str] = []
+    for _, member_urls in config.initial_cluster:
+        urls += member_urls
+    urls += config.join
+    return [url for url in urls if url not in config.initial_advertise_peer_urls]
 
 
-async def _ask(urls: list[str], channel_factory: ChannelFactory) -> list[MemberView]:
-    async def one(url: str) -> MemberView | None:
+async def _query_views(urls: list[str], channel_factory: ChannelFactory) -> list[MemberView]:
+    """Return the valid views of the members that respond at these URLs."""
+
+    async def view_at(url: str) -> MemberView | None:
         try:
             view = MemberView.FromString(await ask_members(url, RESPONSE_SECONDS, channel_factory))
             ReportedMembers(view)  # raises ValueError for an invalid view, which does not count as a response
@@ -104,25 +111,27 @@ async def _ask(urls: list[str], channel_factory: ChannelFactory) -> list[MemberV
             return None
         return view
 
-    answers = await asyncio.gather(*[one(url) for url in urls])
-    return [answer for answer in answers if answer is not None]
+    views = await asyncio.gather(*[view_at(url) for url in urls])
+    return [view for view in views if view is not None]
 
 
-def _joining(config: ServerConfig, answers: list[MemberView]) -> Joining:
-    clusters = {answer.cluster_id for answer in answers}
+def _find_own_member(config: ServerConfig, views: list[MemberView]) -> Joining:
+    """Find this member by its peer URLs in the newest view. Raises JoinRefused."""
+    clusters = {view.cluster_id for view in views}
     if len(clusters) > 1:
+        ids = ", ".join(f"{cluster:x}" for cluster in clusters)
         raise JoinRefused(
-            f"--initial-cluster names members of different clusters: {', '.join(f'{one:x}' for one in clusters)}; "
+            f"--initial-cluster names members of different clusters: {ids}; "
             "list only this member and the members of the cluster that it joins"
         )
-    newest = max(answers, key=lambda view: view.index)
+
+    newest = max(views, key=lambda view: view.index)
     urls = sorted(config.initial_advertise_peer_urls)
     own = next((row for row in newest.members if sorted(row.member.peerURLs) == urls), None)
-    client_urls = [url for row in newest.members if row is not own for url in row.member.clientURLs]
+    others = [row.member for row in newest.members if row is not own]
+    client_urls = [url for member in others for url in member.clientURLs]
     if own is None:
-        known = "; ".join(
-            f"{row.member.name or f'{row.member.ID:x}'}={','.join(row.member.peerURLs)}" for row in newest.members
-        )
+        known = "; ".join(map(_describe, others))
         raise JoinRefused(
             f"no member of cluster {newest.cluster_id:x} has the peer URL {','.join(urls)}; its members are {known}. "
             f"Add this one first (kvctl member add {quote(config.name)} --peer-urls={','.join(urls)}"
@@ -131,3 +140,8 @@ def _joining(config: ServerConfig, answers: list[MemberView]) -> Joining:
     if own.instance:
         raise JoinRefused(lost_data(f"{own.member.ID:x}", own.member.name, own.member.peerURLs, client_urls))
     return Joining.of(newest, own.member.ID)
+
+
+def _describe(member: rpc_pb2.Member) -> str:
+    name = member.name or f"{member.ID:x}"
+    return f"{name}={','.join(member.peerURLs)}"

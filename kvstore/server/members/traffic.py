@@ -32,7 +32,7 @@ class PeerTraffic:
         self.round_trips: defaultdict[int, Histogram] = defaultdict(lambda: Histogram(0.0001, 16))
         self.snapshots: defaultdict[tuple[str, int], Transfers] = defaultdict(Transfers)  # by direction and peer
         # By peer: term, round and send time of the heartbeat being timed
-        self._asked: dict[int, tuple[int, int, float]] = {}
+        self._timed_heartbeats: dict[int, tuple[int, int, float]] = {}
         transport.on_sent = self._sent
         transport.on_received = self._received
         transport.on_snapshot = self.transfer
@@ -41,25 +41,30 @@ class PeerTraffic:
         self.sent_bytes[peer] += size
         last = messages[-1]
         if isinstance(last, Heartbeat) and not last.quiet:  # a quiet heartbeat gets no response
-            self._asked.setdefault(peer, (last.term, last.read_round, Histogram.now()))
+            self._timed_heartbeats.setdefault(peer, (last.term, last.read_round, Histogram.now()))
 
     def _received(self, peer: int, messages: list[Message], size: int) -> None:
         self.received_bytes[peer] += size
-        asked = self._asked.get(peer)
-        if asked is None:
+        heartbeat = self._timed_heartbeats.get(peer)
+        if heartbeat is None:
             return
+        term, read_round, sent_at = heartbeat
+        timed_round = (term, read_round)
         for message in messages:
-            # Ignore the responses to earlier heartbeats that were still in flight.
-            if isinstance(message, HeartbeatResponse) and (message.term, message.read_round) >= asked[:2]:
-                del self._asked[peer]
-                if (message.term, message.read_round) == asked[:2]:  # otherwise the timed heartbeat was lost
-                    self.round_trips[peer].observe(Histogram.now() - asked[2])
-                return
+            if not isinstance(message, HeartbeatResponse):
+                continue
+            response_round = (message.term, message.read_round)
+            if response_round < timed_round:
+                continue  # the response to an earlier heartbeat was still in flight
+            del self._timed_heartbeats[peer]
+            if response_round == timed_round:  # otherwise the timed heartbeat was lost
+                self.round_trips[peer].observe(Histogram.now() - sent_at)
+            return
 
     @contextmanager
-    def transfer(self, way: str, peer: int) -> Iterator[None]:
-        """Record a snapshot transfer. `way` is "send" or "receive"."""
-        end = self.begin(way, peer)
+    def transfer(self, direction: str, peer: int) -> Iterator[None]:
+        """Record a snapshot transfer. `direction` is "send" or "receive"."""
+        end = self.begin(direction, peer)
         try:
             yield
         except BaseException:  # including cancellation
@@ -67,9 +72,9 @@ class PeerTraffic:
             raise
         end(True)
 
-    def begin(self, way: str, peer: int) -> Callable[[bool], None]:
+    def begin(self, direction: str, peer: int) -> Callable[[bool], None]:
         """Start recording a snapshot transfer. Returns a callback to call with True on success or False on failure."""
-        transfers = self.snapshots[way, peer]
+        transfers = self.snapshots[direction, peer]
         began = Histogram.now()
         transfers.under_way += 1
 

@@ -46,6 +46,8 @@ ROLLBACK_VERSION: Final = (3, 6)  # the etcd version that earlier builds of kvst
 
 @final
 class ClusterVersions:
+    """Reports the cluster version, and on the leader keeps it up to date."""
+
     def __init__(self, replica: Replica, calls: LeaderCalls, peers: Peers) -> None:
         self._replica = replica
         self._calls = calls
@@ -60,7 +62,8 @@ class ClusterVersions:
         self.state = read_versions(self._replica.store.get)
         # During a downgrade, set the limit one version above the target, so that cancelling restores the version.
         if self.state.target is not None:
-            self._limit = max(self._limit, (self.state.target[0], self.state.target[1] + 1))
+            major, minor = self.state.target
+            self._limit = max(self._limit, (major, minor + 1))
         if self.state.cluster is not None:
             self._decided.set()
         self._changed.set()
@@ -75,8 +78,9 @@ class ClusterVersions:
 
     @property
     def downgrade_info(self) -> DowngradeInfo:
-        target = self.state.target
-        return DowngradeInfo(enabled=target is not None, targetVersion="" if target is None else long(target))
+        if self.state.target is None:
+            return DowngradeInfo(enabled=False)
+        return DowngradeInfo(enabled=True, targetVersion=long(self.state.target))
 
     async def wait_decided(self) -> None:
         """Wait until the cluster has a version. Raises KvError.
@@ -132,26 +136,35 @@ class ClusterVersions:
             await self.advance(OWN if is_new else self._limit)
 
     async def _decide(self, limit: Minor) -> None:
-        found = await self._query_versions()
-        if found is None:
+        versions = await self._query_versions()
+        if versions is None:
             return
+
         state = self.state
-        wanted = min(*found, limit) if state.target is None else state.target
-        if may_become(state, wanted):
-            request = ClusterVersion(version=long(wanted))
+        version = min(*versions, limit) if state.target is None else state.target
+        if may_become(state, version):
+            request = ClusterVersion(version=long(version))
             await self._replica.propose_one(Op.CLUSTER_VERSION, request.SerializeToString())
-            log.info("cluster version", version=long(wanted))
-        if state.target is not None and set(found) == {state.target}:
-            over = DowngradeRequest(action=DowngradeRequest.CANCEL)
-            await self._replica.propose_one(Op.DOWNGRADE, over.SerializeToString())
+            log.info("cluster version", version=long(version))
+
+        if state.target is not None and set(versions) == {state.target}:
+            cancellation = DowngradeRequest(action=DowngradeRequest.CANCEL)
+            await self._replica.propose_one(Op.DOWNGRADE, cancellation.SerializeToString())
             log.info("downgrade complete", version=long(state.target))
 
     async def _query_versions(self) -> list[Minor] | None:
         """Return the versions of all members that have ever started, or None if one of them does not report it."""
         peers = self._peers
-        own = self._replica.member_id
-        started = [one.id for one in peers.table() if one.id != own and (one.name or peers.answers(one.id))]
+        others = [member for member in peers.table() if member.id != self._replica.member_id]
+        started = [member.id for member in others if member.name or peers.answers(member.id)]
         views = await query_members(self._calls, peers, started)
-        found = [None if view is None else parse_minor(view.version) for view in views.values()]
-        known = [one for one in found if one is not None]
-        return [OWN, *known] if len(known) == len(found) else None
+
+        versions = [OWN]
+        for view in views.values():
+            if view is None:
+                return None
+            version = parse_minor(view.version)
+            if version is None:
+                return None
+            versions.append(version)
+        return versions

@@ -60,50 +60,69 @@ async def check_backups(config: ServerConfig, channel_factory: ChannelFactory, s
     A restore leaves its result in RESTORED_DIRECTORY. Raises BootstrapError.
     """
     location = config.backup_url or config.backup_dir
-    action = config.backup_on_bootstrap
-    if not location or not (found := await _list(root := Bucket(location), config)):
-        if location and action != "warn" and root.folder and not await in_daemon_thread(partial(newest, root.folder)):
-            log.error(
-                "found no backup destination in this folder, so this member bootstraps an EMPTY cluster",
-                folder=root.location,
-                what_to_do=f"unless the cluster is new, stop all members, mount the share, and restore it ({PAGE})",
-            )
+    if not location:
         return
-    seen = await look(tuple(_peer_urls(config)), channel_factory)
-    running = _running(seen, config)
-    empty = _empty_cluster_id(config)
-    if running == empty:
-        theirs = [root.url(f"{FOLDER}/{view.timeline}") for view in seen.values()]
-        found = [one for one in found if one.startswith(root.url(FOLDER)) and one not in theirs]
-    elif action == "refuse":
+    root = Bucket(location)
+    backups = await _list_backups(root, config)
+    if not backups:
+        await _check_mounted(root, config)
+        return
+
+    responses = await look(tuple(_peer_urls(config)), channel_factory)
+    if _cluster_of_peers(responses, config) == _empty_cluster_id(config):
+        # The peers have bootstrapped already, so their own timeline is no sign of an earlier cluster.
+        own_timelines = [root.url(f"{FOLDER}/{view.timeline}") for view in responses.values()]
+        timelines = [url for url in backups if url.startswith(root.url(FOLDER))]
+        _report_ignored([url for url in timelines if url not in own_timelines])
+    elif config.backup_on_bootstrap == "refuse":
         raise BootstrapError(
-            f"this member has no data, but {found[-1]} is a backup of an earlier cluster; restore it ({PAGE}), or "
+            f"this member has no data, but {backups[-1]} is a backup of an earlier cluster; restore it ({PAGE}), or "
             "start with --backup-on-bootstrap=warn to bootstrap an empty cluster"
         )
-    elif action == "restore":
+    elif config.backup_on_bootstrap == "restore":
         async with serve_identity(config, server_factory, secrets.token_hex(16)):
-            if (running := await _wait_for_peers(config, channel_factory)) != empty:
+            peer_cluster = await _wait_for_peers(config, channel_factory)
+            if peer_cluster != _empty_cluster_id(config):
                 with recording("Restore", **operator(), request={"from": redact_urls(root.location)}):
-                    await _restore(config, root, running, channel_factory)
+                    await _restore(config, root, peer_cluster, channel_factory)
+    else:
+        _report_ignored(backups)
+
+
+async def _check_mounted(root: Bucket, config: ServerConfig) -> None:
+    """Report a folder that has never been a destination, since it may be the mount point of a missing share."""
+    if config.backup_on_bootstrap == "warn" or root.folder is None:
         return
-    if found:
+    if not await in_daemon_thread(partial(newest, root.folder)):
+        log.error(
+            "found no backup destination in this folder, so this member bootstraps an EMPTY cluster",
+            folder=root.location,
+            what_to_do=f"unless the cluster is new, stop all members, mount the share, and restore it ({PAGE})",
+        )
+
+
+def _report_ignored(backups: list[str]) -> None:
+    if backups:
         log.error(
             "bootstrapping an EMPTY cluster, although there are backups of an earlier one",
-            backups=found[-1],
+            backups=backups[-1],
             what_to_do=f"if its data was lost, stop all members and restore it ({PAGE}); see --backup-on-bootstrap",
         )
 
 
-async def _list(root: Bucket, config: ServerConfig) -> list[str]:
+async def _list_backups(root: Bucket, config: ServerConfig) -> list[str]:
     """Return the locations of the backup files, followed by those of the timelines. Raises BootstrapError."""
     only_warns = config.backup_on_bootstrap == "warn"
+    must_exist = config.backup_url and not only_warns
 
     def find() -> list[str]:
-        if not only_warns and config.backup_url and root.folder and not root.folder.is_dir():
+        if must_exist and root.folder and not root.folder.is_dir():
             raise BackupError("the folder does not exist; mount it, or create it for a new cluster")
         files = [root.url(name) for name, _ in job_files(root)]
-        timelines = [Timeline(root), *[Timeline.of(root, name) for name in timeline_names(root)]]
-        return files + [one.bucket.location for one in timelines if one.bases() or one.parts()]
+        timelines = [Timeline(root)]
+        timelines += [Timeline.of(root, name) for name in timeline_names(root)]
+        in_use = [timeline for timeline in timelines if timeline.bases() or timeline.parts()]
+        return files + [timeline.bucket.location for timeline in in_use]
 
     try:
         async with asyncio.timeout(WARN_SECONDS if only_warns else None):
@@ -124,13 +143,19 @@ def _empty_cluster_id(config: ServerConfig) -> int:
     return cluster_id([member.id for member in first_members(config)])
 
 
-def _running(seen: dict[str, MemberView], config: ServerConfig) -> int:
+def _cluster_of_peers(responses: dict[str, MemberView], config: ServerConfig) -> int:
     """Return the id of the peers' cluster, or 0. Raises BootstrapError if this member has lost its disk."""
-    views = [view for view in seen.values() if view.cluster_id]
-    for row in [row for view in views for row in view.members if row.member.name == config.name and row.instance]:
-        if config.backup_on_bootstrap != "warn":
-            raise BootstrapError(lost_data(f"{row.member.ID:x}", config.name, row.member.peerURLs))
+    views = [view for view in responses.values() if view.cluster_id]
+    if config.backup_on_bootstrap != "warn":
+        for view in views:
+            _check_never_started(view, config.name)
     return views[0].cluster_id if views else 0
+
+
+def _check_never_started(view: MemberView, name: str) -> None:
+    for row in view.members:
+        if row.member.name == name and row.instance:
+            raise BootstrapError(lost_data(f"{row.member.ID:x}", name, row.member.peerURLs))
 
 
 async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory) -> int:
@@ -139,11 +164,13 @@ async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory)
     logged = list[str]()
     if urls and not config.backup_url:
         raise BootstrapError("--backup-on-bootstrap=restore needs a --backup-url, so that all members restore the same")
+
     while True:
-        seen = await look(urls, channel_factory)
-        missing = [url for url in urls if url not in seen]
-        if (running := _running(seen, config)) or not missing:
-            return running
+        responses = await look(urls, channel_factory)
+        missing = [url for url in urls if url not in responses]
+        peer_cluster = _cluster_of_peers(responses, config)
+        if peer_cluster or not missing:
+            return peer_cluster
         if missing != logged:
             log.warning(
                 "waiting to restore, since an unreachable member may still have the data",
@@ -154,40 +181,40 @@ async def _wait_for_peers(config: ServerConfig, channel_factory: ChannelFactory)
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def _restore(config: ServerConfig, root: Bucket, running: int, channel_factory: ChannelFactory) -> None:
+async def _restore(config: ServerConfig, root: Bucket, peer_cluster: int, channel_factory: ChannelFactory) -> None:
     """Restore the latest state into this member's directory.
 
-    `running` is the cluster id of the peers that have already restored, or 0.
+    `peer_cluster` is the cluster id of the peers that have already restored, or 0.
     """
     folder = config.data_dir / RESTORED_DIRECTORY
     unchecked = folder.with_suffix(".unchecked")
     remove = partial(shutil.rmtree, unchecked, ignore_errors=True)
     try:
         await in_daemon_thread(remove)
-        made, chosen, former = await in_daemon_thread(
-            lambda: _build(replace(config, data_dir=unchecked), root, running)
+        restored, chosen, former = await in_daemon_thread(
+            lambda: _build(replace(config, data_dir=unchecked), root, peer_cluster)
         )
-        if running and made.cluster_id != running:
-            raise RestoreError(f"the other members belong to cluster {running:x}, which began with another state")
-        if not running:
-            await _check_survivors(config, former, made.cluster_id, channel_factory)
+        if peer_cluster and restored.cluster_id != peer_cluster:
+            raise RestoreError(f"the other members belong to cluster {peer_cluster:x}, which began with another state")
+        if not peer_cluster:
+            await _check_survivors(config, former, restored.cluster_id, channel_factory)
             if await in_daemon_thread(lambda: chosen.timeline.parts(chosen.end.entry)):
                 raise RestoreError(f"{chosen.name} is still growing, so its cluster is running")
     except (BackupError, RestoreError) as error:
         await in_daemon_thread(remove)
         raise BootstrapError(f"cannot restore unattended ({PAGE}): {error}") from error
     unchecked.rename(folder)
-    log.info("restored the cluster", keys=made.loaded.keys, until=shown_ns(chosen.newest.time))
+    log.info("restored the cluster", keys=restored.loaded.keys, until=shown_ns(chosen.newest.time))
 
 
-def _build(config: ServerConfig, root: Bucket, running: int) -> tuple[Restored, Summary, list[Member]]:
+def _build(config: ServerConfig, root: Bucket, peer_cluster: int) -> tuple[Restored, Summary, list[Member]]:
     """Restore the latest state. Returns the result, the chosen timeline, and the old cluster's members. Blocks."""
     catalog = read_catalog(root.location)
     # If the peers have already restored, ignore the backups that they have made since. This member must restore the
     # same state as they did.
-    if running:
-        timelines = [one for one in catalog.timelines if cluster_of(one.name) != running]
-        files = [one for one in catalog.files if one.header.cluster_id != running]
+    if peer_cluster:
+        timelines = [timeline for timeline in catalog.timelines if cluster_of(timeline.name) != peer_cluster]
+        files = [file for file in catalog.files if file.header.cluster_id != peer_cluster]
         catalog = replace(catalog, timelines=timelines, files=files)
     chosen = catalog.choose()
     former = list[Member]()
@@ -195,16 +222,17 @@ def _build(config: ServerConfig, root: Bucket, running: int) -> tuple[Restored, 
 
     async def source(folder: Path) -> list[str]:
         notes = await log_source(catalog, chosen, Target(), read_keys(config.backup_key_file), Meter())(folder)
-        for note in [note for note in notes if note.startswith(WARNING)]:
-            log.warning("the restored state lacks writes", reason=note.removeprefix(WARNING))
+        for note in notes:
+            if note.startswith(WARNING):
+                log.warning("the restored state lacks writes", reason=note.removeprefix(WARNING))
         async with opened(folder) as store:
             former.extend(ClusterTable(store).members())
         return notes
 
-    made, _ = restore_from(config, source, BUMP_REVISION, catalog.ends())
-    if made.repeats_tokens:
+    restored, _ = restore_from(config, source, BUMP_REVISION, catalog.ends())
+    if restored.repeats_tokens:
         log.warning(TOKENS_REPEAT)
-    return made, chosen, former
+    return restored, chosen, former
 
 
 async def _check_survivors(
@@ -212,16 +240,18 @@ async def _check_survivors(
 ) -> None:
     """Raise RestoreError if a former member still has data, or if unreachable members could form a majority."""
     initial = dict(config.initial_cluster)
-    others = {one.peer_urls[0]: one for one in former if one.peer_urls not in initial.values()}
-    voters = [one for one in former if not one.is_learner]
+    others = {member.peer_urls[0]: member for member in former if member.peer_urls not in initial.values()}
+    voters = [member for member in former if not member.is_learner]
+    # Skip a former member that has the same name as an initial member: it has only changed its address.
+    possible_voters = [url for url, member in others.items() if member in voters and member.name not in initial]
+
     for _ in range(SURVIVOR_POLLS):
-        seen = await look(tuple(others), channel_factory)
-        for url, view in seen.items():
+        responses = await look(tuple(others), channel_factory)
+        for url, view in responses.items():
             if view.cluster_id not in (0, restored):
                 raise RestoreError(f"the former member at {url} still has data; join its cluster, or force a new one")
-        # Skip a former member that has the same name as an initial member: it has only changed its address.
-        unknown = [url for url, one in others.items() if url not in seen and one in voters and one.name not in initial]
-        if 2 * len(unknown) <= len(voters):
+        unreachable = [url for url in possible_voters if url not in responses]
+        if 2 * len(unreachable) <= len(voters):
             return
         await asyncio.sleep(POLL_SECONDS)
-    raise RestoreError(f"the former members at {', '.join(unknown)} are unreachable, and may still be serving")
+    raise RestoreError(f"the former members at {', '.join(unreachable)} are unreachable, and may still be serving")

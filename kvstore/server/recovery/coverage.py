@@ -27,16 +27,18 @@ class Coverage:
         self.listed_at: float | None = None  # when the last complete listing succeeded
         self.audit_seconds = AUDIT_SECONDS  # the time between two complete listings
         self._now = now
+
         self.base: Base | None = None  # the newest usable base backup
         self.parts: list[Part] = []  # the parts after that base backup
         self.data_bytes = 0  # the bytes of the entries in those parts
         self.point: Base | Part | None = None  # the last file that a restore of the newest state needs
         self.last = 0  # the index of the last entry in any file
         self.last_part: Part | None = None  # the newest part, which may end before the base backup
+
         self.unusable: set[str] = set()  # the files that this member could not read
         self.corrupt: set[str] = set()  # the files that `kvctl backup verify` has marked
         self.corrupt_count = 0  # these, and the marked files of backup jobs
-        self._bad: list[Part] = []  # the unusable parts
+        self._bad_parts: list[Part] = []  # the unusable parts
         self._start = 0  # the index of the last entry in the oldest usable base backup
         self._added: list[Base | Part] | None = None  # the files stored since the current listing began
 
@@ -76,57 +78,106 @@ class Coverage:
         added = list[Base | Part]()
         self._added = added
         try:
-            corrupt, backups = await in_daemon_thread(self._marked)
+            corrupt, corrupt_backups = await in_daemon_thread(self._read_corruption_marks)
             bases, parts = await in_daemon_thread(lambda: _newest_files(self.timeline, unusable | corrupt))
         finally:
             self._added = None
+
         self.corrupt = corrupt
-        self.corrupt_count = len(corrupt) + backups
-        self.base = self.point = self.last_part = None
-        self.parts, self.data_bytes, self.last, self.listed_at = [], 0, 0, self._now()
-        self._start = bases[0].last if bases else 0
-        self._bad = []
+        self.corrupt_count = len(corrupt) + corrupt_backups
+        self.listed_at = self._now()
+
+        self._forget_files()
+        if bases:
+            self._start = bases[0].last
         listed: list[Base | Part] = [*bases[-1:], *sorted(parts, key=lambda part: part.first)]
         for file in listed + added:
             self._note(file)
         self.audit_seconds = AUDIT_SECONDS * (1 + len(parts) // _PAGE_NAMES)
 
-    def _marked(self) -> tuple[set[str], int]:
+    def _forget_files(self) -> None:
+        self.base = None
+        self.parts = []
+        self.data_bytes = 0
+        self.point = None
+        self.last = 0
+        self.last_part = None
+        self._bad_parts = []
+        self._start = 0
+
+    def _read_corruption_marks(self) -> tuple[set[str], int]:
         """Return the timeline's files that are marked as corrupt, and the number of such backup files. Blocks."""
-        own = corruption_mark(f"{FOLDER}/{self.timeline.name}/")
+        timeline_prefix = corruption_mark(f"{FOLDER}/{self.timeline.name}/")
         marks = [name for name, _ in self._root.list(FOLDER) if name.startswith(corruption_mark(""))]
-        backups = [name for name in marks if not name.startswith(corruption_mark(f"{FOLDER}/"))]
-        shipped = [name for name in marks if name.startswith(own)]
-        files: list[Base | Part] = [*self.timeline.bases(), *self.timeline.parts()] if shipped else []
-        present = {own + file.name.replace("/", "_"): file.name for file in files}
-        present |= {corruption_mark(name): name for name, _ in (job_files(self._root) if backups else ())}
-        for name in sorted({*shipped, *backups} - present.keys()):  # pruning or a lifecycle rule has deleted the file
+        timeline_marks = {mark for mark in marks if mark.startswith(timeline_prefix)}
+        backup_marks = {mark for mark in marks if not mark.startswith(corruption_mark(f"{FOLDER}/"))}
+
+        existing = {}  # the names of the files, by the mark that each would have
+        if timeline_marks:
+            files: list[Base | Part] = [*self.timeline.bases(), *self.timeline.parts()]
+            for file in files:
+                existing[timeline_prefix + file.name.replace("/", "_")] = file.name
+        if backup_marks:
+            for name, _ in job_files(self._root):
+                existing[corruption_mark(name)] = name
+
+        # Pruning or a lifecycle rule has deleted the files of these marks.
+        orphans = (timeline_marks | backup_marks) - existing.keys()
+        for mark in sorted(orphans):
             with suppress(Forbidden):
-                self._root.delete(name)
-        return {present[name] for name in shipped if name in present}, len(present.keys() & backups)
+                self._root.delete(mark)
+
+        corrupt = {existing[mark] for mark in timeline_marks - orphans}
+        return corrupt, len(backup_marks - orphans)
 
     def _note(self, file: Base | Part) -> None:
+        """Update what can be restored, now that this file is known to exist."""
         self.last = max(self.last, file.last)
-        if isinstance(file, Part) and (self.last_part is None or file.last > self.last_part.last):
+        is_beyond_last_part = self.last_part is None or file.last > self.last_part.last
+        if isinstance(file, Part) and is_beyond_last_part:
             self.last_part = file
         if self.base is not None and file.last <= self.base.last:
             return
-        if not file.size or file.name in self.unusable or file.name in self.corrupt:
-            self._bad += [file] if isinstance(file, Part) else []
-        elif isinstance(file, Base):
-            self._start = self._start or file.last
-            self.base, self.parts = file, [part for part in self.parts if part.last > file.last]
-            self.data_bytes = sum([part.data_bytes for part in self.parts])
-            chain = chain_after(file.last, self.parts)
-            self.point = chain[-1] if chain else file
+
+        if isinstance(file, Base):
+            self._note_base(file)
         else:
-            self.parts.append(file)
-            self.data_bytes += file.data_bytes
-            if self.point is not None and file.first - 1 <= self.point.last < file.last:
-                self.point = file
-        # A restore chooses parts by their names, so it may read a bad one even if another has the same entries.
-        if self.base and any(self.base.last < bad.last and bad.first <= self.restorable for bad in self._bad):
+            self._note_part(file)
+        if self._may_read_bad_part():
             self.point = self.base
+
+    def _note_base(self, base: Base) -> None:
+        if not self._is_usable(base):
+            return
+        if not self._start:
+            self._start = base.last
+        self.base = base
+        self.parts = [part for part in self.parts if part.last > base.last]
+        self.data_bytes = sum([part.data_bytes for part in self.parts])
+        chain = chain_after(base.last, self.parts)
+        self.point = chain[-1] if chain else base
+
+    def _note_part(self, part: Part) -> None:
+        if not self._is_usable(part):
+            self._bad_parts.append(part)
+            return
+        self.parts.append(part)
+        self.data_bytes += part.data_bytes
+        has_next_entry = part.first <= self.restorable + 1 <= part.last
+        if self.point is not None and has_next_entry:
+            self.point = part
+
+    def _is_usable(self, file: Base | Part) -> bool:
+        if not file.size:
+            return False
+        return file.name not in self.unusable and file.name not in self.corrupt
+
+    def _may_read_bad_part(self) -> bool:
+        """A restore chooses parts by their names, so it may read a bad one even if another has the same entries."""
+        if self.base is None:
+            return False
+        after_base = [part for part in self._bad_parts if part.last > self.base.last]
+        return any(part.first <= self.restorable for part in after_base)
 
 
 def _newest_files(timeline: Timeline, unusable: set[str]) -> tuple[list[Base], list[Part]]:
@@ -135,5 +186,10 @@ def _newest_files(timeline: Timeline, unusable: set[str]) -> tuple[list[Base], l
     If no parts follow it, the next older base backup is tried, and so on.
     """
     bases = [base for base in timeline.bases() if base.size and base.name not in unusable]
-    starts = [base.last for base in reversed(bases)] or [0]
-    return bases, next(filter(None, map(timeline.parts, starts)), [])
+    if not bases:
+        return [], timeline.parts(0)
+    for base in reversed(bases):
+        parts = timeline.parts(base.last)
+        if parts:
+            return bases, parts
+    return bases, []

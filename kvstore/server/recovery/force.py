@@ -79,6 +79,7 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
     folders = StateFolders(path)
     current = folders.find()
     folders.remove_orphans()
+
     async with opened(current) as store:
         if not ClusterTable(store).cluster_id:
             raise RestoreError("its store is gone")
@@ -90,34 +91,42 @@ async def _force(config: ServerConfig, identity: Identity) -> None:
         term = max(log_term, store.applied_term) + 1
         shutil.rmtree(folders.state(index), ignore_errors=True)
         store.engine.freeze(folders.state(index))
+
     async with opened(folders.state(index)) as store:
         await replay(store, [tail.entries])
-        before = ClusterTable(store).members()
+        former_members = ClusterTable(store).members()
         own = _own_member(config, identity, store)
-        if before == [own] and not tail.entries:
+        if former_members == [own] and not tail.entries:
             return  # Nothing would change. The next start removes the unused copy of the store.
-        if len(before) > 1 and (path / FORCED_FILE).exists():
+        if len(former_members) > 1 and (path / FORCED_FILE).exists():
             raise BootstrapError(
                 "--force-new-cluster was also set at the last start, and the cluster has other members now; remove "
                 f"the flag, or delete {path / FORCED_FILE} if you mean to remove those members"
             )
         if voters := ClusterTable(store).voters_wanted():
             log.warning(f"the number of voters is not kept; set it again with `kvctl member voters {voters}`")
+
         drop_unfinished(store)
         group = WriteGroup(store, emit_events=False)
         replace_members(group, identity.cluster_id, [own], next_lineage(store), is_same_cluster=True)
         group.commit(index, term)
         revision = store.current_revision
+
     sync_directory(path)
     # Mark the member as `joined`, so that later starts do not check its id against --initial-cluster.
     write_identity(path, replace(identity, joined=True))
     folders.switch_to(index)
+    _report(path, own, former_members, revision)
+
+
+def _report(path: Path, own: Member, former_members: list[Member], revision: int) -> None:
+    """Tell the operator what has been done, and what may have been lost."""
     log.info(
         "forced a new cluster of this member alone; remove --force-new-cluster before you add members",
-        removed=[member.name or f"{member.id:x}" for member in before if member.id != own.id],
+        removed=[member.name or f"{member.id:x}" for member in former_members if member.id != own.id],
         peer_urls=list(own.peer_urls),
     )
-    if len(before) > 1:
+    if len(former_members) > 1:
         log.warning("keep the removed members stopped: a majority of them would continue as a second cluster")
         log.warning(
             f"writes that only the removed members had are lost, and {REPEATS.format(revision=revision)}",

@@ -74,30 +74,34 @@ async def _build(
         drop_unfinished(store)
         if voters := ClusterTable(store).voters_wanted():
             notes.append(f"the number of voters is not restored; set it again with `kvctl member voters {voters}`")
+
         # The index must be at least 1, so that a member added later gets this state as a snapshot. At index 0 it would
         # just replay the log, which lacks the restored data.
         index = max(store.applied_index, 1)
         term = max(store.applied_term, 1)
         position = (ClusterTable(store).cluster_id, index, term, store.current_revision, store.last_entry_time, bump)
         cluster = cluster_id([*(member.id for member in members), *position])
+
         group = WriteGroup(store, emit_events=False)
         replace_members(group, cluster, members, next_lineage(store, left_behind), is_same_cluster=False)
         if bump:
             _bump_revision(group, bump, index, term)
         group.commit(index, term)
         is_bumped = bump_tokens(store, bump)
+
         loaded = _summary(store)
         notes += _alarm_notes(store) + expiry_notes(store)
+
     folder.rename(StateFolders(part).state(index))
     own = complete_directory(config, part, cluster, index, term)
-    return Restored(cluster, own, loaded, not is_bumped), notes
+    return Restored(cluster, own, loaded, repeats_tokens=not is_bumped), notes
 
 
 def next_lineage(store: MvccStore, left_behind: Lineage | None = None) -> str:
     """Return the encoded lineage for a new cluster created from this store. A lineage lists ancestor timelines."""
     table = ClusterTable(store)
-    at = Position(store.applied_index, store.applied_term)
-    return Lineage.decode(table.lineage()).branch(table.timeline(), at, left_behind or Lineage()).encode()
+    position = Position(store.applied_index, store.applied_term)
+    return Lineage.decode(table.lineage()).branch(table.timeline(), position, left_behind or Lineage()).encode()
 
 
 def backup_source(location: str, keys: Sequence[bytes], meter: Meter) -> Source:
@@ -133,6 +137,7 @@ def drop_unfinished(store: MvccStore) -> None:
             batch.delete(schema.version_key(event_key(event), *schema.split_event(row)))
             batch.delete(row)
         store.write(batch)
+
     batch = store.engine.batch()
     for row, _ in store.cluster_rows(schema.record_row(after), schema.after(schema.RECORD)):
         batch.delete(row)

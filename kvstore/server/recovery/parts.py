@@ -22,6 +22,7 @@ class Contents(NamedTuple):
 
 
 def fingerprint(entry: Entry) -> str:
+    """Return a text that tells this entry from one at the same index in a copy of the cluster."""
     return f"{entry.term}/{entry_time(entry)}"
 
 
@@ -37,23 +38,27 @@ def applied_entries(storage: LogStorage, store: MvccStore, low: int, high: int, 
 
 
 def encode_entries(entries: list[Entry]) -> bytes:
-    return b"".join(
-        [piece for one in entries for piece in (ENTRY_HEAD.pack(one.term, one.kind, len(one.data)), one.data)]
-    )
+    pieces = []
+    for entry in entries:
+        pieces.append(ENTRY_HEAD.pack(entry.term, entry.kind, len(entry.data)))
+        pieces.append(entry.data)
+    return b"".join(pieces)
 
 
 def read_part(timeline: Timeline, part: Part, keys: Sequence[bytes]) -> Contents:
     """Download and decode the entries of a part. Blocks. Raises BackupError."""
     with timeline.open_part(part, keys) as (header, decoder):
         body = body_of(part, decoder)
+
     entries: list[Entry] = []
-    at = 0
-    while at + ENTRY_HEAD.size <= len(body):
-        term, kind, size = ENTRY_HEAD.unpack_from(body, at)
+    offset = 0
+    while offset + ENTRY_HEAD.size <= len(body):
+        term, kind, size = ENTRY_HEAD.unpack_from(body, offset)
         if kind not in KINDS:
             raise BackupError(f"{decoder.name} has an entry of the unknown kind {kind}; use a newer version")
-        at += ENTRY_HEAD.size + size
-        entries.append(Entry(part.first + len(entries), term, body[at - size : at], EntryKind(kind)))
-    if at != len(body) or len(entries) != part.last - part.first + 1:
+        offset += ENTRY_HEAD.size + size
+        entries.append(Entry(part.first + len(entries), term, body[offset - size : offset], EntryKind(kind)))
+
+    if offset != len(body) or len(entries) != part.last - part.first + 1:
         raise decoder.corrupt(f"it does not hold the entries {part.first} to {part.last}")
     return Contents(header, entries, decoder.is_encrypted)

@@ -50,20 +50,25 @@ class Target:
         return self.before_index != INDEX_MAX
 
     def includes(self, base: Base) -> bool:
-        return (
-            base.last < self.before_index
-            and (self.time is None or base.time <= self.time)
-            and (self.revision is None or base.revision <= self.revision)
-        )
+        if self.time is not None and base.time > self.time:
+            return False
+        if self.revision is not None and base.revision > self.revision:
+            return False
+        return base.last < self.before_index
 
 
 def log_source(catalog: Catalog, chosen: Summary, target: Target, keys: Sequence[bytes], meter: Meter) -> Source:
     """Return the restore source that rebuilds the state at `target` from the timeline `chosen`."""
 
     async def rebuild(folder: Path) -> list[str]:
-        others = [one for one in catalog.timelines if one is not chosen]
-        notes = [f"other timelines, which --timeline selects:\n{table(others)}"] if others else []
-        notes += [f"{one.name} has writes that are not in the result" for one in catalog.files_beyond(chosen)[-1:]]
+        notes = []
+        others = [timeline for timeline in catalog.timelines if timeline is not chosen]
+        if others:
+            notes.append(f"other timelines, which --timeline selects:\n{table(others)}")
+        newer_files = catalog.files_beyond(chosen)
+        if newer_files:
+            notes.append(f"{newer_files[-1].name} has writes that are not in the result")
+
         try:
             return notes + await _rebuild(chosen, target, keys, meter, folder)
         except (RestoreError, BackupError) as error:
@@ -73,6 +78,7 @@ def log_source(catalog: Catalog, chosen: Summary, target: Target, keys: Sequence
 
 
 async def _rebuild(chosen: Summary, target: Target, keys: Sequence[bytes], meter: Meter, folder: Path) -> list[str]:
+    """Rebuild the state from the newest base backup that can be read, and return notes for the operator."""
     unusable: list[str] = []
     for base in _bases_for(chosen, target):
         rebuilding = _Rebuilding(chosen, base, target, keys, meter)
@@ -84,11 +90,16 @@ async def _rebuild(chosen: Summary, target: Target, keys: Sequence[bytes], meter
             shutil.rmtree(folder, ignore_errors=True)
             unusable.append(str(error))
             continue
+
         try:
             notes = await rebuilding.run(folder)
-            return [f"used an older base backup, because {cause}" for cause in unusable[:1]] + notes
         except RestoreError as error:
-            raise RestoreError("; with an older base backup: ".join([*unusable[:1], str(error)])) from error
+            if not unusable:
+                raise
+            raise RestoreError(f"{unusable[0]}; with an older base backup: {error}") from error
+        if unusable:
+            notes.insert(0, f"used an older base backup, because {unusable[0]}")
+        return notes
     raise RestoreError(unusable[0])
 
 
@@ -97,18 +108,20 @@ def _bases_for(chosen: Summary, target: Target) -> list[Base]:
     location = chosen.timeline.bucket.location
     if not chosen.bases:
         raise RestoreError(f"{location} has no base backup")
-    found = [base for base in reversed(chosen.bases) if target.includes(base)]
-    if not found:
+    bases = [base for base in reversed(chosen.bases) if target.includes(base)]
+    if not bases:
         oldest = chosen.bases[0]
         raise RestoreError(
             f"the oldest state in {location} is that of {shown_ns(oldest.time + 999_999_999)} "
             f"(revision {oldest.revision}, entry {oldest.last}); choose a later one"
         )
-    return found
+    return bases
 
 
 @final
 class _Rebuilding:
+    """One attempt to reach the target from one base backup. Call `unpack`, and then `run`."""
+
     def __init__(self, chosen: Summary, base: Base, target: Target, keys: Sequence[bytes], meter: Meter) -> None:
         self._timeline = chosen.timeline
         self._location = chosen.timeline.bucket.location
@@ -166,14 +179,18 @@ class _Rebuilding:
 
     async def _replay_to_revision(self, store: MvccStore, revision: int) -> bool:
         """Apply everything before the request that created `revision` + 1. Returns whether `revision` was reached."""
-        found = await self._find_request(store, revision + 1)
-        if found is None:
+        request = await self._find_request(store, revision + 1)
+        if request is None:
             await replay(store, self._batches(store, INDEX_MAX))
             return store.current_revision == revision
-        index, position = found
+        index, position = request
         self._is_cut = True
-        batches = self._batches(store, index + 1)
-        await replay(store, ([_cut(one, position) if one.index == index else one for one in b] for b in batches))
+
+        def batches() -> Iterator[list[Entry]]:
+            for batch in self._batches(store, index + 1):
+                yield [_cut(entry, position) if entry.index == index else entry for entry in batch]
+
+        await replay(store, batches())
         return True
 
     async def _find_request(self, store: MvccStore, revision: int) -> tuple[int, int] | None:
@@ -192,9 +209,12 @@ class _Rebuilding:
 
         async with opened(copy) as trial:
             await replay(trial, batches())
-            found = Records(trial).of(revision) if trial.current_revision >= revision else None
+            creation = Records(trial).of(revision) if trial.current_revision >= revision else None
         shutil.rmtree(copy)
-        return found and (found[0].index, found[1].sub)
+        if creation is None:
+            return None
+        record, origin = creation
+        return record.index, origin.sub
 
     def _batches(self, store: MvccStore, before: int) -> Iterator[list[Entry]]:
         """Yield the entries after the base backup and before entry `before`, one part at a time."""
@@ -210,7 +230,8 @@ class _Rebuilding:
             except BackupError as error:
                 advice = f"`--from {self._location} --before-index {index + 1}` restores everything before this part"
                 raise RestoreError(f"{error}; {advice}") from error
-            self._has_plain_files |= not contents.is_encrypted
+            if not contents.is_encrypted:
+                self._has_plain_files = True
             yield contents.entries[index + 1 - part.first : before - part.first]
             index = part.last
             previous = fingerprint(contents.entries[-1])
@@ -246,17 +267,22 @@ class _Rebuilding:
 
     def _check_heartbeat(self, store: MvccStore) -> list[str]:
         """Raise RestoreError if the log is not known to reach the target time, or return warnings if it nearly does."""
-        alive = self._alive
+        heartbeat = self._alive
         time = self._target.time
-        lost = self._alive.entry - store.applied_index
-        known = last_time(store) if lost > 0 else max(last_time(store), alive.time)
-        text = f"the log in {self._location} is complete only up to {shown_ns(known)}"
-        if lost > 0:
-            text += f", and lacks at least {lost} entries that the cluster had at {shown_ns(alive.time)}"
+        lost_entries = self._alive.entry - store.applied_index
+        complete_until = last_time(store) if lost_entries > 0 else max(last_time(store), heartbeat.time)
+        text = f"the log in {self._location} is complete only up to {shown_ns(complete_until)}"
+        if lost_entries > 0:
+            text += f", and lacks at least {lost_entries} entries that the cluster had at {shown_ns(heartbeat.time)}"
+
+        if time is None:
+            return [WARNING + text] if lost_entries > 0 else []
+        if time <= complete_until:
+            return []
         # An earlier release wrote no heartbeat, and a restore to a time at which it was idle must keep working.
-        if time is not None and alive.time and time > known + LOSS_SECONDS * 10**9:
+        if heartbeat.time and time > complete_until + LOSS_SECONDS * 10**9:
             raise RestoreError(f"{text}; `--from {self._location} --at latest` restores that state")
-        return [WARNING + text] if (lost > 0 if time is None else time > known) else []
+        return [WARNING + text]
 
     def _notes(self, store: MvccStore, is_reached: bool) -> list[str]:
         target = self._target
@@ -271,6 +297,7 @@ class _Rebuilding:
             notes.append(f"revision {target.revision} is in the middle of one request, which was left out")
         if self._keys and self._has_plain_files:
             notes.append("some files are not encrypted, so the key could not prove that they are genuine")
+
         same = f"--at {target.revision}" if self._is_cut else f"--before-index {store.applied_index + 1}"
         return [*notes, f"to restore exactly this state on the other members: --from {self._location} {same}"]
 
@@ -280,8 +307,8 @@ def _check_link(url: str, contents: Contents, timeline: str, index: int, previou
     if contents.header.timeline != timeline:
         raise BackupError(f"{url} belongs to timeline {contents.header.timeline}, not to {timeline}")
     overlap = index - contents.entries[0].index
-    found = fingerprint(contents.entries[overlap]) if overlap >= 0 else contents.header.previous
-    if found and previous and found != previous:
+    predecessor = fingerprint(contents.entries[overlap]) if overlap >= 0 else contents.header.previous
+    if predecessor and previous and predecessor != previous:
         raise BackupError(f"{url} does not continue the part before it, as if a copy of the cluster had written it")
 
 

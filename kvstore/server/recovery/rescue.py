@@ -13,7 +13,7 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from itertools import count, takewhile
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -91,6 +91,7 @@ def _copy_store(path: Path, folder: Path, meter: Meter) -> None:
         files = []
     if not any(file.name == "CURRENT" for file in files):  # without this file, RocksDB would create an empty store
         raise RestoreError(f"{path} has no store; restore from another member's directory or a backup")
+
     size = sum([file.stat().st_size for file in files])
     folder.mkdir(mode=0o700)
     disk.check_room(folder, size)
@@ -120,6 +121,7 @@ async def _catch_up(path: Path, store: MvccStore, before: int) -> list[str]:
     tail = read_tail(path, store)
     replayed = await replay(store, [[entry for entry in tail.entries if entry.index < before]])
     last = store.applied_index
+
     notes = [
         f"kept the store up to entry {stored} and {replayed} entries from the log; "
         f"the last is entry {last}, written {shown_ns(last_time(store))}",
@@ -127,12 +129,15 @@ async def _catch_up(path: Path, store: MvccStore, before: int) -> list[str]:
     ]
     if replayed < len(tail.entries):
         notes.append(f"left out entries {before} to {tail.entries[-1].index}, as --before-index says")
-    if last > tail.commit and len(configuration_of(store)[0].members()) > 1:
+
+    configuration, _ = configuration_of(store)
+    has_peers = len(configuration.members()) > 1
+    if has_peers and last > tail.commit:
         notes.append(
             f"the entries from {tail.commit + 1} on are not marked as committed, but were kept because they may have "
             f"been acknowledged; --before-index {tail.commit + 1} leaves them out"
         )
-    if len(configuration_of(store)[0].members()) > 1:
+    if has_peers:
         notes.append("writes that only other members had received are missing; use the member with the highest entry")
     if is_marked_corrupt(path):
         notes.append("this member was found to be corrupt and was waiting for a repair; prefer another one")
@@ -148,12 +153,14 @@ def read_tail(path: Path, store: MvccStore) -> LogTail:
         committed, pending = _sort_entries(image, store.applied_index)
     except OSError as error:
         return LogTail(commit=store.applied_index, problems=[f"{error.filename}: {error.strerror}"])
-    entries = _run(committed, store.applied_index + 1)
+
+    entries = _consecutive(committed, store.applied_index + 1)
     tail = LogTail(entries, store.applied_index + len(entries), problems=image.problems)
     # Stop at an entry of an older term: after a snapshot, the log may still hold entries that the cluster replaced.
     term = entries[-1].term if entries else store.applied_term
-    rest = list(takewhile(lambda entry: entry.term >= term, _run(pending, tail.commit + 1)))
-    entries += rest
+    rest = list(takewhile(lambda entry: entry.term >= term, _consecutive(pending, tail.commit + 1)))
+    tail.entries += rest
+
     if not image.segments:
         tail.problems.append(f"{image.path} has no readable segment")
     elif image.last_index < store.applied_index:
@@ -173,17 +180,29 @@ def _sort_entries(image: LogImage, after: int) -> tuple[dict[int, Entry], dict[i
             if any(problem.startswith(f"{record.path.name}: does not continue") for problem in image.problems):
                 pending.clear()  # a missing log segment may have overwritten these entries
             with record.path.open("rb") as file:
-                commit = decode_origin(file.read(record.offset + HEAD_SIZE + len(record.body))).origin.hard_state.commit
+                head = file.read(record.offset + HEAD_SIZE + len(record.body))
+            commit = decode_origin(head).origin.hard_state.commit
         elif record.type is RecordType.STATE:
             commit = record.index
         elif record.type is RecordType.TRUNCATE:
             pending = {index: entry for index, entry in pending.items() if index <= record.index}
         elif record.type is RecordType.ENTRY and record.index > after:
             pending[record.index] = Entry(record.index, record.term, record.body, record.kind)
-        for index in list(takewhile(commit.__ge__, pending)):
+
+        for index in _indexes_up_to(commit, pending):
             committed[index] = pending.pop(index)
     return committed, pending
 
 
-def _run(entries: dict[int, Entry], first: int) -> list[Entry]:
-    return [entries[index] for index in takewhile(entries.__contains__, count(first))]
+def _indexes_up_to(last: int, entries: dict[int, Entry]) -> list[int]:
+    return list(takewhile(lambda index: index <= last, entries))
+
+
+def _consecutive(entries: dict[int, Entry], first: int) -> list[Entry]:
+    """Return the entries from index `first` up to the first gap."""
+    run = []
+    index = first
+    while index in entries:
+        run.append(entries[index])
+        index += 1
+    return run

@@ -18,8 +18,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import structlog
 
@@ -43,6 +42,7 @@ from kvstore.server.recovery.coverage import Coverage
 from kvstore.server.recovery.daemon_threads import in_daemon_thread
 from kvstore.server.recovery.parts import applied_entries
 from kvstore.server.recovery.replay import entry_time
+from kvstore.server.recovery.standby import Standby
 from kvstore.server.recovery.writer import Diverged, TimelineWriter
 from kvstore.server.replica import INTERRUPTIONS, Replica
 from kvstore.state.command import Op
@@ -67,6 +67,14 @@ STEP_IN_SECONDS: Final = 3600.0  # how long a follower ships after taking over, 
 HELD_BYTES_MAX: Final = 256 << 20  # maximum bytes of unshipped Raft log that compaction retains
 
 
+class _Role(NamedTuple):
+    """What this member does for the shipped log. Its tasks restart whenever that changes."""
+
+    timeline: str
+    term: int  # 0 for a --backup-dir, which no election affects
+    ships: bool  # False while it stands by
+
+
 @final
 class LogShipper:
     """Ships this member's log, if a backup folder or URL is set. Call it on the event loop only."""
@@ -80,58 +88,78 @@ class LogShipper:
         features: FeatureGate,
         published: asyncio.Event,
     ) -> None:
-        config = replica.config
-        location = config.backup_url or config.backup_dir
-        self.failures = 0
-        self.last_failure = ""  # the reason of the last failure
-        self._identities: list[Identity] = []
-        self._beat_problem = ""
-        # At the first start after an upgrade or a restore, the folder is in use unless the setting is new. But a
-        # restored member's --backup-dir is often on a new machine.
-        timeline = replica.cluster.timeline()
-        is_old = replica.store.feature_level < schema.LEVEL_TASK_INDEX
-        is_upgraded = timeline and config.backup_log_retention and is_old and not has_notes(config.data_dir)
-        may_be_used = bool(is_upgraded or (config.backup_url and not timeline and replica.cluster.lineage()))
-        # The backup job shares these, so that it does not write to a folder that has vanished either.
-        self.destination = self._checked(location, config.data_dir, may_be_used) if location else None
-        self.local = self.destination
-        self._local_identity = None
-        if config.backup_url and config.backup_dir:  # the folder only holds copies, so it may be a temporary one
-            self._local_identity = Identity(config.backup_dir, config.data_dir)
-            self.local = Bucket(config.backup_dir, self._local_identity.refresh)
-        self._root = self.destination if config.backup_log_retention else None
-        self._is_new = not replica.store.applied_index
         self._replica = replica
         self._storage = storage
         self._backups = backups
         self._peers = peers
         self._features = features
         self._published = published
-        self._writer: TimelineWriter | None = None
+        self._is_new = not replica.store.applied_index
+
+        config = replica.config
+        self._is_shared = bool(config.backup_url)
+        self._identity: Identity | None = None  # set if the destination is a folder
+        self._local_identity: Identity | None = None
+        # The backup job shares these buckets, so that it does not write to a folder that has vanished either.
+        self.destination = self._open_destination()
+        self.local = self.destination
+        if config.backup_url and config.backup_dir:  # the folder only holds copies, so it may be a temporary one
+            self._local_identity = Identity(config.backup_dir, config.data_dir)
+            self.local = Bucket(config.backup_dir, self._local_identity.refresh)
+        self._root = self.destination if config.backup_log_retention else None  # None: shipping is off
+
         self._supervisor = Background()
-        self._session = Background()
+        self._session = Background()  # the tasks of the current role
+        self._writer: TimelineWriter | None = None
         self._coverage: Coverage | None = None  # what the cluster's timeline can restore, once there is a timeline
-        self._started = replica.now()
-        self._oldest_write = (0, 0)  # cached (index, log time of the first write after that index)
-        self._stepped_in = (0, 0.0)  # (term, end time) of this follower's takeover of shipping
+        self._takeover_term = 0  # the term in which this follower has taken over from the leader
+        self._takeover_until = 0.0
         self._prune_at = replica.now() + PRUNE_SECONDS
+
+        self.failures = 0
+        self.last_failure = ""  # the reason of the last failure
+        self._beat_problem = ""
+        self._started = replica.now()
+        self._oldest_write = (0, 0)  # a cache: an index, and the log time of the first write after it
         self._warn_at = 0.0
         self._warn_stale_at = self._started + WARN_SECONDS  # no warning at first: the first base backup takes time
 
-    def _checked(self, location: str | Path, data_dir: Path, may_be_used: bool) -> Bucket:
-        if (folder := Bucket(location).folder) is None:
+    def _open_destination(self) -> Bucket | None:
+        config = self._replica.config
+        location = config.backup_url or config.backup_dir
+        if not location:
+            return None
+        folder = Bucket(location).folder
+        if folder is None:
             return Bucket(location)
-        self._identities.append(identity := Identity(folder, data_dir, may_be_used=may_be_used))
+        identity = Identity(folder, config.data_dir, may_be_used=self._may_have_used_folder())
+        self._identity = identity
         return Bucket(location, identity.check)
+
+    def _may_have_used_folder(self) -> bool:
+        """At the first start after an upgrade or a restore, the folder is in use unless the setting is new."""
+        replica = self._replica
+        if not replica.cluster.timeline():
+            is_restored = bool(replica.cluster.lineage())
+            return is_restored and self._is_shared  # a restored member's --backup-dir is often on a new machine
+        if not replica.config.backup_log_retention:
+            return False
+        is_old = replica.store.feature_level < schema.LEVEL_TASK_INDEX
+        return is_old and not has_notes(replica.config.data_dir)
+
+    # Status
 
     @property
     def folder_problem(self) -> str:
         """Why the destination's folder is not to be trusted, and what to do, or "" if all is well."""
-        return next((one.problem for one in self._identities if one.problem), "")
+        return self._identity.problem if self._identity else ""
 
     @property
     def job_warning(self) -> str:
-        return self.folder_problem or (self._local_identity.problem if self._local_identity else "")
+        """The problem of either folder to which the backup job writes, or "" if all is well."""
+        if self.folder_problem or self._local_identity is None:
+            return self.folder_problem
+        return self._local_identity.problem
 
     @property
     def is_heartbeat_refused(self) -> bool:
@@ -153,12 +181,19 @@ class LogShipper:
         coverage = self._coverage
         if self._root is None:
             return 0.0
-        if coverage is None or coverage.listed_at is None or any(one.is_unconfirmed for one in self._identities):
+        is_unconfirmed = self._identity is not None and self._identity.is_unconfirmed
+        if is_unconfirmed or coverage is None or coverage.listed_at is None:
             return replica.now() - self._started
+
+        lag = 0.0
         since = self._unrestorable_since(coverage)
-        lag = 0.0 if since is None else max((replica.log_time() - since) / 1e9, 0.001)
-        unlisted = replica.now() - coverage.listed_at
-        return max(lag, unlisted) if unlisted > max(STALE_SECONDS, 2 * coverage.audit_seconds) else lag
+        if since is not None:
+            lag = max((replica.log_time() - since) / 1e9, 0.001)
+
+        unlisted_seconds = replica.now() - coverage.listed_at
+        if unlisted_seconds > max(STALE_SECONDS, 2 * coverage.audit_seconds):
+            return max(lag, unlisted_seconds)
+        return lag
 
     def _unrestorable_since(self, coverage: Coverage) -> int | None:
         """Return the log time of the oldest write that cannot be restored, or None if there is none.
@@ -168,21 +203,32 @@ class LogShipper:
         store = self._replica.store
         if coverage.point is None:
             return started_at(coverage.timeline.name) + read_offset(store)
-        safe = min(coverage.restorable, self._writer.shipped) if self._writer else coverage.restorable
-        if safe >= store.applied_index:
+        safe_index = coverage.restorable
+        if self._writer is not None:
+            safe_index = min(safe_index, self._writer.shipped)
+        if safe_index >= store.applied_index:
             return None
-        if self._oldest_write[0] != safe:
-            entries = applied_entries(self._storage, store, safe + 1, store.applied_index)
-            time = next(filter(None, map(entry_time, entries)), 0)
-            if not time:
-                return None if entries else coverage.point.time + read_offset(store)
-            self._oldest_write = (safe, time)
-        return self._oldest_write[1]
+
+        cached_index, cached_time = self._oldest_write
+        if cached_index == safe_index:
+            return cached_time
+
+        entries = applied_entries(self._storage, store, safe_index + 1, store.applied_index)
+        if not entries:
+            return coverage.point.time + read_offset(store)
+        for entry in entries:
+            time = entry_time(entry)
+            if time:  # an entry without requests has no time
+                self._oldest_write = (safe_index, time)
+                return time
+        return None
 
     @property
     def restorable_time(self) -> int:
         """The cluster time of the newest state that can be restored, or 0 if none is known."""
-        return self._coverage.point.time if self._coverage and self._coverage.point else 0
+        if self._coverage is None or self._coverage.point is None:
+            return 0
+        return self._coverage.point.time
 
     def status(self) -> ShippingStatus | None:
         if self._root is None:
@@ -192,30 +238,45 @@ class LogShipper:
         if not problem and self.corrupt_files:
             problem = f"{self.corrupt_files} files are corrupt; run `kvctl backup verify --delete-corrupt DESTINATION`"
         return ShippingStatus(
-            is_standby=self._writer is None and bool(self._replica.config.backup_url) and not self._replica.leads,
+            is_standby=self._writer is None and not self._is_in_charge,
             restorable_time=self.restorable_time,
             lag_ms=math.ceil(lag * 1000),
             is_stale=lag > STALE_SECONDS,
             problem=problem,
         )
 
+    @property
+    def _is_in_charge(self) -> bool:
+        """Whether this member should ship, even without a takeover."""
+        return self._replica.leads or not self._is_shared
+
+    # Called by the server
+
     async def compact(self, index: int) -> None:
         """Compact the log up to `index`, except for entries that may still have to be shipped."""
         if self._root is not None:
-            shipped = self._writer.shipped if self._writer else self._coverage.next_part_after if self._coverage else 0
-            needed_after = max(shipped, self._storage.first_index - 1)
+            needed_after = max(self._shipped_index(), self._storage.first_index - 1)
             if needed_after < index and self._storage.bytes_after(needed_after) <= HELD_BYTES_MAX:
                 index = needed_after
         await self._replica.node.compact(index)
+
+    def _shipped_index(self) -> int:
+        if self._writer is not None:
+            return self._writer.shipped
+        if self._coverage is not None:
+            return self._coverage.next_part_after
+        return 0
 
     async def drop_past(self) -> bool:
         """Replace the shipped log in --backup-dir by a new base backup. Returns False if the caller must retry.
 
         A log at --backup-url belongs to the whole cluster, and is left alone.
         """
-        if self._root is None or self._replica.config.backup_url:
+        if self._root is None or self._is_shared:
             return True
-        return self._writer is not None and await self._attempt(self._writer.drop_past)
+        if self._writer is None:
+            return False
+        return await self._attempt(self._writer.drop_past)
 
     def start(self) -> None:
         if self.destination is not None:
@@ -228,46 +289,13 @@ class LogShipper:
         also skipped at an older feature level, to keep a rollback to an older release possible.
         """
         replica = self._replica
-        if (
-            not replica.cluster.timeline()
-            and replica.leader_id
-            and replica.store.feature_level >= schema.LEVEL_DELIVERY
-        ):
-            with suppress(KvError, TimeoutError):
-                async with asyncio.timeout(NAME_SECONDS):
-                    await self._begin_timeline("")
-
-    async def _supervise(self, root: Bucket) -> None:
-        """Restart the shipping or standby tasks whenever this member's role or the timeline changes."""
-        current = None
-        is_shared = bool(self._replica.config.backup_url)
-        await self._published.wait()
-        if root.folder and self._root and self._is_new and is_shared and self._replica.cluster.timeline():
-            await self._retry(partial(in_daemon_thread, self._identities[0].expect), RETRY_SECONDS_MAX)
-        for identity in filter(None, [*self._identities, self._local_identity]):
-            self._supervisor.start(_watch(identity))
-        if self._root is None:
+        if replica.cluster.timeline():
             return
-        self._supervisor.start(self._check_permission(root))
-        if self._replica.config.backup_on_bootstrap == "restore":
-            self._supervisor.start(self._repeat(partial(self._check_choice, root), READ_BACK_SECONDS, WARN_SECONDS))
-        while True:
-            replica = self._replica
-            name = replica.cluster.timeline()
-            term = replica.node.term if is_shared else 0
-            has_stepped_in = term == self._stepped_in[0] and replica.now() < self._stepped_in[1]
-            ships = not is_shared or replica.leads or has_stepped_in
-            if current != (name, term, ships):
-                await self._session.stop()
-                if current is None or name != current[0]:
-                    self._coverage = Coverage(root, name, replica.now) if name else None
-                    self._oldest_write = (0, 0)
-                current = (name, term, ships)
-                self._writer = None
-                self._beat_problem = ""
-                self._session.start(self._ship(root, self._coverage) if ships else self._stand_by(self._coverage, term))
-            self._warn_if_stale()
-            await asyncio.sleep(CHECK_SECONDS)
+        if not replica.leader_id or replica.store.feature_level < schema.LEVEL_DELIVERY:
+            return
+        with suppress(KvError, TimeoutError):
+            async with asyncio.timeout(NAME_SECONDS):
+                await self._begin_timeline("")
 
     async def stop(self) -> None:
         """Ship the last entries, if that is quick. Call it before the log is closed."""
@@ -278,9 +306,66 @@ class LogShipper:
                 async with asyncio.timeout(STOP_SECONDS):
                     await self._attempt(self._writer.ship)
 
+    # Supervision
+
+    async def _supervise(self, root: Bucket) -> None:
+        """Restart the shipping or standby tasks whenever this member's role or the timeline changes."""
+        await self._published.wait()
+        await self._watch_folders()
+        if self._root is None:
+            return
+        self._supervisor.start(self._check_permission(root))
+        if self._replica.config.backup_on_bootstrap == "restore":
+            self._supervisor.start(self._repeat(partial(self._check_choice, root), READ_BACK_SECONDS, WARN_SECONDS))
+
+        previous = None
+        while True:
+            role = self._current_role()
+            if role != previous:
+                await self._switch_role(root, role, previous)
+                previous = role
+            self._warn_if_stale()
+            await asyncio.sleep(CHECK_SECONDS)
+
+    async def _watch_folders(self) -> None:
+        if self._identity is not None:
+            if self._joins_shared_log():
+                await self._retry(partial(in_daemon_thread, self._identity.expect), RETRY_SECONDS_MAX)
+            self._supervisor.start(_watch(self._identity))
+        if self._local_identity is not None:
+            self._supervisor.start(_watch(self._local_identity))
+
+    def _joins_shared_log(self) -> bool:
+        """Whether this member is new in a cluster that already ships to the destination."""
+        if self._root is None or not self._is_shared:
+            return False
+        return self._is_new and bool(self._replica.cluster.timeline())
+
+    def _current_role(self) -> _Role:
+        replica = self._replica
+        term = replica.node.term if self._is_shared else 0
+        has_taken_over = term == self._takeover_term and replica.now() < self._takeover_until
+        return _Role(replica.cluster.timeline(), term, ships=self._is_in_charge or has_taken_over)
+
+    async def _switch_role(self, root: Bucket, role: _Role, previous: _Role | None) -> None:
+        await self._session.stop()
+        if previous is None or role.timeline != previous.timeline:
+            self._coverage = Coverage(root, role.timeline, self._replica.now) if role.timeline else None
+            self._oldest_write = (0, 0)
+        self._writer = None
+        self._beat_problem = ""
+
+        if role.ships:
+            self._session.start(self._ship(root, self._coverage))
+        else:
+            self._session.start(self._stand_by(self._coverage, role.term))
+
     def _warn_if_stale(self) -> None:
         """Warn about a stale shipped log even if no attempt has failed, since a hanging destination raises no error."""
-        if self._replica.now() >= self._warn_stale_at and (lag := self.lag_seconds) > STALE_SECONDS:
+        if self._replica.now() < self._warn_stale_at:
+            return
+        lag = self.lag_seconds
+        if lag > STALE_SECONDS:
             self._warn_stale_at = self._replica.now() + WARN_SECONDS
             log.warning(
                 "the shipped log is stale, so a restore would lose writes",
@@ -302,7 +387,8 @@ class LogShipper:
         while not self.restorable_time:  # noqa: ASYNC110
             await asyncio.sleep(SHIP_SECONDS)
         with suppress(BackupError):  # shipping reports the destination's errors
-            if problem := await in_daemon_thread(lambda: read_catalog(root.location).choice_needed()):
+            problem = await in_daemon_thread(lambda: read_catalog(root.location).choice_needed())
+            if problem:
                 log.warning(
                     "--backup-on-bootstrap=restore would fail",
                     reason=problem,
@@ -313,41 +399,24 @@ class LogShipper:
 
     async def _stand_by(self, coverage: Coverage | None, term: int) -> None:
         """Track how far another member has shipped, and take over when no member seems to ship."""
-        replica = self._replica
-        idle_checks = 0
-        audit_at = 0.0
-
-        async def check() -> None:
-            nonlocal idle_checks, audit_at
-            checks = idle_checks
-            idle_checks = 0
-            if coverage is not None:
-                before = (coverage.last, coverage.next_part_after)
-                applied = replica.store.applied_index
-                awaits_base = coverage.point is None or coverage.restorable < coverage.last
-                if replica.now() >= audit_at or (awaits_base and coverage.is_cheap_to_list):
-                    await coverage.list_all()
-                    audit_at = replica.now() + coverage.audit_seconds
-                elif applied > coverage.last:
-                    await coverage.list_new()
-                if (coverage.last, coverage.next_part_after) != before or applied <= coverage.last:
-                    return
-            if replica.leader_id:
-                idle_checks = checks + 1
-
-        while idle_checks <= STANDBY_CHECKS:
-            await self._attempt(check)
+        standby = Standby(self._replica, coverage)
+        while standby.idle_checks <= STANDBY_CHECKS:
+            await self._attempt(standby.check)
             await asyncio.sleep(SHIP_SECONDS)
+
         log.warning("the leader does not ship the log, so this member does; check its --backup-url")
-        self._stepped_in = (term, replica.now() + STEP_IN_SECONDS)
+        self._takeover_term = term
+        self._takeover_until = self._replica.now() + STEP_IN_SECONDS
 
     async def _ship(self, root: Bucket, coverage: Coverage | None) -> None:
         if coverage is None:
             await self._retry(lambda: self._begin_timeline(""), RETRY_SECONDS_MAX)
             return
+
         writer = TimelineWriter(self._replica, self._storage, self._backups, coverage, self._session)
         await self._retry(lambda: writer.resume(root), RETRY_SECONDS_MAX)
         self._writer = writer
+
         self._session.start(self._repeat(lambda: self._beat(writer), HEARTBEAT_SECONDS, RETRY_SECONDS_MAX))
         self._session.start(self._audit(writer, coverage))
         self._session.start(self._repeat(lambda: self._renew(writer), CHECK_SECONDS, RENEW_RETRY_SECONDS_MAX))
@@ -423,16 +492,28 @@ class LogShipper:
                 await self._leave_timeline()
                 return False
         except Exception as error:  # an escaping error would end the shipping task
-            self.failures += 1
-            known = str(error) if isinstance(error, BackupError | OSError) else repr(error)
-            self.last_failure = error.message if isinstance(error, KvError) else known
-            if self._replica.now() >= self._warn_at and error not in INTERRUPTIONS:
-                self._warn_at = self._replica.now() + WARN_SECONDS
-                if isinstance(error, KvError) and error.code is Code.RESOURCE_EXHAUSTED:
-                    self._prune_at = 0.0
-                log.warning("could not ship the log", reason=self.last_failure, lag_seconds=round(self.lag_seconds))
+            self._note_failure(error)
             return False
         return True
+
+    def _note_failure(self, error: Exception) -> None:
+        self.failures += 1
+        self.last_failure = _reason_of(error)
+        if self._replica.now() < self._warn_at or error in INTERRUPTIONS:
+            return
+
+        self._warn_at = self._replica.now() + WARN_SECONDS
+        if isinstance(error, KvError) and error.code is Code.RESOURCE_EXHAUSTED:
+            self._prune_at = 0.0  # pruning may make room
+        log.warning("could not ship the log", reason=self.last_failure, lag_seconds=round(self.lag_seconds))
+
+
+def _reason_of(error: Exception) -> str:
+    if isinstance(error, KvError):
+        return error.message
+    if isinstance(error, BackupError | OSError):
+        return str(error)
+    return repr(error)
 
 
 async def _watch(identity: Identity) -> None:

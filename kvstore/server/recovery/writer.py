@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar, final
+from typing import Final, NamedTuple, TypeVar, final
 
 import structlog
 
@@ -46,6 +46,13 @@ class Diverged(Exception):
     """The shipped log has entries that this cluster lacks, for example because its disks were rolled back."""
 
 
+class _KeyPeriod(NamedTuple):
+    """The encryption key for the entries after a log index. None means that they are not encrypted."""
+
+    after: int
+    key: bytes | None
+
+
 @final
 class TimelineWriter:
     """Writes one timeline. Call `resume` first; the other methods may run concurrently.
@@ -65,10 +72,10 @@ class TimelineWriter:
         self._timeline = coverage.timeline
         self._bucket = coverage.timeline.bucket
         self._session = session
+
         self._previous = ""  # the fingerprint of entry `shipped`, if it is known
-        # Pairs of (log index, encryption key for the entries after it). The key changes only at a base backup, so that
-        # any point in time can be restored with a single key.
-        self._keys: list[tuple[int, bytes | None]] = []
+        # The key changes only at a base backup, so that any point in time can be restored with a single key.
+        self._keys: list[_KeyPeriod] = []  # oldest first
         self._wants_base = False  # set when the encryption key has changed, or a file cannot be read
         self._own_parts: set[Part] = set()  # the parts that are taken to be of this cluster, not of a clone
         self._key_count: int | None = None
@@ -79,18 +86,19 @@ class TimelineWriter:
 
     async def resume(self, root: Bucket) -> None:
         """Find where the timeline ends. `root` is the destination that holds all timelines. Raises Diverged."""
-        self._keys = [(0, await in_daemon_thread(self._backups.key))]
+        self._keys = [_KeyPeriod(0, await in_daemon_thread(self._backups.key))]
         await self.audit()
         self.shipped = self._coverage.next_part_after or self._store.applied_index
+
         try:
             await self.read_back()
             # A new timeline has no files yet, so it cannot show whether the destination is encrypted.
-            is_new_and_plain = self._coverage.base is None and self._keys[0][1] is None
+            is_new_and_plain = self._coverage.base is None and self._keys[0].key is None
             if is_new_and_plain and await in_daemon_thread(partial(is_encrypted, root, self._timeline.name)):
                 raise missing_key(root.location)
         except Forbidden as error:
             log.info("cannot read the shipped log back, so a new base backup is taken", reason=str(error))
-            if self._keys[0][1] is None:
+            if self._keys[0].key is None:
                 log.warning(UNCHECKED_PLAINTEXT, to=root.location)
             self._wants_base = True
         log.info("shipping the log", to=self._bucket.location, index=self.shipped)
@@ -108,38 +116,51 @@ class TimelineWriter:
             await self._replica.linearizable()
             if coverage.last > self._store.applied_index:
                 raise Diverged
-        # A cloned machine ships to the same timeline. If it is behind this cluster, only its entries give it away.
-        listed = set(coverage.parts)
-        if self.shipped and (others := listed - self._own_parts):
-            with suppress(Forbidden):
-                for other in sorted(others)[-2:]:  # the newest may be the one that this member is uploading
-                    await self._compare(other, (), with_body=False)
-        self._own_parts = {part for part in coverage.parts if part in listed or part in self._own_parts}
+        await self._check_for_clone()
         await self._check_key()
+
+    async def _check_for_clone(self) -> None:
+        """Compare the newest parts that this member has not written with its own log. Raises Diverged.
+
+        A cloned machine ships to the same timeline. If it is behind this cluster, only its entries give it away.
+        """
+        listed = set(self._coverage.parts)
+        if self.shipped:
+            foreign = sorted(listed - self._own_parts)
+            with suppress(Forbidden):
+                for part in foreign[-2:]:  # the newest may be the one that this member is uploading
+                    await self._compare(part, (), with_body=False)
+        self._own_parts |= listed
+        self._own_parts.intersection_update(self._coverage.parts)
 
     async def read_back(self) -> None:
         """Read the last part, and the beginning of the newest usable base backup. Raises Diverged."""
         keys = await in_daemon_thread(self._backups.keys)
         coverage = self._coverage
-        if (part := coverage.last_part) is not None:
+        part = coverage.last_part
+        if part is not None:
             # If the part ends before the base backup, read only its header. Restoring the latest state does not need
             # such a part, and it may be encrypted with an earlier key.
             is_needed = coverage.base is None or part.last > coverage.base.last
-            if (found := await self._compare(part, keys, with_body=is_needed)) and part.last == self.shipped:
-                self._previous = found
+            last_entry = await self._compare(part, keys, with_body=is_needed)
+            if last_entry and part.last == self.shipped:
+                self._previous = last_entry
+
         while (base := coverage.base) is not None:
             key = await self._read(base, partial(_key_of, self._timeline, base, keys))
-            self._wants_base |= key != (self._keys[-1][1] or b"")
+            current_key = self._keys[-1].key or b""
+            if key != current_key:
+                self._wants_base = True
             if key is not None:
                 break
 
     async def _compare(self, part: Part, keys: Sequence[bytes], *, with_body: bool) -> str | None:
         """Return the fingerprint of a part's last entry, or None if the part is unusable. Raises Diverged."""
-        found = await self._read(part, partial(_last_fingerprint, self._timeline, part, keys, with_body))
+        shipped = await self._read(part, partial(_last_fingerprint, self._timeline, part, keys, with_body))
         own = applied_entries(self._storage, self._store, part.last, part.last)
-        if found and own and fingerprint(own[0]) != found:
+        if shipped and own and fingerprint(own[0]) != shipped:
             raise Diverged
-        return found
+        return shipped
 
     async def _read(self, file: Base | Part, read: Callable[[], T]) -> T | None:
         """Return the result of `read`. If the file is unusable, treat it as missing from now on and return None."""
@@ -158,7 +179,7 @@ class TimelineWriter:
         return None
 
     async def _check_key(self) -> None:
-        if await in_daemon_thread(self._backups.key) != self._keys[-1][1]:
+        if await in_daemon_thread(self._backups.key) != self._keys[-1].key:
             self._wants_base = True
 
     async def beat(self) -> None:
@@ -183,14 +204,18 @@ class TimelineWriter:
                 self._skip()
                 return
             async with self._shipping:
-                while self._keys[1:] and self._keys[1][0] <= self.shipped:
+                while len(self._keys) > 1 and self._keys[1].after <= self.shipped:
                     del self._keys[0]
-                if entries := await self._next_entries(min([applied, *[index for index, _ in self._keys[1:]]])):
+                # A part has a single key, so it ends at the next change of the key.
+                key_changes = [period.after for period in self._keys[1:]]
+                entries = await self._next_entries(min([applied, *key_changes]))
+                if entries:
                     await self._write_part(entries)
                 else:
                     self._skip()
 
     def _skip(self) -> None:
+        """Continue after entries that cannot be shipped."""
         if self._coverage.restorable > self.shipped:
             self.shipped = self._coverage.restorable
         else:
@@ -204,23 +229,30 @@ class TimelineWriter:
         entries: list[Entry] = []
         low = self.shipped + 1
         room = self._bucket.link.window
-        while low <= high and room > 0 and (found := applied_entries(self._storage, self._store, low, high, room)):
-            entries += found
-            low += len(found)
-            room -= sum([len(entry.data) for entry in found])
+        while low <= high and room > 0:
+            batch = applied_entries(self._storage, self._store, low, high, room)
+            if not batch:
+                break
+            entries += batch
+            low += len(batch)
+            room -= sum([len(entry.data) for entry in batch])
             await asyncio.sleep(0)
         return entries
 
     async def _write_part(self, entries: list[Entry]) -> None:
-        time = next(filter(None, map(entry_time, reversed(entries))), self._store.last_entry_time)
+        times = (entry_time(entry) for entry in reversed(entries))
+        time = next(filter(None, times), self._store.last_entry_time)  # an entry without requests has no time
         size = sum([len(entry.data) for entry in entries])
         part = Part(entries[-1].index, entries[0].index, size, max(time - read_offset(self._store), 0))
         header = PartHeader(self._timeline.name, self._previous, fingerprint(entries[-1]), await self._count_keys())
-        key = self._keys[0][1]
+        key = self._keys[0].key
+
         await self._require_room(size)
         await self._check_key()
         stored = await in_daemon_thread(lambda: self._timeline.write_part(part, header, encode_entries(entries), key))
-        self.shipped, self._previous = part.last, header.last
+
+        self.shipped = part.last
+        self._previous = header.last
         self._own_parts.add(stored)
         self._coverage.add(stored)
 
@@ -250,12 +282,14 @@ class TimelineWriter:
         coverage = self._coverage
         if coverage.base is None or coverage.restorable < self.shipped or self._wants_base:
             return True
-        seconds = min(RENEW_SECONDS, self._replica.config.backup_log_retention)
-        return bool(coverage.parts) and (
-            len(coverage.parts) >= RENEW_PARTS
-            or coverage.data_bytes >= max(RENEW_BYTES, coverage.base.size)
-            or coverage.parts[-1].time - coverage.base.time >= seconds * 1e9
-        )
+        if not coverage.parts:
+            return False
+        if len(coverage.parts) >= RENEW_PARTS:
+            return True
+        if coverage.data_bytes >= max(RENEW_BYTES, coverage.base.size):
+            return True
+        seconds_max = min(RENEW_SECONDS, self._replica.config.backup_log_retention)
+        return coverage.parts[-1].time - coverage.base.time >= seconds_max * 1e9
 
     async def renew(self) -> None:
         """Write a new base backup."""
@@ -287,8 +321,8 @@ class TimelineWriter:
         self._lacks_room = False
 
     def _use_key(self, key: bytes | None) -> None:
-        if key != self._keys[-1][1]:
-            self._keys.append((self._store.applied_index, key))
+        if key != self._keys[-1].key:
+            self._keys.append(_KeyPeriod(self._store.applied_index, key))
             self._wants_base = True
 
     async def drop_past(self) -> None:

@@ -21,7 +21,6 @@ batcher does no I/O: it receives the time as an argument and responds through ca
 
 from collections import deque
 from collections.abc import Callable
-from itertools import takewhile
 from typing import Final, final
 
 import structlog
@@ -102,10 +101,12 @@ class Batcher(ProposalSource):
         linger: BatchLinger,
         round_trip: Callable[[], float],
     ) -> None:
-        """unapplied: how many entries of the log have not been applied yet. stamp: the time of the next entry.
+        """The callbacks give the batcher the current state of its member.
 
-        knows_time: whether `stamp` can be called yet; until then a leader makes no entry. timeout_error(since): the
-        error for a caller that has waited since then. linger: decides whether an entry waits for more requests.
+        unapplied: how many entries of the log have not been applied yet.
+        stamp: the time of the next entry.
+        knows_time: whether `stamp` can be called yet; until then a leader makes no entry.
+        timeout_error: the error for a caller that has waited since the given time.
         round_trip: in seconds; it decides how many entries may be in flight.
         """
         self._boot = boot
@@ -119,6 +120,7 @@ class Batcher(ProposalSource):
         self._timeout_error = timeout_error
         self._linger = linger
         self._round_trip = round_trip
+
         self.sequence = 0  # the sequence number of the newest request
         self._waiting: dict[int, _Waiting] = {}  # all requests without a response, by sequence, oldest first
         self._queue: deque[_Waiting] = deque()  # requests that the node has not taken yet; some may have timed out
@@ -126,13 +128,15 @@ class Batcher(ProposalSource):
         self._forwarded: deque[bytes] = deque()  # encoded Requests
         self._forwarded_bytes = 0
         self._seen: dict[int, tuple[int, int]] = {}  # member -> the highest (boot, sequence) that it has forwarded
+
         self._taken: list[_Waiting] = []  # the requests that the last `take` returned
         self._taken_forwarded: list[bytes] = []
-        self._gathers = False  # whether the last `take` held the requests back to wait for more
+        self._is_lingering = False  # whether the last `take` held the requests back to wait for more
         self._leading = False  # whether this member was the leader at the last `take`
         self._applied_term = 0
         self._stopped = False
         self.failed = 0  # how many accepted requests have ended without a result
+
         # Set in a new cluster until its first request is applied (members/features.py). The callback returns an encoded
         # FeatureLevel to prepend to the leader's entry, b"" to prepend nothing, or None to delay the entry.
         self.first_request: Callable[[], bytes | None] | None = None
@@ -154,6 +158,7 @@ class Batcher(ProposalSource):
             if error is not None:
                 proposal.done(error)
                 continue
+
             sequence = self.sequence + 1
             data = encode_tail(
                 self._head,
@@ -165,18 +170,19 @@ class Batcher(ProposalSource):
                 proposal.request_id,
                 proposal.idempotency_tag,
             )
-            tag_bytes = (
-                len(proposal.idempotency_tag) + 2 if proposal.idempotency_tag else 0
-            )  # the 2 bytes are protobuf's field number and length
-            if len(data) - tag_bytes > self._request_bytes_max:
+            size = len(data)
+            if proposal.idempotency_tag:
+                size -= len(proposal.idempotency_tag) + 2  # the 2 bytes are protobuf's field number and length
+            if size > self._request_bytes_max:
                 proposal.done(REQUEST_TOO_LARGE)
                 continue
+
             self.sequence = sequence
             waiting = _Waiting(sequence, data, proposal.done, arrival)
             self._waiting[sequence] = waiting
             self._queue.append(waiting)
             self._queue_bytes += len(data)
-        return not self._gathers or self._is_full(FULL_BYTES) or self._linger.is_filled(self._queued)
+        return not self._is_lingering or self._is_full(FULL_BYTES) or self._linger.is_filled(self._queued)
 
     def _is_full(self, bytes_max: int) -> bool:
         """Whether the waiting requests fill an entry."""
@@ -210,42 +216,72 @@ class Batcher(ProposalSource):
             if not self.may_begin():
                 return []
             self.may_begin = None
+
         taken = self._take(bytes_max, leading)
         # Refuse requests that are nested too deeply. Protobuf parses only 100 levels, and the batch adds some. An entry
         # that cannot be parsed would stop every member, even after a restart. Forwarded requests need no check, since
         # they have already been parsed inside a batch.
         while taken and self._taken and not is_readable(taken[0]):
-            self._fail([one for one in self._taken if not is_readable(encode_batch(0, [one.data]))], TOO_DEEP)
+            too_deep = [waiting for waiting in self._taken if not is_readable(encode_batch(0, [waiting.data]))]
+            self._fail(too_deep, TOO_DEEP)
             self._put_back()
             taken = self._take(bytes_max, leading)
         return taken
 
     def _take(self, bytes_max: int, leading: bool) -> list[bytes]:
+        """Return the next batch as a list of one item, or an empty list if no batch is due."""
         self._taken = []
         self._taken_forwarded = []
-        self._gathers = False
-        if not self._queue and not (leading and self._forwarded):
+        self._is_lingering = False
+        has_forwarded = leading and len(self._forwarded) > 0
+        if not self._queue and not has_forwarded:
             self._drop_forwarded()
             return []
+
         if leading and not self._knows_time():
             return []
-        level = self.first_request() if leading and self.first_request is not None else b""
-        if level is None:
+        level_request: bytes | None = b""
+        if leading and self.first_request is not None:
+            level_request = self.first_request()
+        if level_request is None:
             return []
+
         limit = min(bytes_max, ENTRY_BYTES_MAX)
         is_ahead = leading and self._unapplied() > 1
-        if not self._is_full(limit if is_ahead else min(limit, FULL_BYTES)) and self._should_wait(leading):
-            self._gathers = True
+        full_bytes = limit if is_ahead else min(limit, FULL_BYTES)
+        if not self._is_full(full_bytes) and self._should_wait(leading):
+            self._is_lingering = True
             return []
+
         fail("batchBeforeTake")
-        shares = 2 if leading and self._forwarded else 1  # half for our own requests, half for forwarded ones
-        own_limit = limit // shares
-        own_most = ENTRY_REQUESTS_MAX // shares
-        term = self._term()
+        return self._make_entry(limit, level_request) if leading else self._make_forward(limit)
+
+    def _make_forward(self, bytes_max: int) -> list[bytes]:
+        """Encode the batch that a follower forwards. It has no time, since the leader stamps the entry."""
         requests: list[bytes] = []
+        self._take_own(requests, bytes_max, ENTRY_REQUESTS_MAX)
+        self._drop_forwarded()
+        return [encode_batch(0, requests)] if requests else []
+
+    def _make_entry(self, bytes_max: int, level_request: bytes) -> list[bytes]:
+        """Encode the leader's next entry. If forwarded requests are waiting, our own get at most half of it."""
+        shares = 2 if self._forwarded else 1
+        requests: list[bytes] = []
+        own_bytes = self._take_own(requests, bytes_max // shares, ENTRY_REQUESTS_MAX // shares)
+        self._take_forwarded(requests, bytes_max - own_bytes)
+        if not requests:
+            return []
+
+        if level_request:  # it gets sequence 0, since nobody waits for its result
+            requests.insert(0, encode_tail(self._head, Op.FEATURE_LEVEL, level_request, 0, "", 0, ""))
+        return [encode_batch(self._stamp(), requests)]
+
+    def _take_own(self, requests: list[bytes], bytes_max: int, count_max: int) -> int:
+        """Move our own requests to `requests`, and return their size. The first request may exceed `bytes_max`."""
+        term = self._term()
         size = 0
-        while self._queue and len(requests) < own_most:
-            if requests and size + len(self._queue[0].data) > own_limit:
+        while self._queue and len(requests) < count_max:
+            if requests and size + len(self._queue[0].data) > bytes_max:
                 break
             waiting = self._queue.popleft()
             self._queue_bytes -= len(waiting.data)
@@ -255,21 +291,17 @@ class Batcher(ProposalSource):
             size += len(waiting.data)
             requests.append(waiting.data)
             self._taken.append(waiting)
-        if not leading:
-            self._drop_forwarded()
-            return [encode_batch(0, requests)] if requests else []
+        return size
+
+    def _take_forwarded(self, requests: list[bytes], free_bytes: int) -> None:
         while self._forwarded and len(requests) < ENTRY_REQUESTS_MAX:
-            if requests and size + len(self._forwarded[0]) > limit:
+            if requests and len(self._forwarded[0]) > free_bytes:
                 break
             data = self._forwarded.popleft()
             self._forwarded_bytes -= len(data)
-            size += len(data)
+            free_bytes -= len(data)
             requests.append(data)
             self._taken_forwarded.append(data)
-        # Prepend the request that sets the feature level. It gets sequence 0, since nobody waits for its result.
-        if level and requests:
-            requests.insert(0, encode_tail(self._head, Op.FEATURE_LEVEL, level, 0, "", 0, ""))
-        return [encode_batch(self._stamp(), requests)] if requests else []
 
     @property
     def has_more(self) -> bool:
@@ -329,6 +361,7 @@ class Batcher(ProposalSource):
         if self.may_begin is not None:
             # This process has proposed nothing yet. The results belong to an earlier one with the same boot number.
             return
+
         arrival: _Arrival | None = None
         together = 0  # consecutive results from the same `add` call; their latency is recorded in one step
         for sequence, result in results:
@@ -341,6 +374,7 @@ class Batcher(ProposalSource):
                     together = 0
                 together += 1
         _measure(arrival, True, together)
+
         if results:
             # A follower always pipelines, since it forwards without waiting for its earlier requests.
             is_pipelining = not self._leading or in_flight_max(self._round_trip()) > 1
@@ -371,7 +405,12 @@ class Batcher(ProposalSource):
 
     def expire(self, now: float) -> None:
         """Fail the requests whose deadline has passed. All have the same timeout, so these are the oldest."""
-        due = list(takewhile(lambda one: now - one.arrival.since >= self._timeout, self._waiting.values()))
+        due: list[_Waiting] = []
+        for waiting in self._waiting.values():
+            if now - waiting.arrival.since < self._timeout:
+                break
+            due.append(waiting)
+
         for waiting in due:
             del self._waiting[waiting.sequence]
             waiting.done(self._timeout_error(waiting.arrival.since))
@@ -391,10 +430,10 @@ class Batcher(ProposalSource):
         self.failed += len(lost)
 
 
-def _measure(arrival: _Arrival | None, good: bool, count: int = 1) -> None:
+def _measure(arrival: _Arrival | None, was_applied: bool, count: int = 1) -> None:
     """Record the latency of `count` requests that arrived together and complete now.
 
-    `good` is true if they reached the state machine, even if it rejected them (as in etcd).
+    `was_applied` is true if they reached the state machine, even if it rejected them (as in etcd).
     """
     if arrival is not None:
-        REQUESTS[arrival.op.name, good].observe(Histogram.now() - arrival.began, count)
+        REQUESTS[arrival.op.name, was_applied].observe(Histogram.now() - arrival.began, count)

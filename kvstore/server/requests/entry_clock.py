@@ -69,7 +69,9 @@ class EntryClock:
         now = self._monotonic()
         slew = min((now - self._steered_at) // SLEW_DIVISOR, SLEW_MAX_NS)
         time = self._base + now
-        time += max(-slew, min(slew, bounds.nearest(time) - time))
+        error = bounds.nearest(time) - time
+        time += max(-slew, min(slew, error))
+
         if led_term > self._agreed_term:
             time = max(time, bounds.earliest)
             if bounds.is_agreed:

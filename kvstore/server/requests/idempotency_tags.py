@@ -14,10 +14,11 @@ from kvstore.rpc.server.base import Caller
 from kvstore.state.command import Op
 from kvstore.state.receipts import DIGEST_BYTES, OPAQUE, generation_of
 
-_TIMED: Final = re.compile(r"@[0-9a-f]{12}\.")
-_TIME_LENGTH: Final = 14
+_TIMED: Final = re.compile(r"@[0-9a-f]{12}\.")  # the start of a timestamped key: milliseconds in hexadecimal
+_TIME_LENGTH: Final = 14  # the length of that start
 _hasher: Final = blake2b(digest_size=DIGEST_BYTES).copy
-# The message type of each kind of write, keyed by the `method` argument of `idempotency_tag_of`.
+# The message type of each kind of write, keyed by the `method` argument of `idempotency_tag_of`. The byte after
+# Op.KEYS is the protobuf tag of the request's field in a KeysOp.
 _MESSAGES: Final[dict[bytes, Any]] = {
     bytes([Op.PUT]): PutRequest,
     bytes([Op.DELETE_RANGE]): DeleteRangeRequest,
@@ -42,11 +43,15 @@ def idempotency_tag_of(caller: Caller, method: bytes, request: bytes) -> bytes:
         return b""
     if len(key) > KEY_LENGTH_MAX or not (key.isascii() and key.isprintable()):
         raise BAD_KEY.fresh()
+
     digest = _hasher()
     generation = _generation(key[:_TIME_LENGTH])
     # A timestamped key is reused only by the client that generated it, which resends identical bytes. Other keys may be
     # reused by a different client with a different encoding, so their requests are normalised before hashing.
-    digest.update(_canonical(method, request) if generation == OPAQUE and method in _MESSAGES else method + request)
+    if generation == OPAQUE and method in _MESSAGES:
+        digest.update(_canonical(method, request))
+    else:
+        digest.update(method + request)
     return digest.digest() + generation + key.encode()
 
 
@@ -56,19 +61,38 @@ def _canonical(method: bytes, raw: bytes) -> bytes:
     A repeat from another client, which may encode the request differently, then has the same digest.
     """
     request = _MESSAGES[method].FromString(raw)
-    ops = [op for op in all_ops(txn_of(request)) if isinstance(op, KeysOp) and op.HasField("request_increment")]
-    for increment in [request] if isinstance(request, IncrementRequest) else [op.request_increment for op in ops]:
-        increment.by = increment.by if increment.HasField("by") else 1
-    for task in request.tasks if isinstance(request, TaskSubmitRequest) else ():  # a repeat may be in another trace
+    if isinstance(request, IncrementRequest):
+        _set_default_amount(request)
+    for op in all_ops(txn_of(request)):
+        if isinstance(op, KeysOp) and op.HasField("request_increment"):
+            _set_default_amount(op.request_increment)
+    if isinstance(request, TaskSubmitRequest):
+        _clear_traces(request)
+
+    raw = request.SerializeToString()
+    if isinstance(request, KeysTxnRequest) and _is_etcd_txn(raw):
+        method = bytes([Op.TXN])
+    return method + raw
+
+
+def _set_default_amount(increment: IncrementRequest) -> None:
+    if not increment.HasField("by"):
+        increment.by = 1
+
+
+def _clear_traces(submission: TaskSubmitRequest) -> None:
+    """Remove the trace contexts, because a repeated submission may be part of another trace."""
+    for task in submission.tasks:
         task.ClearField("trace_context")
         if task.HasField("on_failure"):
             task.on_failure.ClearField("trace_context")
-    raw = request.SerializeToString()
-    if isinstance(request, KeysTxnRequest):
-        etcds = TxnRequest.FromString(raw)
-        etcds.DiscardUnknownFields()
-        method = bytes([Op.TXN]) if etcds.ByteSize() == len(raw) else method
-    return method + raw
+
+
+def _is_etcd_txn(raw: bytes) -> bool:
+    """Whether an encoded KeysTxnRequest uses only the fields of etcd's TxnRequest."""
+    txn = TxnRequest.FromString(raw)
+    txn.DiscardUnknownFields()
+    return txn.ByteSize() == len(raw)
 
 
 @lru_cache(maxsize=256)

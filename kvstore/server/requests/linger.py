@@ -31,7 +31,7 @@ class BatchLinger:
         """later: the event loop's call_later. wake: called when a wait times out."""
         self._later = later
         self._wake = wake
-        self._wanted = 0  # how many requests the next batch waits for
+        self._target = 0  # how many requests the next batch waits for
         self._timer: asyncio.TimerHandle | None = None
         self._skips = 0  # how many more batches are sent without waiting
         self._next_skips = 1  # how many batches will skip the wait if the next wait times out
@@ -45,12 +45,14 @@ class BatchLinger:
         if self._skips:
             self._skips -= 1
             return
-        self._wanted = min(waiting + count - count // 4, ENOUGH)  # wait for only 3/4, as some clients send no more
-        self._timer = self._later(WAIT_SECONDS * (2 if count > FEW else 1), self._give_up)
+
+        self._target = min(waiting + count - count // 4, ENOUGH)  # wait for only 3/4, as some clients send no more
+        seconds = 2 * WAIT_SECONDS if count > FEW else WAIT_SECONDS
+        self._timer = self._later(seconds, self._give_up)
 
     def should_wait(self, waiting: int) -> bool:
         """Whether a batch with `waiting` requests should wait for more."""
-        if waiting < self._wanted:
+        if waiting < self._target:
             return True
         if self._timer is not None:
             self._stop()
@@ -59,7 +61,7 @@ class BatchLinger:
 
     def is_filled(self, waiting: int) -> bool:
         """Whether as many requests have arrived as the batch is waiting for."""
-        return 0 < self._wanted <= waiting
+        return 0 < self._target <= waiting
 
     def _give_up(self) -> None:
         self._stop()
@@ -71,4 +73,4 @@ class BatchLinger:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._wanted = 0
+        self._target = 0

@@ -101,13 +101,15 @@ class ReadBarrier:
         self._may_begin = True
         if not self._waiting:  # the callers have timed out, or the barrier has stopped
             return
+
         self._begun += 1
         number = self._begun
         reads = self._reads
-        last_arrival = self._waiting[-1][0]
+        last_arrival, _done = self._waiting[-1]
         self._rounds[number] = self._waiting
         self._waiting = deque()
         self._reads = 0
+
         began = get_running_loop().time()
         try:
             await fail_async("readBeforeRound")
@@ -117,20 +119,27 @@ class ReadBarrier:
         except Stopped:
             self.stop()
             return
+
         self._complete = max(self._complete, last_arrival)  # rounds may complete out of order
-        self.slow += get_running_loop().time() - began >= SLOW_SECONDS
+        if get_running_loop().time() - began >= SLOW_SECONDS:
+            self.slow += 1
         confirmed = self._rounds.pop(number)
         self._callers -= len(confirmed)
         for _, done in confirmed:
             done(None)
-        self._linger.answered(reads, self._reads, in_flight_max(self._node.round_trip) > 1)
+
+        is_pipelining = in_flight_max(self._node.round_trip) > 1
+        self._linger.answered(reads, self._reads, is_pipelining)
         self._begin_round()
 
     def expire(self, now: float) -> None:
         """Fail the callers that have waited for the whole timeout."""
         for waiting in (*self._rounds.values(), self._waiting):
-            while waiting and now - waiting[0][0] >= self._timeout:
-                since, done = waiting.popleft()
+            while waiting:
+                since, done = waiting[0]
+                if now - since < self._timeout:
+                    break
+                waiting.popleft()
                 self._callers -= 1
                 self.failed += 1
                 done(self._timeout_error(since))
@@ -139,4 +148,5 @@ class ReadBarrier:
         self._stopped = True
         for waiting in (*self._rounds.values(), self._waiting):
             while waiting:
-                waiting.popleft()[1](STOPPED)
+                _, done = waiting.popleft()
+                done(STOPPED)

@@ -40,17 +40,19 @@ class Periodic:
         self._period = period
         # The revision at each tick. Once the deque is full, its oldest sample is one period old.
         self._samples: deque[int] = deque(maxlen=round(period / self.seconds) + 1)
-        self._last = 0
-        self._next = now + period
+        self._compacted_revision = 0
+        self._due_at = now + period
 
     def tick(self, now: float, revision: int) -> int:
-        due = self._samples[0] if self._samples and now >= self._next else 0
+        due = 0
+        if self._samples and now >= self._due_at:
+            due = self._samples[0]
         self._samples.append(revision)
-        return due if due != self._last else 0
+        return due if due != self._compacted_revision else 0
 
     def done(self, now: float, revision: int) -> None:
-        self._last = revision
-        self._next = now + min(self._period, HOUR)
+        self._compacted_revision = revision
+        self._due_at = now + min(self._period, HOUR)
 
 
 @final
@@ -60,14 +62,16 @@ class Newest:
     def __init__(self, revisions: int) -> None:
         self.seconds = REVISION_SECONDS
         self._revisions = revisions
-        self._last = 0
+        self._compacted_revision = 0
 
     def tick(self, now: float, revision: int) -> int:
         due = revision - self._revisions
-        return due if due > 0 and due != self._last else 0
+        if due <= 0 or due == self._compacted_revision:
+            return 0
+        return due
 
     def done(self, now: float, revision: int) -> None:
-        self._last = revision
+        self._compacted_revision = revision
 
 
 Policy = Periodic | Newest
@@ -82,13 +86,13 @@ def policy(config: ServerConfig, now: float) -> Policy | None:
     return Periodic(config.auto_compaction_retention, now)
 
 
-async def compact_if_due(replica: Replica, chosen: Policy) -> None:
+async def compact_if_due(replica: Replica, schedule: Policy) -> None:
     """Take a sample, and compact if the policy says so. Raises KvError."""
     began = replica.now()
-    revision = chosen.tick(began, replica.store.current_revision)
+    revision = schedule.tick(began, replica.store.current_revision)
     if revision and replica.leads:
         await _compact(replica, revision)
-        chosen.done(replica.now(), revision)
+        schedule.done(replica.now(), revision)
         log.info("automatic compaction", revision=revision, took_seconds=round(replica.now() - began, 6))
 
 
@@ -101,10 +105,16 @@ async def compact_down_to(replica: Replica, size: int) -> None:
 
     def is_enough(revision: int) -> bool:
         mark = mark_at(store.scan(schema.live_mark_row(revision), schema.LIVE_MARKS_END))
-        keys, written = mark
-        return mark != NO_MARK and keys + store.live.written - written - store.live.keys <= size
+        if mark == NO_MARK:
+            return False
+        key_bytes_then, written_then = mark
+        written_since = store.live.written - written_then
+        old_bytes_left = key_bytes_then + written_since - store.live.keys
+        return old_bytes_left <= size
 
-    revision = revisions[bisect_left(revisions, True, hi=len(revisions) - 1, key=is_enough)]
+    # Find the first revision that frees enough, or else take the newest.
+    position = bisect_left(revisions, True, hi=len(revisions) - 1, key=is_enough)
+    revision = revisions[position]
     await _compact(replica, revision)
     log.info("compacted because the quota is nearly reached", revision=revision)
 

@@ -33,6 +33,8 @@ ACKNOWLEDGEMENT_BYTES: Final = 8  # a result of this size, such as null or true,
 
 @dataclass(slots=True)
 class Demand:
+    """The bytes that one request, or several together, would add to the store."""
+
     queues: Counter[str] = field(default_factory=Counter)  # bytes, by queue
     messages: Counter[bytes] = field(default_factory=Counter)  # bytes, by the message's key
     other_bytes: int = 0  # they take room too, but are no reason for a refusal by themselves
@@ -48,9 +50,10 @@ def demand_of(request: Request, store: MvccStore, tasks: Lifecycle) -> Demand:
     """Return what a request adds. A repeated submission or completion adds nothing."""
     command = request.task
     txn = txn_in(request)
-    who = Identity(request.user, request.auth_revision)
+    identity = Identity(request.user, request.auth_revision)
     demand = Demand(messages=_messages(txn))
     demand.other_bytes = max(txn_cost(txn) - demand.messages.total(), 0)
+
     if command.HasField("feed"):  # the dispatcher asks for room itself
         demand.other_bytes = command.feed.ByteSize() + TASK_BYTES * len(command.feed.changes)
     elif command.HasField("complete"):
@@ -59,17 +62,20 @@ def demand_of(request: Request, store: MvccStore, tasks: Lifecycle) -> Demand:
     elif command.HasField("fail") or command.HasField("add_dead_letter"):
         _add_failure(demand, tasks, command)
     elif command.HasField("retry"):
-        _add_entry(demand, store, who, command.retry.id, 0)
+        _add_journal_entry(demand, store, identity, command.retry.id, 0)
     else:
         _add_tasks(demand, store, command.submit.tasks)
-        if command.submit.tasks and not (demand.queues or command.submit.skip_duplicates):
+        has_only_duplicates = command.submit.tasks and not demand.queues
+        if has_only_duplicates and not command.submit.skip_duplicates:
             return Demand()
         if command.HasField("set_schedule"):
             schedule = command.set_schedule.schedule
             demand.queues[schedule.task.queue] += schedule_growth(store, schedule)
-        demand.is_new_work = bool(demand.queues or demand.messages) and not _moves_offset(store, txn)
+        if demand.queues or demand.messages:
+            demand.is_new_work = not _moves_offset(store, txn)
+
     for signal in signals_in(all_ops(txn)):
-        _add_entry(demand, store, who, signal.id, signal.ByteSize())
+        _add_journal_entry(demand, store, identity, signal.id, signal.ByteSize())
     demand.queues = Counter({queue: size for queue, size in demand.queues.items() if size > 0})
     return demand
 
@@ -80,7 +86,9 @@ def task_bytes(task: Task) -> int:
 
 def key_cost(txn: AnyTxn | None) -> int:
     """Return the cost by which a txn may raise NOSPACE. It is 0 for a producer's txn, which the reserve refuses."""
-    return 0 if _messages(txn) or has_signals(txn) else txn_cost(txn)
+    if _messages(txn) or has_signals(txn):
+        return 0
+    return txn_cost(txn)
 
 
 def schedule_growth(store: MvccStore, schedule: TaskSchedule) -> int:
@@ -89,13 +97,16 @@ def schedule_growth(store: MvccStore, schedule: TaskSchedule) -> int:
     Only growth is charged, so that a program can still pause a schedule, or set it again, when the store is full.
     """
     rows = TaskRows(store)
-    stored = read_schedule(rows, stored_name(schedule.name, schedule.task.queue)) or read_schedule(rows, schedule.name)
+    stored = read_schedule(rows, stored_name(schedule.name, schedule.task.queue))
+    if stored is None:
+        stored = read_schedule(rows, schedule.name)
     if stored is None or stored.task.queue != schedule.task.queue:  # the plain name may be another team's
         return schedule.ByteSize()
     return max(0, schedule.task.ByteSize() - stored.task.ByteSize())
 
 
 def _messages(txn: AnyTxn | None) -> Counter[bytes]:
+    """Return the size of the largest write to each topic key in the txn."""
     messages: Counter[bytes] = Counter()
     for op in all_ops(txn):
         key = op.request_put.key or single_key(op)
@@ -121,7 +132,9 @@ def _add_tasks(demand: Demand, store: MvccStore, tasks: Sequence[Task]) -> None:
 
 def _is_cancelled(rows: TaskRows, id_: str) -> bool:
     """Whether a new task would replace this one. Only an unsuccessful end is read, because a result may be large."""
-    end = None if rows.get(UNSUCCESSFUL + id_.encode()) is None else read_end(rows, id_)
+    if rows.get(UNSUCCESSFUL + id_.encode()) is None:
+        return False
+    end = read_end(rows, id_)
     return end is not None and end.state == CANCELLED
 
 
@@ -130,6 +143,7 @@ def _add_completion(demand: Demand, store: MvccStore, tasks: Lifecycle, completi
     attempt = held_attempt(tasks, completion.id, completion.token)
     if attempt is None:
         return False
+
     demand.is_report = not is_subscription(attempt.queue)  # a consumer can acknowledge without its writes instead
     if len(completion.result) > ACKNOWLEDGEMENT_BYTES:
         copies = 2 if attempt.task.HasField("parent") else 1  # the journal of its parent gets one
@@ -146,6 +160,7 @@ def _add_failure(demand: Demand, tasks: Lifecycle, command: TaskCommand) -> None
         letter = command.add_dead_letter
         demand.queues[SUBSCRIPTION_QUEUE + letter.name] += TASK_BYTES + letter.ByteSize()
         return
+
     failure = command.fail
     attempt = held_attempt(tasks, failure.id, failure.token)
     stores_error = not failure.is_released or failure.HasField("delay_ms")
@@ -153,10 +168,10 @@ def _add_failure(demand: Demand, tasks: Lifecycle, command: TaskCommand) -> None
         demand.queues[attempt.queue] += len(failure.error.encode())
 
 
-def _add_entry(demand: Demand, store: MvccStore, who: Identity, id_: str, size: int) -> None:
+def _add_journal_entry(demand: Demand, store: MvccStore, identity: Identity, id_: str, size: int) -> None:
     """Add an entry to the journal of a task, if the task is a workflow run."""
     with suppress(KvError):  # apply reports why the id is unusable
-        id_ = id_to_read(store, who, id_)
+        id_ = id_to_read(store, identity, id_)
     rows = TaskRows(store)
     queue = queue_of(rows, id_)
     if queue is not None and read_head(rows, id_) is not None:

@@ -88,7 +88,7 @@ class HistoryPruner:
 
     async def set(self, budget: HistoryBudget, user: str, auth_revision: int) -> None:
         """Set the retention policy. Raises KvError."""
-        _check_prefixes([one.prefix for one in budget.prefixes])
+        _check_prefixes([rule.prefix for rule in budget.prefixes])
         await self._features.require(RETENTION)
         if budget.prefixes:
             await self._features.require(PREFIX_RETENTION)
@@ -105,24 +105,29 @@ class HistoryPruner:
         store = self._replica.store
         if store.compacted_revision:
             return  # the history's size is not known yet (mvcc/history/pruning.py)
+
         # The messages that topics have dropped go first, or they would push other changes out of the history.
         if starts := await self.subscriptions.prunable_topics():
             command = HistoryCommand(prune_dropped=Horizon.of_prefixes({b"": 0} | starts).encode())
             await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
+
         before = self.bytes
         due = await self._due(policy)
         if due.raised(store.horizon) == store.horizon:
             self._held_bytes = self._prefix_bytes = 0
             self._holder = ""
             return
+
         await self._features.require(RETENTION)
-        allowed = await self.subscriptions.prepare(due, floor_of(store, due, self.unread_bytes), self.unread_bytes)
+        floor = floor_of(store, due, self.unread_bytes)
+        allowed = await self.subscriptions.prepare(due, floor, self.unread_bytes)
         if allowed.raised(store.horizon) != store.horizon:
             await self._replica.propose_one(Op.HISTORY, _command(allowed).SerializeToString())
             log.info("pruned old history", first_revision=store.first_revision, bytes=self.bytes, before=before)
         self._note_held(due)
 
     def _note_held(self, due: Horizon) -> None:
+        """Record how much history before `due` has been kept for subscriptions."""
         prefixes = self.subscriptions.prefixes
         holder = self.subscriptions.oldest
         self._held_bytes = held_bytes(self._replica.store, prefixes.lowered(due, due))
@@ -146,23 +151,30 @@ class HistoryPruner:
     async def _due(self, policy: HistoryBudget) -> Horizon:
         """Return the revisions up to which the policy allows pruning, ignoring subscriptions."""
         store = self._replica.store
-        budget = HistoryBudget()
         now = self.now()
+        budget = HistoryBudget()
         budget.CopyFrom(policy)
+
         due = due_horizon(store, budget, now) if budget.prefixes else Horizon()
         counters = counter_horizon(store, budget.bytes)
         due = due.raised(counters)
-        limit = budget.bytes + (budget.bytes // SPARED_PARTS if counters.highest() else 0)
+        limit = budget.bytes
+        if counters.highest():
+            limit += budget.bytes // SPARED_PARTS
+
         await self._measure(due.raised(store.pruned))
         if self.budget != budget:  # pruning is irreversible, so give up if the policy changed meanwhile
             return Horizon()
+
         if self._size is not None and budget.bytes:
             # The measured size may be an overestimate. To avoid pruning too much, compute a second revision from the
             # store's running totals of written bytes, and use the earlier of the two.
             by_marks = due_revision(store, HistoryBudget(bytes=budget.bytes), now)
-            due = due.raised(Horizon(revisions=(min(self._size.due_revision(limit), by_marks),)))
+            by_size = min(self._size.due_revision(limit), by_marks)
+            due = due.raised(Horizon(revisions=(by_size,)))
             budget.ClearField("bytes")
-        return due.raised(Horizon(revisions=(due_revision(store, budget, now),)))
+        revision = due_revision(store, budget, now)
+        return due.raised(Horizon(revisions=(revision,)))
 
     async def _measure(self, horizon: Horizon) -> None:
         """Measure the history that would remain after pruning to the revisions in `horizon`.
@@ -182,11 +194,13 @@ class HistoryPruner:
 
         Returns 0 if the history has a limit or does not grow.
         """
-        budget = self.budget
-        if budget.HasField("bytes") or budget.HasField("age_seconds") or self._replica.store.compacted_revision:
+        has_limit = self.budget.HasField("bytes") or self.budget.HasField("age_seconds")
+        if has_limit or self._replica.store.compacted_revision:
             return 0
-        rate = daily_bytes(self._replica.store, self.now())
-        return shutil.disk_usage(self._replica.config.data_dir).free * 86_400 // rate if rate > 0 else 0
+        bytes_per_day = daily_bytes(self._replica.store, self.now())
+        if bytes_per_day <= 0:
+            return 0
+        return shutil.disk_usage(self._replica.config.data_dir).free * 86_400 // bytes_per_day
 
     def warn_if_filling(self) -> None:
         if self._replica.now() < self._warn_at:

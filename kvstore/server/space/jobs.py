@@ -28,6 +28,8 @@ REST: Final = 9  # a job that scans takes at most a tenth of the time
 
 @final
 class SpaceJobs:
+    """Defines the jobs, which runner.py repeats."""
+
     def __init__(self, replica: Replica, quota: Quota, history: HistoryPruner) -> None:
         self._replica = replica
         self._store = replica.store
@@ -73,7 +75,8 @@ class SpaceJobs:
         quota = self._quota
         leads = self._replica.leads
         is_almost_full = quota.was_full or quota.stored_bytes >= FOLLOWER_SHARE * quota.flag
-        reclaims = quota.reclaims and (leads or is_almost_full)
+        is_in_charge = leads or is_almost_full
+        reclaims = quota.reclaims and is_in_charge
         return Policies(
             store_bytes=quota.flag if reclaims else 0,
             history=self._history.budget,
@@ -103,10 +106,12 @@ class SpaceJobs:
             return False
         if not self._quota.is_high and not self._policies().finished_bytes:
             return False
+
         deletions = self._plan(await self.meter.queues())
         has_pruned = await self._tasks.prune(deletions.task_bytes)
         if not deletions.topic_key_bytes:
             return has_pruned
+
         deletions = self._plan()
         has_deleted = await self._topic_keys.reclaim(deletions.topic_key_bytes, deletions.topic_key_bytes_kept)
         return has_pruned or has_deleted

@@ -107,7 +107,9 @@ class Meter:
     async def scan(self) -> None:
         """Measure what has to be read whole each time: the ids of messages, and the queues of subscriptions."""
         budget = self._store.budget()
-        sizes = {prefix: await id_bytes(self._store, prefix, budget) for prefix in sorted(self._prefixes(TOPIC_KEYS))}
+        sizes = {}
+        for prefix in sorted(self._prefixes(TOPIC_KEYS)):
+            sizes[prefix] = await id_bytes(self._store, prefix, budget)
         if self._store.feature_level >= schema.LEVEL_TASK_INDEX:
             sizes |= await backlogs(self._replica.tasks.ledger, self._prefixes(SUBSCRIPTION_KEYS), budget)
         self._scanned = sizes
@@ -124,7 +126,9 @@ class Meter:
             measured.max_bytes = quota.max_bytes
             if (measured.backlog_bytes, measured.finished_bytes) != (quota.backlog_bytes, quota.finished_bytes):
                 command.backlogs.append(measured)
-                is_due |= is_backlog_full(measured) != is_backlog_full(quota)
+                if is_backlog_full(measured) != is_backlog_full(quota):
+                    is_due = True
+
         if not command.backlogs or not self._replica.leads:
             return
         self.report_due.set()  # report again, in case this proposal is postponed
@@ -133,16 +137,22 @@ class Meter:
             await self._replica.propose_one(Op.QUOTA, command.SerializeToString(), MEMBER.user, MEMBER.revision)
 
     async def _backlogs(self) -> list[PrefixQuota]:
-        ledger = self._replica.tasks.ledger
+        return await self._topic_backlogs() + await self._queue_backlogs()
+
+    async def _topic_backlogs(self) -> list[PrefixQuota]:
         topics = self._prefixes(TOPIC_KEYS)
         sizes = await self._topics.measure(topics)
-        measurements = [
-            PrefixQuota(prefix=prefix, backlog_bytes=scanned + sizes[prefix])
-            for prefix, scanned in sorted(self._scanned.items())
-            if prefix in topics or prefix.startswith(SUBSCRIPTION_KEYS)
-        ]
+        measurements = []
+        for prefix, scanned in sorted(self._scanned.items()):
+            if prefix in topics or prefix.startswith(SUBSCRIPTION_KEYS):
+                measurements.append(PrefixQuota(prefix=prefix, backlog_bytes=scanned + sizes[prefix]))
+        return measurements
+
+    async def _queue_backlogs(self) -> list[PrefixQuota]:
+        ledger = self._replica.tasks.ledger
         queues = self._prefixes(QUEUE_KEYS)
         unindexed = await self._unindexed.measure(frozenset() if ledger.totals.is_indexed else queues)
+        measurements = []
         for prefix in sorted(queues):
             measured = PrefixQuota(prefix=prefix, backlog_bytes=unindexed.get(prefix, 0))
             measured.backlog_bytes = max(backlog_bytes(ledger, measured), 0)

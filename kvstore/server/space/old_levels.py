@@ -28,11 +28,14 @@ TIMERS_MAX: Final = 500  # maximum number of timers per proposal
 
 def level7_limits(ledger: Ledger, quotas: Sequence[PrefixQuota]) -> dict[bytes, int]:
     """Return the sizes to which the nearly full quotas are pruned, since at level 7 finished tasks would fill them."""
-    return {
-        quota.prefix: int(TASK_TARGET_SHARE * quota.max_bytes)
-        for quota in quotas
-        if quota.max_bytes and ledger.usage.under(quota.prefix.removeprefix(QUEUE_KEYS)) > HIGH_SHARE * quota.max_bytes
-    }
+    limits = {}
+    for quota in quotas:
+        if not quota.max_bytes:
+            continue
+        stored_bytes = ledger.usage.under(quota.prefix.removeprefix(QUEUE_KEYS))
+        if stored_bytes > HIGH_SHARE * quota.max_bytes:
+            limits[quota.prefix] = int(TASK_TARGET_SHARE * quota.max_bytes)
+    return limits
 
 
 async def delete_oldest_tasks(replica: Replica, needed: int) -> int:
@@ -67,12 +70,14 @@ class UnindexedBacklogs:
         changed = applied.committed_rows
         applied.committed_rows = set() if prefixes else None
         budget = self._replica.store.budget()
+
         if changed is not None and prefixes == self._sizes.keys():
             for row in changed:
                 if row[:1] in (TASKS, ENDS, UNSUCCESSFUL, HEADS):
                     self._recount(row[1:].decode())
                 await budget.pause_if_spent()
             return self._sizes
+
         self._sizes = dict.fromkeys(prefixes, 0)
         self._tasks = {}
         if prefixes:
@@ -90,13 +95,16 @@ class UnindexedBacklogs:
                     yield row.removeprefix(low).decode()
 
     def _recount(self, id_: str) -> None:
+        """Replace the size with which a task was last counted by its current size."""
         prefixes, size = self._tasks.pop(id_, ([], 0))
         for prefix in prefixes:
             self._sizes[prefix] -= size
+
         rows = TaskRows(self._replica.store)
         queue = queue_of(rows, id_)
         if not queue or is_subscription(queue):
             return
+
         key = QUEUE_KEYS + queue.encode()
         prefixes = [prefix for prefix in self._sizes if key.startswith(prefix)]
         size = _backlog_bytes(rows, id_) if prefixes else 0

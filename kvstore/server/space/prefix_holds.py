@@ -14,6 +14,7 @@ from kvstore.mvcc import schema
 from kvstore.mvcc.encoding import event_key
 from kvstore.mvcc.history.horizon import Horizon
 from kvstore.mvcc.history.size import CHANGE_BYTES
+from kvstore.mvcc.slices import Budget
 from kvstore.mvcc.store import MvccStore
 from kvstore.mvcc.walk import walk
 from kvstore.server.space.tally import Series
@@ -26,6 +27,11 @@ class Hold(NamedTuple):
     low: bytes
     high: bytes | None
     name: str
+
+    @property
+    def span(self) -> tuple[int, bytes, bytes | None]:
+        """The hold in the form that `Horizon.held` takes."""
+        return self.revision, self.low, self.high
 
 
 @final
@@ -48,50 +54,83 @@ class PrefixHolds:
 
     async def choose(self, holds: Sequence[Hold], due: Horizon, floor: Horizon, limit: int) -> None:
         """Set `kept` to those holds that `floor` would override, as far as their prefixes fit into `limit` bytes."""
-        wanted: dict[bytes, list[Hold]] = defaultdict(list)
-        budget = self._store.budget()
-        for hold in holds if limit and self._store.feature_level >= schema.LEVEL_TRANSACTIONS else ():
-            if hold.revision < floor.highest(hold.low, hold.high) and (prefix := self._prefix_of(hold)):
-                wanted[prefix].append(hold)
-            await budget.pause_if_spent()
-        await self._count({prefix: min([one.revision for one in found]) for prefix, found in wanted.items()}, due)
+        candidates: dict[bytes, list[Hold]] = {}
+        if limit and self._store.feature_level >= schema.LEVEL_TRANSACTIONS:
+            candidates = await self._overridden(holds, floor)
+
+        firsts = {}
+        for prefix, prefix_holds in candidates.items():
+            firsts[prefix] = min([hold.revision for hold in prefix_holds])
+        await self._count(firsts, due)
+
         self.kept = {}
         self.bytes = 0
-        for size, prefix in sorted((one.changes.size, prefix) for prefix, one in self._counted.items()):
+        smallest_first = sorted((counted.changes.size, prefix) for prefix, counted in self._counted.items())
+        for size, prefix in smallest_first:
             if self.bytes + size <= limit:
-                self.kept[prefix], self.bytes = wanted[prefix], self.bytes + size
+                self.kept[prefix] = candidates[prefix]
+                self.bytes += size
+
+    def kept_holds(self) -> list[Hold]:
+        return [hold for holds in self.kept.values() for hold in holds]
 
     def lowered(self, horizon: Horizon, due: Horizon) -> Horizon:
         """Return `horizon` with the kept holds. Each is confined to its prefix, and to its own steps of `due`."""
         keys = sorted({*horizon.keys, *due.keys, *self.kept, *map(schema.after, self.kept)})
-        holds = [hold[:3] for found in self.kept.values() for hold in found]
-        return Horizon(tuple(keys), tuple(map(horizon.at, keys))).held(holds)
+        revisions = [horizon.at(key) for key in keys]
+        spans = [hold.span for hold in self.kept_holds()]
+        return Horizon(tuple(keys), tuple(revisions)).held(spans)
+
+    async def _overridden(self, holds: Sequence[Hold], floor: Horizon) -> dict[bytes, list[Hold]]:
+        """Return the holds that begin before `floor` and lie within the prefix of a quota, by that prefix."""
+        by_prefix: dict[bytes, list[Hold]] = defaultdict(list)
+        budget = self._store.budget()
+        for hold in holds:
+            if hold.revision < floor.highest(hold.low, hold.high):
+                prefix = self._prefix_of(hold)
+                if prefix:
+                    by_prefix[prefix].append(hold)
+            await budget.pause_if_spent()
+        return by_prefix
 
     def _prefix_of(self, hold: Hold) -> bytes:
         """Return the longest prefix with a quota that covers all keys of the hold, or b""."""
+        if not hold.high:
+            return b""
         quotas = self._store.quotas
-        for prefix in [hold.low[:length] for length in reversed(quotas.lengths)]:
-            if prefix in quotas.prefixes and prefix.strip(b"\xff") and hold.high and hold.high <= schema.after(prefix):
+        for length in reversed(quotas.lengths):
+            prefix = hold.low[:length]
+            has_upper_bound = bool(prefix.strip(b"\xff"))
+            if prefix in quotas.prefixes and has_upper_bound and hold.high <= schema.after(prefix):
                 return prefix
         return b""
 
     async def _count(self, firsts: dict[bytes, int], due: Horizon) -> None:
         """Count each prefix's changes from its first held revision up to `due`. Only new revisions are read."""
-        known = self._counted
+        previous = self._counted
         self._counted = {}
-        spans: dict[tuple[int, int], dict[bytes, Series]] = defaultdict(dict)
+        # Prefixes that lack the same revisions share one scan.
+        scans: dict[tuple[int, int], dict[bytes, Series]] = defaultdict(dict)
         for prefix, first in firsts.items():
-            one = known[prefix] if prefix in known and known[prefix].first <= first else _Counted(first, first)
-            begin = max(first, one.end)
-            end = max(one.end, due.highest(prefix, schema.after(prefix)))
-            one.changes.drop_before(schema.event_from(first))
-            spans[begin, end][prefix], self._counted[prefix] = one.changes, _Counted(first, end, one.changes)
-        store = self._store
+            counted = previous.get(prefix)
+            if counted is None or counted.first > first:
+                counted = _Counted(first, first)
+            begin = max(first, counted.end)
+            end = max(counted.end, due.highest(prefix, schema.after(prefix)))
+            counted.changes.drop_before(schema.event_from(first))
+            scans[begin, end][prefix] = counted.changes
+            self._counted[prefix] = _Counted(first, end, counted.changes)
+
         budget = self._store.background_budget()
-        for (begin, end), series in spans.items():
-            lengths = {len(prefix) for prefix in series}
-            async for rows in walk(store.scan, schema.event_from(begin), schema.event_from(end), budget):
-                for row, event in rows:
-                    key = event_key(event)
-                    for prefix in {key[:length] for length in lengths} & series.keys():
-                        series[prefix].add(row, len(event) + len(key) + CHANGE_BYTES)
+        for (begin, end), series in scans.items():
+            await self._scan(begin, end, series, budget)
+
+    async def _scan(self, begin: int, end: int, series: dict[bytes, Series], budget: Budget) -> None:
+        """Add each change in the revisions [begin, end) to the series of the prefixes that its key has."""
+        lengths = {len(prefix) for prefix in series}
+        async for rows in walk(self._store.scan, schema.event_from(begin), schema.event_from(end), budget):
+            for row, event in rows:
+                key = event_key(event)
+                key_prefixes = {key[:length] for length in lengths}
+                for prefix in key_prefixes & series.keys():
+                    series[prefix].add(row, len(event) + len(key) + CHANGE_BYTES)

@@ -35,15 +35,19 @@ Calls = list[tuple[Call, Message]]
 
 @final
 class Quota:
+    """Tracks the size of this member's store, and raises and disarms its NOSPACE alarm."""
+
     def __init__(self, replica: Replica, alarms: Alarms) -> None:
         self._replica = replica
         self._alarms = alarms
         self.flag = replica.config.quota_backend_bytes or DEFAULT_BYTES  # the quota in bytes; negative: no quota
         self._receipt_bytes_max = max(self.flag // SLACK_PARTS, 0)
         self.reclaims = replica.config.auto_compaction_at_quota and self.flag > 0
+
         self.used_bytes = self._counted_bytes()
-        self._margin = replica.config.max_request_bytes + PUT_OVERHEAD
+        self._request_bytes_max = replica.config.max_request_bytes + PUT_OVERHEAD
         self.tight = self._is_tight()
+
         self._alarm = AlarmMember(memberID=replica.member_id, alarm=AlarmType.NOSPACE)
         # True while this member's NOSPACE alarm is due to a full store. Only then does the member disarm it.
         self.was_full = False
@@ -60,21 +64,30 @@ class Quota:
 
     @property
     def is_high(self) -> bool:
+        """Whether the store is so full that this member reclaims space (retention.py)."""
         return self.reclaims and self.stored_bytes >= HIGH_SHARE * self.flag
 
     def _counted_bytes(self) -> int:
+        """Return the size by which requests are refused."""
+        if not self.reclaims:
+            return self.stored_bytes
         store = self._replica.store
-        return store.live.keys + store.task_bytes if self.reclaims else self.stored_bytes
+        return store.live.keys + store.task_bytes
 
     @property
     def receipt_bytes(self) -> int:
         return min(self._replica.store.receipt_bytes, self._receipt_bytes_max)
 
     def _is_tight(self) -> bool:
-        return 0 < self.flag <= self.used_bytes + self._margin
+        if self.flag <= 0:
+            return False  # the store has no quota
+        return self.used_bytes + self._request_bytes_max >= self.flag
 
     def _note_alarm(self, is_full: bool) -> None:
-        self.was_full = (self.was_full or is_full) and self._alarm in self._alarms.active
+        if self._alarm not in self._alarms.active:
+            self.was_full = False
+        elif is_full:
+            self.was_full = True
 
     @property
     def has_alarm(self) -> bool:
@@ -93,13 +106,17 @@ class Quota:
         before = self.used_bytes
         self.used_bytes = self._counted_bytes()
         self.tight = self._is_tight()
-        # Also check the alarm if the store is nearly full (`tight`), since log replay at a restart can activate it.
-        if self.was_full or self.tight:
-            self._note_alarm(self.tight and self.is_high)
+        if not self.tight:
+            if self.was_full:
+                self._note_alarm(is_full=False)
+            return
+
+        self._note_alarm(self.is_high)  # the log's replay after a restart may have activated the alarm
         # A member with a larger quota may admit writes that exceed ours, so raise the alarm here as well. The size must
         # have grown, so that a disarmed alarm stays off until the next write.
-        if self.tight and before < self.used_bytes >= self.flag:
-            self._raise(lambda: None)
+        has_grown = self.used_bytes > before
+        if has_grown and self.used_bytes >= self.flag:
+            self._raise_alarm(lambda: None)
 
     def admit(self, calls: Calls[Message], cost: Callable[[Message], int]) -> Calls[Message]:
         """Return the calls that fit into the quota. For the others, raise the alarm and then refuse them.
@@ -110,14 +127,17 @@ class Quota:
         fitting = []
         is_raised = self._alarm in self._alarms.active
         for call, request in calls:
-            bytes_ = cost(request)
-            if bytes_ and self.used_bytes + bytes_ >= self.flag and not (is_raised and call.text(IDEMPOTENCY_KEY)):
-                self._raise(partial(call.fail, NO_SPACE))
+            size = cost(request)
+            is_refused = size > 0 and self.used_bytes + size >= self.flag
+            if is_refused and is_raised:
+                is_refused = not call.text(IDEMPOTENCY_KEY)
+            if is_refused:
+                self._raise_alarm(partial(call.fail, NO_SPACE))
             else:
                 fitting.append((call, request))
         return fitting
 
-    def _raise(self, done: Callable[[], None]) -> None:
+    def _raise_alarm(self, done: Callable[[], None]) -> None:
         is_full = self.is_high  # read it now: space may be reclaimed before the alarm becomes active
 
         def raised() -> None:

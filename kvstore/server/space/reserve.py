@@ -85,25 +85,32 @@ class Reserve:
         return self._refusal(Demand(Counter({queue: size}), other_bytes=planned, is_new_work=True)) is None
 
     def _admit(self, proposal: Proposal) -> bool:
+        """Count the proposal as in flight and return True, or fail it and return False."""
         if proposal.op not in (Op.TASK, Op.KEYS) and TOPIC_KEYS not in proposal.raw:
             return True
         try:
             request = proposal.decode()
         except DecodeError:
             return True  # apply reports a malformed request
+
         demand = demand_of(request, self._replica.store, self._replica.tasks.lifecycle)
         # A nearly full store still runs backups.
         is_producer = bool(demand.messages) or not all(map(is_job_queue, demand.queues))
         # A message replaces the one with its key, so it counts only as far as it exceeds the one in flight.
         for key, size in demand.messages.items():
             demand.messages[key] = max(size - self._in_flight.messages[key], 0)
+
         refusal = self._refusal(demand) if is_producer else None
         if refusal is None or self._is_repeat(proposal):
             self._count(demand, 1)
             proposal.done = partial(self._end, demand, proposal.done)
             return True
+
         self._note_refusal()
-        proposal.done(WAIT if demand.is_report else self._denial(request) or refusal)
+        if demand.is_report:
+            proposal.done(WAIT)
+        else:
+            proposal.done(self._denial(request) or refusal)
         return False
 
     def _denial(self, request: Request) -> KvError | None:
@@ -111,8 +118,8 @@ class Reserve:
         store = self._replica.store
         if not (store.auth.enabled and request.task.HasField("submit")):
             return None
-        who = Identity(request.user, request.auth_revision)
-        return refuse_isolated(store.auth, request.task, who, TaskRows(store), self._replica.tasks.ledger)
+        identity = Identity(request.user, request.auth_revision)
+        return refuse_isolated(store.auth, request.task, identity, TaskRows(store), self._replica.tasks.ledger)
 
     def _is_repeat(self, proposal: Proposal) -> bool:
         tag = proposal.idempotency_tag
@@ -132,6 +139,7 @@ class Reserve:
         return self._quota.used_bytes + self._in_flight_bytes + size <= share * self._quota.flag
 
     def _count(self, demand: Demand, sign: int) -> None:
+        """Add a demand to what is in flight if `sign` is 1, or subtract it if `sign` is -1."""
         self._in_flight_bytes += sign * demand.size
         _add(self._in_flight.queues, demand.queues, sign)
         _add(self._in_flight.messages, demand.messages, sign)
@@ -155,7 +163,7 @@ class Reserve:
 
 
 def _add(totals: Counter[AnyStr], sizes: Counter[AnyStr], sign: int) -> None:
-    """Unlike Counter's operators, this takes no time for the other totals."""
+    """Add or subtract sizes. Counter's own operators would visit all totals, not only those that change."""
     for name, size in sizes.items():
         totals[name] += sign * size
         if not totals[name]:

@@ -13,6 +13,7 @@ their `keep`. The plan says what goes and how much. jobs.py passes each part to 
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Final, NamedTuple, TypeVar
 
 from kvstore.pb.history_pb2 import HistoryBudget
@@ -45,7 +46,7 @@ class QueueUsage(NamedTuple):
     prunable_bytes: int  # what pruning its finished tasks would free; those with a `keep` of their own stay
     tenant: bytes  # queues with the same tenant share one part of the store (tenants.py)
     prefixes: Sequence[bytes] = ()  # of the quotas that cover it
-    is_large: bool = False  # whether its tenant is
+    is_large: bool = False  # whether its tenant has a large part of the store (tenants.py)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -161,8 +162,9 @@ def _tasks_beyond_limits(usage: Usage, policies: Policies) -> dict[str, int]:
 def shares(sizes: dict[Key, int], needed: int) -> dict[Key, int]:
     """Return how much each size gives up, if the largest are cut down to a common level until `needed` is free."""
     largest = sorted(sizes.values(), reverse=True)
-    total = level = 0
-    for count, (size, following) in enumerate(zip(largest, [*largest[1:], 0], strict=False), 1):
+    total = 0
+    level = 0
+    for count, (size, following) in enumerate(pairwise([*largest, 0]), 1):
         total += size
         level = max((total - needed) // count, 0)
         if level >= following:

@@ -43,6 +43,7 @@ async def run(replica: Replica, job: Job) -> None:
             failure = error.message
             await asyncio.sleep(max(job.pause, RETRY_SECONDS))
             continue
+
         failure = ""
         if is_busy:
             await asyncio.sleep(job.pause)

@@ -73,17 +73,24 @@ class _Progress:
     def bounds(self) -> tuple[bytes, bytes | None]:
         return self.search.low, self.search.high
 
+    def resumes_before(self, horizon: Horizon) -> bool:
+        return self.resume < horizon.highest(*self.bounds)
+
     def droppable(self, messages: list[tuple[int, Delivery]]) -> list[tuple[int, Delivery]]:
         """Return the messages that may be dropped.
 
         Messages that are assigned to consumers are exempt from topic limits. Otherwise, a lagging group might never
         finish a message.
         """
-        return [(revision, one) for revision, one in messages if not one.holder or revision < self.retained]
+        return [
+            (revision, delivery) for revision, delivery in messages if not delivery.holder or revision < self.retained
+        ]
 
 
 @final
 class SubscriptionRetention:
+    """Tells pruning what subscriptions still need, and records the gaps of those that lose changes."""
+
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._behind: set[str] = set()  # the queues of the subscriptions that wait for `catch_up`
@@ -102,28 +109,39 @@ class SubscriptionRetention:
         `prefix_bytes` of history under prefixes with a quota. If KvError is raised, nothing may be pruned.
         """
         store = self._replica.store
-        strangers = await unregistered(store, self._ledger)
+        unregistered_offsets = await unregistered(store, self._ledger)
         ids = {queue: source.id for queue, source in self._ledger.sources.items()}
-        found = await self._examine(ids, due.raised(store.horizon), LOOKAHEAD, floor)
-        holds = [Hold(one.needed, *one.bounds, one.source.name) for one in found]
+        examined = await self._examine(ids, due.raised(store.horizon), LOOKAHEAD, floor)
+        holds = [Hold(progress.needed, *progress.bounds, progress.source.name) for progress in examined]
         await self.prefixes.choose(holds, due, floor, prefix_bytes)
-        kept = {hold for found in self.prefixes.kept.values() for hold in found}
+
         # An unregistered subscription has no known key range, so keep the history of all keys from its offset on.
-        # Offsets that are already pruned are ignored.
-        offsets = [(next_revision(one.place), one.name) for one in strangers]
-        holds += [Hold(revision, b"", None, name) for revision, name in offsets if revision >= store.first_revision]
-        # A subscription that was created or moved meanwhile was not examined, so keep everything after its offset.
-        for queue, source in self._ledger.sources.items():
-            if ids.get(queue) != source.id:
-                revision = resume_revision(source, offset_of(store, source))
-                holds.append(Hold(revision, *range_bounds(source.key, source.range_end), source.name))
+        for offset in unregistered_offsets:
+            revision = next_revision(offset.place)
+            if revision >= store.first_revision:  # otherwise the offset is already pruned
+                holds.append(Hold(revision, b"", None, offset.name))
+        holds += self._unexamined_holds(ids)
         holds.sort(key=lambda hold: hold.revision)
-        allowed = self.prefixes.lowered(due.held([hold[:3] for hold in holds if hold not in kept]).raised(floor), due)
-        self.oldest = next((name for revision, low, high, name in holds if revision < due.highest(low, high)), "")
+
+        kept_by_prefix = set(self.prefixes.kept_holds())
+        spans = [hold.span for hold in holds if hold not in kept_by_prefix]
+        allowed = self.prefixes.lowered(due.held(spans).raised(floor), due)
+        blocking = (hold.name for hold in holds if hold.revision < due.highest(hold.low, hold.high))
+        self.oldest = next(blocking, "")
+
         horizon = allowed.raised(store.horizon)
         if self._can_record:
-            await self._record(found, due.raised(horizon), horizon)
+            await self._record(examined, due.raised(horizon), horizon)
         return allowed
+
+    def _unexamined_holds(self, examined_ids: dict[str, int]) -> list[Hold]:
+        """Keep everything after the offset of each subscription that was created or moved during the examination."""
+        holds = []
+        for queue, source in self._ledger.sources.items():
+            if examined_ids.get(queue) != source.id:
+                revision = resume_revision(source, offset_of(self._replica.store, source))
+                holds.append(Hold(revision, *range_bounds(source.key, source.range_end), source.name))
+        return holds
 
     async def prepare_topics(self, starts: Horizon) -> None:
         """Before topic limits drop the messages before `starts`, record each subscription's gap. Raises KvError.
@@ -132,8 +150,9 @@ class SubscriptionRetention:
         """
         sources = self._ledger.sources
         horizon = starts.raised(self._replica.store.horizon)
-        queues = [queue for queue, one in sources.items() if starts.highest(*range_bounds(one.key, one.range_end))]
-        await self._record(await self._examine(queues, horizon, 1), horizon, horizon)
+        queues = [queue for queue, source in sources.items() if _first_revision(starts, source)]
+        examined = await self._examine(queues, horizon, 1)
+        await self._record(examined, horizon, horizon)
 
     async def prunable_topics(self) -> dict[bytes, int]:
         """Return, for each topic, the revision up to which its dropped messages can be pruned.
@@ -142,29 +161,45 @@ class SubscriptionRetention:
         the messages of just one topic, so pruning waits for such subscriptions.
         """
         store = self._replica.store
-        budget = self._replica.store.background_budget()
+        budget = store.background_budget()
+        starts = self._unpruned(store.horizon.topics, store.compact_revision)
+        if not starts:
+            return {}
+        resumes = [next_revision(offset.place) for offset in await unregistered(store, self._ledger)]
 
-        def advanced(starts: dict[bytes, int], end: int) -> dict[bytes, int]:
-            return {topic: min(at, end) for topic, at in starts.items() if min(at, end) > store.pruned.at(topic)}
-
-        starts = advanced(store.horizon.topics, store.compact_revision)
-        offsets = [next_revision(one.place) for one in await unregistered(store, self._ledger)] if starts else []
-        # The (name, id) of each subscription examined so far. The loop also examines those that are created or moved
-        # while it runs.
+        # The loop also examines the subscriptions that are created or moved while it runs.
         seen: set[tuple[str, int]] = set()
-        while starts and (sources := [one for one in self._ledger.sources.values() if (one.name, one.id) not in seen]):
-            for source in sources:
+        while True:
+            unseen = [source for source in self._ledger.sources.values() if (source.name, source.id) not in seen]
+            if not unseen:
+                break
+            for source in unseen:
                 seen.add((source.name, source.id))
-                if topics := [topic for topic in starts if may_read(source, topic)]:
-                    for one in await self._examine([SUBSCRIPTION_QUEUE + source.name], Horizon(), 0):
-                        starts |= {topic: min(starts[topic], one.needed) for topic in topics}
+                await self._lower_starts(starts, source)
                 await budget.pause_if_spent()
-        return advanced(starts, min([store.compact_revision, *[at for at in offsets if at >= store.first_revision]]))
+
+        needed = [revision for revision in resumes if revision >= store.first_revision]
+        return self._unpruned(starts, min([store.compact_revision, *needed]))
+
+    def _unpruned(self, starts: dict[bytes, int], end: int) -> dict[bytes, int]:
+        """Limit the topics' starts to the revision `end`, and leave out the topics that are already pruned that far."""
+        pruned = self._replica.store.pruned
+        limited = {topic: min(start, end) for topic, start in starts.items()}
+        return {topic: start for topic, start in limited.items() if start > pruned.at(topic)}
+
+    async def _lower_starts(self, starts: dict[bytes, int], source: Subscription) -> None:
+        """Lower the start of each topic that the subscription reads to the first revision that it needs."""
+        topics = [topic for topic in starts if may_read(source, topic)]
+        if not topics:
+            return
+        for progress in await self._examine([SUBSCRIPTION_QUEUE + source.name], _NOTHING, 0):
+            for topic in topics:
+                starts[topic] = min(starts[topic], progress.needed)
 
     def is_behind(self, source: Subscription) -> bool:
         """Whether the revision at which the subscription would resume has been pruned."""
         store = self._replica.store
-        first = store.horizon.highest(*range_bounds(source.key, source.range_end))
+        first = _first_revision(store.horizon, source)
         resumed = [resume_revision(source, offset_of(store, source)), *_deferred_revisions(source)]
         return any(0 < revision < first for revision in resumed)
 
@@ -179,11 +214,11 @@ class SubscriptionRetention:
                 queues = self._behind
                 self._behind = set()
                 horizon = self._replica.store.horizon
-                found = await self._examine(queues, horizon, 1)
+                examined = await self._examine(queues, horizon, 1)
                 if self._can_record:
-                    await self._record(found, horizon, horizon)
+                    await self._record(examined, horizon, horizon)
                 else:
-                    await self._move_groups(found, horizon)
+                    await self._move_groups(examined, horizon)
         source = self._ledger.sources.get(queue)
         if source is not None and self.is_behind(source):
             raise CHANGED.fresh()
@@ -193,21 +228,21 @@ class SubscriptionRetention:
         """Whether the feature level allows recording gaps in the log."""
         return self._replica.store.feature_level >= schema.LEVEL_DELIVERY
 
-    async def _move_groups(self, found: Sequence[_Progress], horizon: Horizon) -> None:
+    async def _move_groups(self, examined: Sequence[_Progress], horizon: Horizon) -> None:
         """Move lagging consumer groups to the start of the history. Used below LEVEL_DELIVERY.
 
         Those levels have no SubscriptionCheck, so a TasksFeed command moves the group. Any gap is then visible only in
         the list of groups.
         """
-        for one in found:
-            source = one.source
-            first = horizon.highest(*one.bounds)
-            if one.resume < first:
+        for progress in examined:
+            source = progress.source
+            first = horizon.highest(*progress.bounds)
+            if progress.resume < first:
                 place = Place(revision=first - 1, sub=END_OF_REVISION)
                 feed = TasksFeed(queue=SUBSCRIPTION_QUEUE + source.name, id=source.id, after=source.place, place=place)
-                if one.unread < first:
+                if progress.unread < first:
                     feed.missed_revision = first
-                    _log_gap(one, first)
+                    _log_gap(progress, first)
                 await self._replica.propose_one(Op.TASK, TaskCommand(feed=feed).SerializeToString())
 
     async def _examine(
@@ -222,87 +257,109 @@ class SubscriptionRetention:
         latest = max([due.highest(), *due.topics.values()])
         budget = store.background_budget()
         end = min(latest + lookahead, store.current_revision + 1)
-        found: list[_Progress] = []
+
+        examined: list[_Progress] = []
         for queue in sorted(queues):
             if queue in self._ledger.sources:
-                found.append(self._begin(self._ledger.sources[queue]))
+                examined.append(self._begin(self._ledger.sources[queue]))
             await budget.pause_if_spent()
-        await search_all(store, [one.search for one in found if one.resume < due.highest(*one.bounds)], end)
-        for one in found:
-            first = store.horizon.highest(*one.bounds)
-            if one.resume < due.highest(*one.bounds):
-                one.unread = schema.split_event(one.search.found)[0] if one.search.found else end
-            else:
-                one.unread = one.resume
-            if one.resume < first and (one.unread < first or self._is_hidden(one)):
-                one.unread = one.resume  # changes before the one that was found may have been pruned
-            one.retained = Horizon(forced.keys, forced.revisions).highest(*one.bounds)
-            await self._examine_queue(one, first, budget)
+
+        searches = [progress.search for progress in examined if progress.resumes_before(due)]
+        await search_all(store, searches, end)
+
+        for progress in examined:
+            first = store.horizon.highest(*progress.bounds)
+            progress.unread = self._first_unread(progress, due, end)
+            progress.retained = Horizon(forced.keys, forced.revisions).highest(*progress.bounds)
+            await self._examine_queue(progress, first, budget)
             await budget.pause_if_spent()
-        return found
+        return examined
 
     def _begin(self, known: Subscription) -> _Progress:
         store = self._replica.store
         source = Subscription()
         source.CopyFrom(known)
         offset = offset_of(store, source)
-        resume = resume_revision(source, offset) or store.horizon.highest(*range_bounds(source.key, source.range_end))
+        resume = resume_revision(source, offset) or _first_revision(store.horizon, source)
         return _Progress(source, Search.of(source, offset, resume), resume)
 
-    def _is_hidden(self, one: _Progress) -> bool:
+    def _first_unread(self, progress: _Progress, due: Horizon, end: int) -> int:
+        """Return the first revision that may have an unread change, after a search that went up to `end`."""
         store = self._replica.store
-        is_at_horizon = one.search.found and one.unread == store.horizon.highest(*one.bounds)
-        return bool(is_at_horizon) and may_hide_unread(store, one.search)
+        if not progress.resumes_before(due):
+            return progress.resume  # there was no search
+        unread = end
+        if progress.search.match:
+            unread, _ = schema.split_event(progress.search.match)
+        if not progress.resumes_before(store.horizon):
+            return unread
 
-    async def _examine_queue(self, one: _Progress, first: int, budget: Budget) -> None:
-        """Set `one.pending` and `one.needed`.
+        # Changes before the one that was found may have been pruned.
+        first = store.horizon.highest(*progress.bounds)
+        if unread < first:
+            return progress.resume
+        is_at_horizon = progress.search.match and unread == first
+        if is_at_horizon and may_hide_unread(store, progress.search):
+            return progress.resume
+        return unread
+
+    async def _examine_queue(self, progress: _Progress, first: int, budget: Budget) -> None:
+        """Set `progress.pending` and `progress.needed`.
 
         Messages move from the log to the queue and then to the dead letters. The three are read in that order, so that
         no message is missed.
         """
         store = self._replica.store
-        name = one.source.name
-        one.needed = one.pending = min([one.unread, *_deferred_revisions(one.source)])
+        name = progress.source.name
+        progress.needed = progress.pending = min([progress.unread, *_deferred_revisions(progress.source)])
         queue = self._ledger.queues.get(SUBSCRIPTION_QUEUE + name)
-        if queue is not None and (queue.row.waiting or queue.row.delayed or queue.running):
+        if queue is None:
+            return
+
+        if queue.row.waiting or queue.row.delayed or queue.running:
             messages = await self._messages(name, budget)
-            one.pending = min([one.pending, *[revision for revision, _ in one.droppable(messages)]])
-            one.needed = min([one.needed, *[revision for revision, _ in messages]])
-        if queue is not None and queue.row.dead:
-            one.needed = await oldest_dead_letter(store, name, first, one.needed, budget)
+            for revision, _ in progress.droppable(messages):
+                progress.pending = min(progress.pending, revision)
+            for revision, _ in messages:
+                progress.needed = min(progress.needed, revision)
+        if queue.row.dead:
+            progress.needed = await oldest_dead_letter(store, name, first, progress.needed, budget)
 
     async def _messages(self, name: str, budget: Budget) -> list[tuple[int, Delivery]]:
         """Return the revision and the delivery of each message in the queue that is still to be delivered."""
-        return [
-            (revision, delivery)
-            async for delivery in queued(self._replica.store, name, budget)
-            if not delivery.task.is_cancelled and (revision := message_revision(delivery.item)) is not None
-        ]
+        messages = []
+        async for delivery in queued(self._replica.store, name, budget):
+            if delivery.task.is_cancelled:
+                continue
+            revision = message_revision(delivery.item)
+            if revision is not None:
+                messages.append((revision, delivery))
+        return messages
 
-    async def _record(self, found: Sequence[_Progress], due: Horizon, horizon: Horizon) -> None:
+    async def _record(self, examined: Sequence[_Progress], due: Horizon, horizon: Horizon) -> None:
         """Record in the log which changes each subscription loses, if any, by pruning to `horizon`. Raises KvError."""
         checks: list[SubscriptionCheck] = []
-        for one in found:
-            first = horizon.highest(*one.bounds)
-            if one.pending < first:
-                await self._record_gap(one, first)
-            elif one.resume < one.unread and one.resume < due.highest(*one.bounds):
-                checks.append(_check(one, one.unread))
+        for progress in examined:
+            first = horizon.highest(*progress.bounds)
+            if progress.pending < first:
+                await self._record_gap(progress, first)
+            elif progress.resume < progress.unread and progress.resumes_before(due):
+                checks.append(_check(progress, progress.unread))
             if len(checks) == ITEMS_MAX:
                 await self._propose(checks)
                 checks = []
         if checks:
             await self._propose(checks)
 
-    async def _record_gap(self, one: _Progress, first: int) -> None:
-        name = one.source.name
-        check = _check(one, max(one.unread, first))
-        check.gap.CopyFrom(Gap(first_revision=one.pending, last_revision=first - 1))
-        messages = one.droppable(await self._messages(name, self._replica.store.budget()))
+    async def _record_gap(self, progress: _Progress, first: int) -> None:
+        name = progress.source.name
+        check = _check(progress, max(progress.unread, first))
+        check.gap.CopyFrom(Gap(first_revision=progress.pending, last_revision=first - 1))
+        messages = progress.droppable(await self._messages(name, self._replica.store.budget()))
         pruned, *later = _steps([delivery for revision, delivery in messages if revision < first])
         check.pruned.extend(pruned)
         await self._propose([check])
-        _log_gap(one, first)
+        _log_gap(progress, first)
         for more in later:
             await self._propose([SubscriptionCheck(queue=check.queue, id=check.id, gaps=check.gaps + 1, pruned=more)])
 
@@ -318,33 +375,44 @@ def _steps(pruned: list[Delivery]) -> list[list[str]]:
     messages are at first only marked as cancelled, and are deleted together with the oldest. They therefore count
     towards the size of that request too.
     """
-    behind = Counter([one.order for one in pruned if one.is_behind])
+    behind = Counter([delivery.order for delivery in pruned if delivery.is_behind])
     steps: list[list[str]] = [[]]
     work = 0
-    for one in sorted(pruned, key=lambda one: (not one.is_behind, -(message_revision(one.item) or 0))):
-        cost = 1 if one.is_behind else 1 + behind[one.order]
+    for delivery in sorted(pruned, key=_removal_order):
+        cost = 1 if delivery.is_behind else 1 + behind[delivery.order]
         if work and work + cost > ITEMS_MAX:
             steps.append([])
             work = 0
-        steps[-1].append(one.item)
+        steps[-1].append(delivery.item)
         work += cost
     return steps
 
 
-def _log_gap(one: _Progress, first: int) -> None:
+def _removal_order(delivery: Delivery) -> tuple[bool, int]:
+    is_oldest_of_key = not delivery.is_behind
+    revision = message_revision(delivery.item) or 0
+    return is_oldest_of_key, -revision
+
+
+def _log_gap(progress: _Progress, first: int) -> None:
     log.warning(
         "subscription missed changes that were pruned from history",
-        subscription=one.source.name,
-        first_revision=one.pending,
+        subscription=progress.source.name,
+        first_revision=progress.pending,
         last_revision=first - 1,
     )
+
+
+def _first_revision(horizon: Horizon, source: Subscription) -> int:
+    """Return the revision from which `horizon` keeps the history of all keys of the subscription."""
+    return horizon.highest(*range_bounds(source.key, source.range_end))
 
 
 def _deferred_revisions(source: Subscription) -> list[int]:
     return [next_revision(key.place) for key in source.deferred]
 
 
-def _check(one: _Progress, before: int) -> SubscriptionCheck:
-    source = one.source
-    checked = CheckedSpan(after=one.search.offset, before_revision=before)
+def _check(progress: _Progress, before: int) -> SubscriptionCheck:
+    source = progress.source
+    checked = CheckedSpan(after=progress.search.offset, before_revision=before)
     return SubscriptionCheck(queue=SUBSCRIPTION_QUEUE + source.name, id=source.id, gaps=source.gaps, checked=checked)

@@ -33,7 +33,8 @@ class Series:
 
     def add(self, row: bytes, size: int) -> None:
         self._points.append(_Point(row, self._messages, self._size))
-        self._messages, self._size = self._messages + 1, self._size + size
+        self._messages += 1
+        self._size += size
         if self._messages % (4 * PRECISION) == 0:
             self._thin_out()
 
@@ -41,7 +42,9 @@ class Series:
         """Drop some older samples, so that memory grows only logarithmically with the number of messages."""
         kept = self._points[:1]
         for point, following in pairwise(self._points[1:]):
-            if (following.messages - kept[-1].messages) * PRECISION > self._messages - following.messages:
+            gap_without_point = following.messages - kept[-1].messages
+            newer_messages = self._messages - following.messages
+            if gap_without_point * PRECISION > newer_messages:
                 kept.append(point)
         self._points[:-1] = kept[: len(self._points) - 1]
 
@@ -61,11 +64,18 @@ class Series:
 
         Returns 0 if the topic reaches neither limit. A limit of 0 means no limit.
         """
-        points = self._points
-        by_count = bisect_right(points, self._messages - messages, key=lambda one: one.messages) if messages else 0
-        by_size = bisect_right(points, self._size - size, key=lambda one: one.size) if size else 0
-        at = max(by_count, by_size)
-        return schema.split_event(points[at - 1].row)[0] if at else 0
+        by_count = 0
+        by_size = 0
+        if messages:
+            by_count = bisect_right(self._points, self._messages - messages, key=lambda point: point.messages)
+        if size:
+            by_size = bisect_right(self._points, self._size - size, key=lambda point: point.size)
+
+        position = max(by_count, by_size)
+        if not position:
+            return 0
+        revision, _ = schema.split_event(self._points[position - 1].row)
+        return revision
 
 
 @final
@@ -80,9 +90,11 @@ class Tally:
         self._next = start
 
     def covering(self, key: bytes) -> set[bytes]:
+        """Return the prefixes with which the key begins."""
         return {key[:length] for length in self._lengths} & self.prefixes
 
     async def catch_up(self, store: MvccStore) -> None:
+        """Count the messages that have been written since the last call."""
         end = schema.event_from(store.current_revision + 1)
         if self.prefixes:
             await self._read(store, TOPIC_KEYS, self._next, end)
@@ -110,10 +122,15 @@ class Tally:
 
     def _add(self, store: MvccStore, row: bytes, event: bytes) -> None:
         key = event_key(event)
-        if topic := topic_prefix(key):
-            for prefix in self.covering(key):
-                if is_delete(event):
-                    self.series[prefix, topic].last_deletion = schema.split_event(row)[0]
-                # Skip messages that were pruned early because a topic's limit dropped them.
-                elif not store.horizon.at(key) <= schema.split_event(row)[0] < store.pruned.at(key):
-                    self.series[prefix, topic].add(row, stored_bytes(event_kv(event)))
+        topic = topic_prefix(key)
+        if not topic:
+            return
+
+        for prefix in self.covering(key):
+            revision, _ = schema.split_event(row)
+            if is_delete(event):
+                self.series[prefix, topic].last_deletion = revision
+                continue
+            is_dropped_by_limit = store.horizon.at(key) <= revision < store.pruned.at(key)
+            if not is_dropped_by_limit:
+                self.series[prefix, topic].add(row, stored_bytes(event_kv(event)))

@@ -35,25 +35,34 @@ class TaskPruner:
         has_pruned = False
         budget = self._replica.store.budget()
         for queue, needed in task_bytes.items():
-            if self._replica.store.feature_level < schema.LEVEL_TASK_INDEX:
-                freed = await delete_oldest_tasks(self._replica, needed)
-            else:
-                # A cancelled task may yet be retried, so it goes last.
-                freed = await self._prune_oldest(queue, DONE, needed)
-                freed += await self._prune_oldest(queue, CANCELLED, needed - freed)
-            has_pruned |= freed > 0
-            if freed and self._replica.now() >= self._log_at:
-                self._log_at = self._replica.now() + LOG_SECONDS
-                log.info("pruned finished tasks, for their limit or for a nearly full store", queue=queue, bytes=freed)
+            freed = await self._prune_queue(queue, needed)
+            if freed > 0:
+                has_pruned = True
+                self._log_pruning(queue, freed)
             await budget.pause_if_spent()
         return has_pruned
 
+    def _log_pruning(self, queue: str, freed: int) -> None:
+        if self._replica.now() >= self._log_at:
+            self._log_at = self._replica.now() + LOG_SECONDS
+            log.info("pruned finished tasks, for their limit or for a nearly full store", queue=queue, bytes=freed)
+
+    async def _prune_queue(self, queue: str, needed: int) -> int:
+        if self._replica.store.feature_level < schema.LEVEL_TASK_INDEX:
+            return await delete_oldest_tasks(self._replica, needed)
+        # A cancelled task may yet be retried, so it goes last.
+        freed = await self._prune_oldest(queue, DONE, needed)
+        freed += await self._prune_oldest(queue, CANCELLED, needed - freed)
+        return freed
+
     async def _prune_oldest(self, queue: str, state: int, needed: int) -> int:
+        """Prune the queue's oldest tasks in this state until `needed` bytes are free. Returns the bytes freed."""
         store = self._replica.store
         latest = self._replica.log_time() - TASK_AGE_MS_MIN * MILLISECOND
         series = schema.TASK + index.series(state + index.PRUNABLE, index.ALL, queue)
         low = series + index.inverted(latest)
         budget = store.budget()
+
         freed = 0
         async for rows in walk(store.scan_back, low, schema.after(series), budget, TASKS_MAX):
             sizes: dict[str, int] = {}
@@ -66,6 +75,7 @@ class TaskPruner:
                     sizes[id_] = end.prunable_bytes
                     freed += end.prunable_bytes
                 await budget.pause_if_spent()
+
             for command in _commands(sizes):
                 await self._replica.propose_one(Op.TASK, command.SerializeToString())
             if freed >= needed:
@@ -74,6 +84,7 @@ class TaskPruner:
 
 
 def _commands(sizes: dict[str, int]) -> list[TaskCommand]:
+    """Divide the tasks, whose sizes are given by id, into commands that each prune about BYTES_MAX."""
     commands: list[TaskCommand] = []
     room = 0
     for id_, size in sizes.items():

@@ -11,7 +11,8 @@ def queue_quotas(table: QuotaTable, queue: str) -> list[PrefixQuota]:
     """Return the quotas under kvstore/tasks/ that cover a queue, the widest first."""
     key = permission_key(queue)
     prefixes = [key[:length] for length in table.lengths if length <= len(key)]
-    return [table.prefixes[prefix] for prefix in prefixes if prefix in table.prefixes and prefix.startswith(QUEUE_KEYS)]
+    queue_prefixes = [prefix for prefix in prefixes if prefix.startswith(QUEUE_KEYS)]
+    return [table.prefixes[prefix] for prefix in queue_prefixes if prefix in table.prefixes]
 
 
 def team_quota(table: QuotaTable, queue: str) -> PrefixQuota | None:

@@ -1,7 +1,7 @@
 """Measures the backlogs of topics: the messages that some subscription has not acknowledged, and message ids."""
 
 from collections import Counter
-from typing import final
+from typing import NamedTuple, final
 
 from kvstore.common.key_ranges import range_bounds
 from kvstore.common.topics import topic_prefix
@@ -23,6 +23,11 @@ from kvstore.state.topics.offsets import offset_of
 from kvstore.state.topics.selection import may_read
 
 
+class _Offset(NamedTuple):
+    source: Subscription
+    row: bytes  # the event row of its first unread message
+
+
 @final
 class TopicBacklogs:
     def __init__(self, replica: Replica) -> None:
@@ -35,50 +40,73 @@ class TopicBacklogs:
 
     async def measure(self, prefixes: frozenset[bytes]) -> Counter[bytes]:
         """Return the bytes under each prefix that some subscription has not acknowledged."""
-        store = self._store
-        budget = store.budget()
-        offsets: list[tuple[bytes, Subscription]] = []
-        for source in list(self._replica.tasks.ledger.sources.values()) if prefixes else ():
-            if source.kind != Change.DELETE and any(may_read(source, prefix) for prefix in prefixes):
-                offsets.append((self._first_unread(source), source))
-            await budget.pause_if_spent()
-        ids = [source.id for _, source in offsets]
-        end = schema.event_from(store.current_revision + 1)
-        if not offsets or (prefixes, ids) != (self._tally.prefixes, self._tallied_for):
-            self._tally = Tally(prefixes, min([end, *[row for row, _ in offsets]]))
-            self._tallied_for = ids
-        await self._tally.catch_up(store)
+        budget = self._store.budget()
+        offsets = await self._offsets(prefixes, budget)
+        end = schema.event_from(self._store.current_revision + 1)
+        await self._update_tally(prefixes, offsets, end)
+
+        # Each topic counts from the offset of its slowest subscription on.
         sizes: Counter[bytes] = Counter()
-        firsts: dict[tuple[bytes, bytes], bytes] = {}
-        for subject, series in self._tally.series.items():
-            rows = [row for row, source in offsets if may_read(source, max(subject))]
-            firsts[subject] = min(rows, default=schema.after(schema.EVENT))
-            series.drop_before(firsts[subject])
-            sizes[subject[0]] += series.size
+        first_unread: dict[tuple[bytes, bytes], bytes] = {}
+        for (prefix, topic), series in self._tally.series.items():
+            narrower_prefix = max(prefix, topic)
+            rows = [offset.row for offset in offsets if may_read(offset.source, narrower_prefix)]
+            first_unread[prefix, topic] = min(rows, default=schema.after(schema.EVENT))
+            series.drop_before(first_unread[prefix, topic])
+            sizes[prefix] += series.size
             await budget.pause_if_spent()
-        await self._read_queues([source.name for _, source in offsets], budget)
+
+        # Earlier messages count while they are in the queue of a consumer group.
+        await self._read_queues([offset.source.name for offset in offsets], budget)
         for row, (key, size) in self._queued.items():
             for prefix in self._tally.covering(key):
-                sizes[prefix] += size if row < firsts.get((prefix, topic_prefix(key)), end) else 0
+                if row < first_unread.get((prefix, topic_prefix(key)), end):
+                    sizes[prefix] += size
             await budget.pause_if_spent()
         return sizes
+
+    async def _offsets(self, prefixes: frozenset[bytes], budget: Budget) -> list[_Offset]:
+        """Return the offsets of the subscriptions that read messages under any of the prefixes."""
+        if not prefixes:
+            return []
+        offsets = []
+        for source in list(self._replica.tasks.ledger.sources.values()):
+            if source.kind != Change.DELETE and any(may_read(source, prefix) for prefix in prefixes):
+                offsets.append(_Offset(source, self._first_unread(source)))
+            await budget.pause_if_spent()
+        return offsets
+
+    async def _update_tally(self, prefixes: frozenset[bytes], offsets: list[_Offset], end: bytes) -> None:
+        ids = [offset.source.id for offset in offsets]
+        is_outdated = prefixes != self._tally.prefixes or ids != self._tallied_for
+        if is_outdated or not offsets:
+            rows = [offset.row for offset in offsets]
+            self._tally = Tally(prefixes, start=min([end, *rows]))
+            self._tallied_for = ids
+        await self._tally.catch_up(self._store)
 
     def _first_unread(self, source: Subscription) -> bytes:
         """Return the event row of the subscription's first unread message. Dispatched messages count as read."""
         offset = offset_of(self._store, source)
-        head = max(row_after(offset), schema.event_from(resume_revision(source, offset)))
-        kept = schema.event_from(self._store.horizon.highest(*range_bounds(source.key, source.range_end)))
-        return max(min([head, *[row_after(key.place) for key in source.deferred]]), kept)
+        row = max(row_after(offset), schema.event_from(resume_revision(source, offset)))
+        for deferred_key in source.deferred:
+            row = min(row, row_after(deferred_key.place))
+        first_revision = self._store.horizon.highest(*range_bounds(source.key, source.range_end))
+        return max(row, schema.event_from(first_revision))
 
     async def _read_queues(self, names: list[str], budget: Budget) -> None:
+        """Update `_queued` from the queues of these subscriptions. Only the events of new messages are read."""
         known = self._queued
         self._queued = {}
         for name in names:
             async for delivery in queued(self._store, name, budget):
-                row = schema.event_row(*message_offset(delivery.item) or (0, 0))
+                revision, sub = message_offset(delivery.item) or (0, 0)
+                row = schema.event_row(revision, sub)
                 if row in known:
                     self._queued[row] = known[row]
-                elif (event := self._store.get(row)) and not is_delete(event):
+                    continue
+                event = self._store.get(row)
+                if event and not is_delete(event):
                     self._queued[row] = event_key(event), stored_bytes(event_kv(event))
                     await budget.pause_if_spent()
 

@@ -54,15 +54,18 @@ class TopicKeys:
 
     async def measure(self) -> int:
         """Return the size of the keys, as the quota counts it."""
-        async for one in self._keys():
-            self._sizes[one.age] += one.size
+        async for topic_key in self._keys():
+            self._sizes[topic_key.age] += topic_key.size
         return self._sizes.total()
 
     async def delete_all(self, since: int) -> None:
         """Delete all these keys. since: a lower bound on their mod revisions, or 0. Raises KvError."""
         rows = schema.latest_rows(self._prefix, schema.after(self._prefix))
         has_many = len(self._replica.store.scan(*rows).keys(MANY_KEYS)) == MANY_KEYS
-        await self._delete_each(self._logged_keys(since) if since and has_many else self._keys())
+        if since and has_many:
+            await self._delete_each(self._logged_keys(since))
+        else:
+            await self._delete_each(self._keys())
 
     async def delete_oldest(self, size: int) -> int:
         """Delete about `size` bytes of the measured keys. Returns how many keys were proposed. Raises KvError."""
@@ -72,20 +75,20 @@ class TopicKeys:
             size -= shares[age]
 
         async def oldest() -> AsyncGenerator[_Key, None]:
-            async for one in self._keys():
-                if shares[one.age] > 0:
-                    shares[one.age] -= one.size
-                    yield one
+            async for topic_key in self._keys():
+                if shares[topic_key.age] > 0:
+                    shares[topic_key.age] -= topic_key.size
+                    yield topic_key
 
         return await self._delete_each(oldest())
 
     async def _delete_each(self, keys: AsyncGenerator[_Key, None]) -> int:
         batch: list[_Key] = []
         count = batch_bytes = 0
-        async for one in keys:
-            batch.append(one)
-            count = count + 1
-            batch_bytes = batch_bytes + one.size
+        async for topic_key in keys:
+            batch.append(topic_key)
+            count += 1
+            batch_bytes += topic_key.size
             if len(batch) >= KEYS_MAX or batch_bytes >= BYTES_MAX:
                 await self._delete(batch)
                 batch = []
@@ -99,7 +102,10 @@ class TopicKeys:
         budget = store.background_budget()
         first, end = schema.latest_rows(self._prefix, schema.after(self._prefix))
         async for rows in walk(store.scan, first, end, budget):
-            for value in [value for _, value in rows if not (store.ended and hides(store.ended, value))]:
+            values = [value for _, value in rows]
+            if store.ended:  # the keys of revoked leases keep their rows for a while
+                values = [value for value in values if not hides(store.ended, value)]
+            for value in values:
                 kv = KeyValue.FromString(value)
                 if kv.mod_revision <= self._revision and split_key(kv.key) is not None:
                     age = _rounded(self._revision - kv.mod_revision)
@@ -112,19 +118,26 @@ class TopicKeys:
         first = schema.event_from(since)
         end = schema.event_from(self._revision + 1)
         async for rows in walk(store.scan, first, end, budget):
-            for row, key in [(row, event_key(event)) for row, event in rows if self._prefix in event]:
-                revision = schema.split_event(row)[0]
-                value = store.get_latest(key) if key.startswith(self._prefix) else None
+            for row, event in rows:
+                if self._prefix not in event:  # this test is cheaper than decoding the key
+                    continue
+                key = event_key(event)
+                if not key.startswith(self._prefix):
+                    continue
+                revision, _ = schema.split_event(row)
+                value = store.get_latest(key)
                 if value and KeyValue.FromString(value).mod_revision == revision:
                     yield _Key(key, revision, 0, len(value) + KEY_BYTES)
 
     async def _delete(self, keys: list[_Key]) -> None:
         """Delete each key unless it has changed. One nested txn per key keeps a changed key from failing the rest."""
         request = TxnRequest()
-        for one in keys:
+        for topic_key in keys:
             nested = request.success.add().request_txn
-            nested.compare.add(key=one.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=one.revision)
-            nested.success.add().request_delete_range.key = one.key
+            nested.compare.add(
+                key=topic_key.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=topic_key.revision
+            )
+            nested.success.add().request_delete_range.key = topic_key.key
         await self._replica.propose_one(Op.TXN, request.SerializeToString(), MEMBER.user, MEMBER.revision, RECLAIM)
 
 
@@ -141,12 +154,14 @@ class TopicKeyReclaimer:
         start = self._replica.now()
         if not needed or start < self._search_at:
             return False
+
         keys = TopicKeys(self._replica)
         size = min(needed, await keys.measure() - kept)
         if size < kept:
             self._search_at = self._replica.now() + REST * (self._replica.now() - start)
         if size <= 0:
             return False
+
         count = await keys.delete_oldest(size)
         log.warning("deleted the topic keys with the oldest messages because the quota is nearly reached", keys=count)
         return count > 0

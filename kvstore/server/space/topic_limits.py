@@ -7,7 +7,7 @@ messages leave the disk after a compaction, once no wider subscription needs the
 """
 
 from collections.abc import Sequence
-from typing import final
+from typing import NamedTuple, final
 
 from kvstore.common.topics import topic_key
 from kvstore.mvcc import schema
@@ -24,14 +24,18 @@ from kvstore.state.command import Op
 from kvstore.state.tasks.timer_rows import MILLISECOND
 
 
+class _Sample(NamedTuple):
+    time: int
+    revision: int  # the newest revision at that time
+
+
 @final
 class TopicLimiter:
     def __init__(self, replica: Replica, history: HistoryPruner) -> None:
         self._replica = replica
         self._history = history
         self._tally = Tally()
-        # Samples of (time, newest revision at that time), by topic.
-        self._times: dict[str, list[tuple[int, int]]] = {}
+        self._samples: dict[str, list[_Sample]] = {}  # by topic, oldest first
 
     async def enforce(self, topics: Sequence[TopicLimits]) -> None:
         """Drop the messages that exceed their topic's limits. Raises KvError."""
@@ -39,17 +43,17 @@ class TopicLimiter:
         limits = {topic_key(limit.topic): limit for limit in topics}
         await self._tally.catch_up(store)
         await self._tally.set_topics(store, frozenset(limits))
-        self._times = {one.topic: self._times.get(one.topic, []) for one in limits.values()}
+        self._samples = {limit.topic: self._samples.get(limit.topic, []) for limit in limits.values()}
+
         starts: dict[bytes, int] = {}
         for prefix, limit in limits.items():
-            series = self._tally.series[prefix, prefix]
-            start = self._start(series, limit)
-            # A deleted key's last value is pruned only after the topic's start has moved past the deletion.
-            frees_keys = store.horizon.highest(prefix, schema.after(prefix)) < series.last_deletion < start
-            if limit in store.history.topics and (frees_keys or series.has_before(schema.event_from(start))):
+            start = self._start(self._tally.series[prefix, prefix], limit)
+            is_still_set = limit in store.history.topics
+            if is_still_set and self._frees_space(prefix, start):
                 keys = TopicKeys(self._replica, prefix=prefix, revision=start - 1)
                 await keys.delete_all(since=store.horizon.topics.get(prefix, 0))
                 starts[prefix] = start
+
         if starts:
             horizon = Horizon(topics=starts)
             await self._history.subscriptions.prepare_topics(horizon)
@@ -57,6 +61,14 @@ class TopicLimiter:
             await self._replica.propose_one(Op.HISTORY, command.SerializeToString())
         for prefix, start in starts.items():
             self._tally.series[prefix, prefix].drop_before(schema.event_from(start))
+
+    def _frees_space(self, prefix: bytes, start: int) -> bool:
+        """Whether moving the topic's start to this revision would drop anything."""
+        series = self._tally.series[prefix, prefix]
+        current_start = self._replica.store.horizon.highest(prefix, schema.after(prefix))
+        # A deleted key's last value is pruned only after the topic's start has moved past the deletion.
+        passes_deletion = current_start < series.last_deletion < start
+        return passes_deletion or series.has_before(schema.event_from(start))
 
     def _start(self, series: Series, limit: TopicLimits) -> int:
         """Return the revision at which the topic should begin."""
@@ -71,15 +83,17 @@ class TopicLimiter:
         return start
 
     def _remembered_start(self, limit: TopicLimits, oldest: int) -> int:
-        """Return the start revision that the topic's age limit requires, based on the samples in `_times`.
+        """Return the start revision that the topic's age limit requires, based on the samples in `_samples`.
 
         The history may no longer have a message's timestamp, because a key's newest message outlives pruning.
         """
         store = self._replica.store
-        times = self._times[limit.topic]
+        samples = self._samples[limit.topic]
+        interval = limit.max_age_ms * MILLISECOND // SLACK
+        if not samples or last_time(store) >= samples[-1].time + interval:
+            samples.append(_Sample(last_time(store), store.current_revision))
+
         start = 0
-        if not times or last_time(store) >= times[-1][0] + limit.max_age_ms * MILLISECOND // SLACK:
-            times.append((last_time(store), store.current_revision))
-        while times and times[0][0] <= oldest:
-            start = times.pop(0)[1] + 1
+        while samples and samples[0].time <= oldest:
+            start = samples.pop(0).revision + 1
         return start

@@ -39,11 +39,18 @@ async def oldest_dead_letter(store: MvccStore, name: str, first: int, end: int, 
     rows = TaskRows(store)
     async for id_, _ in _task_rows(store, UNSUCCESSFUL, name, budget):
         revision = message_revision(id_)
-        if revision is not None and first <= revision < end:
-            outcome = read_end(rows, id_)
-            if outcome is not None and outcome.state == FAILED and queue_of(rows, id_) == SUBSCRIPTION_QUEUE + name:
-                end = revision
+        if revision is None or not first <= revision < end:
+            continue
+        if _is_dead_letter(rows, id_, SUBSCRIPTION_QUEUE + name):
+            end = revision
     return end
+
+
+def _is_dead_letter(rows: TaskRows, id_: str, queue: str) -> bool:
+    outcome = read_end(rows, id_)
+    if outcome is None or outcome.state != FAILED:
+        return False
+    return queue_of(rows, id_) == queue
 
 
 async def _task_rows(
@@ -67,7 +74,7 @@ class Search:
     start: bytes  # the event row at which the search begins
     low: bytes
     high: bytes | None
-    found: bytes = b""  # the event row of the change that was found
+    match: bytes = b""  # the event row of the change that was found
 
     @staticmethod
     def of(source: Subscription, offset: Place, first_revision: int) -> "Search":
@@ -90,53 +97,72 @@ async def search_all(store: MvccStore, searches: Sequence[Search], end_revision:
     """
     budget = store.background_budget()
     end = schema.event_from(end_revision)
-    later = sorted(searches, key=lambda one: one.start, reverse=True)
+    waiting = sorted(searches, key=lambda search: search.start, reverse=True)
     active: list[Search] = []
     begin = b""
-    while active or later:
-        begin = begin if active else later[-1].start
-        # A search usually matches its first event, so read only one event if no search is in progress.
-        events, begin = await _chunk(store, begin, end, _CHUNK if active else 1, budget)
+    while active or waiting:
+        count = _CHUNK
+        if not active:
+            # Skip to the next search. It usually matches its first event, so read only that one.
+            begin = waiting[-1].start
+            count = 1
+        events, begin = await _read_chunk(store, begin, end, count, budget)
         if not events:
             return
-        while later and later[-1].start < begin:
-            active.append(later.pop())
-        for one in active:
-            one.found = _first_wanted(store, one, events)
+
+        while waiting and waiting[-1].start < begin:
+            active.append(waiting.pop())
+        for search in active:
+            search.match = _first_match(store, search, events)
             await budget.pause_if_spent()
-        active = [one for one in active if not one.found]
+        active = [search for search in active if not search.match]
 
 
-async def _chunk(store: MvccStore, begin: bytes, end: bytes, count: int, budget: Budget) -> tuple[list[_Event], bytes]:
+async def _read_chunk(
+    store: MvccStore, begin: bytes, end: bytes, count: int, budget: Budget
+) -> tuple[list[_Event], bytes]:
     """Return the next events in key order, and the row at which to continue."""
     events: list[_Event] = []
     async for rows in walk(store.scan, begin, end, budget, min(count, ROWS)):
         records = Records(store)
-        for row, one in rows:
-            kind = Change.DELETE if is_delete(one) else Change.PUT
-            events.append(_Event(event_key(one), row, kind, is_reclaimed(records, row, one)))
+        for row, event in rows:
+            kind = Change.DELETE if is_delete(event) else Change.PUT
+            events.append(_Event(event_key(event), row, kind, is_reclaimed(records, row, event)))
         if len(events) >= count:
             break
-    return sorted(events), events[-1].row + b"\0" if events else end
+
+    if not events:
+        return [], end
+    next_row = events[-1].row + b"\0"
+    return sorted(events), next_row
 
 
-def _first_wanted(store: MvccStore, search: Search, events: list[_Event]) -> bytes:
+def _first_match(store: MvccStore, search: Search, events: list[_Event]) -> bytes:
+    """Return the row of the earliest event that the subscription would receive, or b"". `events` is in key order."""
     first = bisect_left(events, (search.low,))
     end = len(events) if search.high is None else bisect_left(events, (search.high,), first)
     if first == end:
         return b""  # Return before compiling the pattern, so that idle subscriptions cost little.
-    found = b""
+
     pattern = pattern_of(search.source)
-    begin = store.horizon.highest(search.low, search.high)
-    for key, row, kind, reclaimed in events[first:end]:
-        if reclaimed and pattern is not None:
+    first_revision = store.horizon.highest(search.low, search.high)
+    match = b""
+    for event in events[first:end]:
+        if event.row < search.start:
             continue
-        is_earlier = search.start <= row and (not found or row < found)
-        if is_earlier and search.source.kind in (Change.ANY, kind) and is_wanted(pattern, key):
-            # Ignore an event that `events_of` skips as pruned, since subscribers would never receive it.
-            is_skipped = begin <= schema.split_event(row)[0] < store.pruned.at(key)
-            found = found if is_skipped else row
-    return found
+        if match and event.row >= match:
+            continue
+        if event.is_reclaimed and pattern is not None:
+            continue  # subscriptions to topics skip the deletions that only free space
+        if search.source.kind not in (Change.ANY, event.kind) or not is_wanted(pattern, event.key):
+            continue
+
+        # Ignore an event that `events_of` skips as pruned, since subscribers would never receive it.
+        revision, _ = schema.split_event(event.row)
+        is_skipped = first_revision <= revision < store.pruned.at(event.key)
+        if not is_skipped:
+            match = event.row
+    return match
 
 
 def may_hide_unread(store: MvccStore, search: Search) -> bool:
@@ -144,8 +170,13 @@ def may_hide_unread(store: MvccStore, search: Search) -> bool:
 
     Call this only if the change that was found is at the first revision of the history.
     """
-    event = store.get(search.found)
-    if event is None or is_delete(event):
-        return event is None
+    event = store.get(search.match)
+    if event is None:
+        return True
+    if is_delete(event):
+        return False
+
     kv = KeyValue.FromString(event_kv(event))
-    return kv.version > 2 or (kv.version == 2 and kv.create_revision > search.offset.revision)
+    if kv.version == 2:  # the only earlier change is the key's creation, whose revision is known
+        return kv.create_revision > search.offset.revision
+    return kv.version > 2

@@ -34,8 +34,8 @@ async def run(replica: Replica) -> None:
         await asyncio.sleep(CHECK_SECONDS)
         if not replica.leads or replica.store.feature_level < schema.LEVEL_ISOLATION:
             continue
-        wanted = (replica.node.term, read_offset(replica.store))
-        if wanted != checked:
+        current = (replica.node.term, read_offset(replica.store))
+        if current != checked:
             try:
                 await replica.linearizable()
                 await check_schedules(replica)
@@ -44,17 +44,23 @@ async def run(replica: Replica) -> None:
                 continue
             except Exception:  # Only log the error. Every leader would hit it, so exiting would stop the whole cluster.
                 log.exception("could not check the schedules")
-            checked = wanted
+            checked = current
 
 
 async def check_schedules(replica: Replica) -> None:
     """Correct the timer of each schedule whose next run time is wrong. Raises KvError."""
     after = ""
     pause_at = replica.now() + CALENDAR_SECONDS
-    while replica.leads and (page := list_schedules(replica.store, after, 1)):
+    while replica.leads:
+        page = list_schedules(replica.store, after, 1)
+        if not page:
+            return
         schedule = page[0]
-        after = page[0].name
-        next_ms = _right_time(schedule, replica.log_time() // MILLISECOND, read_offset(replica.store) // MILLISECOND)
+        after = schedule.name
+
+        now_ms = replica.log_time() // MILLISECOND
+        offset_ms = read_offset(replica.store) // MILLISECOND
+        next_ms = _right_time(schedule, now_ms, offset_ms)
         if next_ms != schedule.next_ms:
             moved = ScheduleTime(name=schedule.name, timer=schedule.timer, next_ms=next_ms)
             await replica.propose_one(Op.TIME, TimeCommand(move_schedule=moved).SerializeToString())
@@ -66,9 +72,8 @@ async def check_schedules(replica: Replica) -> None:
 
 
 def _right_time(schedule: TaskSchedule, now_ms: int, offset_ms: int) -> int:
-    is_due = 0 < schedule.next_ms <= now_ms
-    in_interval = schedule.every_ms and 0 < schedule.next_ms <= now_ms + schedule.every_ms + INTERVAL_SLACK_MS
-    if schedule.paused or is_due or in_interval:
+    """Return the time at which the schedule should run next."""
+    if schedule.paused or _keeps_timer(schedule, now_ms):
         return schedule.next_ms
     calendar = TaskSchedule(cron=schedule.cron, time_zone=schedule.time_zone, every_ms=schedule.every_ms)
     try:
@@ -76,3 +81,11 @@ def _right_time(schedule: TaskSchedule, now_ms: int, offset_ms: int) -> int:
     except KvError as error:
         log.error("could not compute the next run time of a schedule", schedule=schedule.name, reason=error.message)
         return schedule.next_ms
+
+
+def _keeps_timer(schedule: TaskSchedule, now_ms: int) -> bool:
+    """Whether the schedule has a timer that is due, or that is at most one interval away."""
+    latest_ms = now_ms
+    if schedule.every_ms:
+        latest_ms += schedule.every_ms + INTERVAL_SLACK_MS
+    return 0 < schedule.next_ms <= latest_ms

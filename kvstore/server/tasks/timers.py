@@ -41,6 +41,8 @@ log = structlog.get_logger(__name__)
 
 @final
 class TaskClock:
+    """Polls for delayed tasks, schedules and run timeouts that are due. One proposal is in flight at a time."""
+
     def __init__(
         self,
         replica: Replica,
@@ -64,10 +66,12 @@ class TaskClock:
             self._poll()
 
     def _poll(self) -> None:
-        if self._proposing or not self._replica.leads or self._replica.store.format < schema.FORMAT_TASKS:
+        if self._proposing or not self._replica.leads:
             return
-        if not self._knows_time():
+        has_tasks = self._replica.store.format >= schema.FORMAT_TASKS
+        if not has_tasks or not self._knows_time():
             return
+
         try:
             due = self._due(self._replica.log_time())
         except Exception:  # Only log the error. Every leader would hit it, so exiting would stop the whole cluster.
@@ -86,23 +90,30 @@ class TaskClock:
         due = TasksDue(tokens=self._timed_out(now), queues=ledger.opened(now))
         deadline = self._replica.now() + CALENDAR_SECONDS
         sizes: list[int] = []
+
         for timer, value in timers:
-            if value.startswith(schedules.TIMER):
-                is_full = self._must_skip(value[1:].decode(), sizes)
-                if due.next and is_full != due.is_full:
-                    break  # a proposal either runs or skips all of its schedules
-                due.is_full = is_full
+            if not value.startswith(schedules.TIMER):
+                due.timers.append(timer)
+                self._log_if_dead_letter(rows, timer, value)
+                continue
+
+            name = value.removeprefix(schedules.TIMER).decode()
+            is_full = self._must_skip(name, sizes)
+            if due.next and is_full != due.is_full:
+                break  # a proposal either runs or skips all of its schedules
+            due.is_full = is_full
             due.timers.append(timer)
-            if self._replica.now() >= self._log_at and deletes_dead_letter(rows, timer, value):
-                self._log_at = self._replica.now() + LOG_SECONDS
-                log.info("deleting dead letters whose time to be kept has ended", first=value[1:].decode())
-            if value.startswith(schedules.TIMER):
-                name = value[1:].decode()
-                due.next[name] = self._next_time(name, now // MILLISECOND)
-                if self._replica.now() >= deadline:
-                    break
+            due.next[name] = self._next_time(name, now // MILLISECOND)
+            if self._replica.now() >= deadline:
+                break
+
         self._has_more = len(timers) == TIMERS_MAX or len(due.timers) < len(timers)
         return due
+
+    def _log_if_dead_letter(self, rows: TaskRows, timer: bytes, value: bytes) -> None:
+        if self._replica.now() >= self._log_at and deletes_dead_letter(rows, timer, value):
+            self._log_at = self._replica.now() + LOG_SECONDS
+            log.info("deleting dead letters whose time to be kept has ended", first=value[1:].decode())
 
     def _must_skip(self, name: str, sizes: list[int]) -> bool:
         """Whether the store has no room for a schedule's task. If it has, the task's size is appended to `sizes`."""
@@ -122,11 +133,16 @@ class TaskClock:
         An outage may delay workers' completions, so the list is empty for REPORT_SECONDS after an outage.
         """
         ledger = self._tasks.ledger
-        moment = asyncio.get_running_loop().time()
-        if moment - self._polled_at > PAUSE_SECONDS and ledger.overdue(now + int(REPORT_SECONDS * 1000) * MILLISECOND):
-            self._timeouts_from = moment + REPORT_SECONDS
-        self._polled_at = moment
-        return ledger.overdue(now)[:TIMERS_MAX] if moment >= self._timeouts_from else []
+        loop_time = asyncio.get_running_loop().time()
+        had_outage = loop_time - self._polled_at > PAUSE_SECONDS
+        self._polled_at = loop_time
+
+        report_deadline = now + int(REPORT_SECONDS * 1000) * MILLISECOND
+        if had_outage and ledger.overdue(report_deadline):
+            self._timeouts_from = loop_time + REPORT_SECONDS
+        if loop_time < self._timeouts_from:
+            return []
+        return ledger.overdue(now)[:TIMERS_MAX]
 
     def _next_time(self, name: str, now_ms: int) -> int:
         """Return the schedule's next run time after the run that is due, or 0 if there is none."""
@@ -135,7 +151,8 @@ class TaskClock:
             return 0  # the applier will also find that the schedule is gone
         try:
             offset_ms = read_offset(self._replica.store) // MILLISECOND
-            if now_ms - schedule.next_ms >= EVERY_MS_MIN and next_time(schedule, schedule.next_ms, offset_ms) <= now_ms:
+            is_late = now_ms - schedule.next_ms >= EVERY_MS_MIN
+            if is_late and next_time(schedule, schedule.next_ms, offset_ms) <= now_ms:
                 log.info("a schedule has missed several runs, and makes up for one", schedule=name)
             return next_time(schedule, now_ms, offset_ms)
         except KvError as error:
@@ -145,13 +162,19 @@ class TaskClock:
             return 0 if too_long(schedule) else now_ms + POSTPONED_MS
 
     def _timers(self, now: int) -> list[tuple[bytes, bytes]]:
+        """Return the key and the value of the timers that are due, and note where the next scan can begin."""
         tasks = self._tasks
         end = timers_until(now)
         if tasks.timers_from >= end:
             return []
-        found = self._replica.store.scan(schema.TASK + tasks.timers_from, schema.TASK + end).rows(TIMERS_MAX)
-        tasks.timers_from = found[0][0][1:] if found else end
-        return [(row[1:], value) for row, value in found]
+
+        rows = self._replica.store.scan(schema.TASK + tasks.timers_from, schema.TASK + end).rows(TIMERS_MAX)
+        timers = [(row.removeprefix(schema.TASK), value) for row, value in rows]
+        if timers:
+            tasks.timers_from, _ = timers[0]
+        else:
+            tasks.timers_from = end
+        return timers
 
     def _proposed(self, result: Result) -> None:
         """Resume polling, which finds any unprocessed timers again. If the proposal failed, wait first."""

@@ -20,7 +20,8 @@ from kvstore.mvcc.store import MvccStore, StoreOptions
 from kvstore.pb.command_pb2 import HistoryCommand
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
 from kvstore.server.data import snapshots
-from kvstore.server.data.snapshots import ROOM_BYTES, CorruptFile, FolderReader, Snapshots, configuration_of
+from kvstore.server.data.snapshot_writer import ROOM_BYTES, CorruptFile
+from kvstore.server.data.snapshots import FolderReader, Snapshots, configuration_of
 from raft.snapshot import ReceivedSnapshot, SnapshotFailed, SnapshotFile
 from raft.types import Configuration, SnapshotMeta
 from tests.kvstore.server.snapshot_support import Side, copy, meta_of, put, transfer

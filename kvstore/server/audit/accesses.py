@@ -1,0 +1,135 @@
+"""Which keys a request reads or writes, so that the audit rules can select requests by prefix.
+
+A queue or a subscription counts as the key that controls access to it.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from kvstore.common.key_ranges import range_bounds
+from kvstore.common.reserved import QUEUE_KEYS, SUBSCRIPTION_KEYS, SUBSCRIPTION_QUEUE, TOPIC_KEYS
+from kvstore.common.topics import pattern_prefix
+from kvstore.pb.tasks_pb2 import Subscription
+from kvstore.state.tasks.admission.permissions import permission_key
+
+MESSAGES_MAX: Final = 1000  # of one request; describing more would block the event loop
+
+_READING_OPS: Final = ("Compare", "RangeRequest", "TimeToLiveRequest")
+_NAME_A_SUBSCRIPTION: Final = ("TaskDeleteSubscriptionRequest", "TaskSkipPrunedRequest", "TaskAddDeadLetterRequest")
+# These requests may concern anything under a prefix, without naming it.
+_WHOLE_PREFIX: Final = {
+    "TaskNamesRequest": QUEUE_KEYS,
+    "TaskQueuesRequest": QUEUE_KEYS,
+    "TaskSchedulesRequest": QUEUE_KEYS,
+    "TaskDeleteScheduleRequest": QUEUE_KEYS,
+    "TaskSubscriptionsRequest": SUBSCRIPTION_KEYS,
+    "TopicsRequest": TOPIC_KEYS,
+}
+
+
+class Access(NamedTuple):
+    """An access to the keys [low, high). If `high` is None, the range has no end."""
+
+    kind: str
+    low: bytes
+    high: bytes | None
+
+
+def no_key(kind: str) -> Access:
+    return Access(kind, b"", b"")
+
+
+def any_key(kind: str) -> Access:
+    return Access(kind, b"", None)
+
+
+def queue_access(kind: str, queue: str) -> Access:
+    return _key_access(kind, permission_key(queue))
+
+
+def accesses_of(message: Any, kind: str, sources: Mapping[str, Subscription]) -> Iterator[Access]:
+    """Yield the accesses of one message, without those of nested messages. `sources` has the subscriptions by queue."""
+    if message.DESCRIPTOR.name == "Subscription":
+        yield _key_access(kind, SUBSCRIPTION_KEYS + message.name.encode())
+        if message.key or message.pattern:
+            yield from subscribed_keys(message)
+        else:
+            yield from subscribed_keys(sources.get(SUBSCRIPTION_QUEUE + message.name))
+        return
+
+    if message.DESCRIPTOR.name in _READING_OPS:
+        kind = "read"
+    yield from _named_keys(message, kind)
+    yield from _implied_by_type(message, kind)
+    yield from _named_queues(message, kind)
+
+
+def subscribed_keys(source: Subscription | None) -> Iterator[Access]:
+    """Yield the keys that a subscription reads. A subscription that does not exist yet may get any keys."""
+    if source is None:
+        yield any_key("read")
+    elif source.pattern:
+        with suppress(ValueError):  # the request fails
+            yield _prefix_access("read", pattern_prefix(source.pattern))
+    else:
+        yield _key_access("read", source.key, source.range_end)
+
+
+def _named_keys(message: Any, kind: str) -> Iterator[Access]:
+    key = getattr(message, "key", None) or getattr(message, "name", None)
+    end = getattr(message, "range_end", b"")
+    if not isinstance(key, bytes):
+        if not end:
+            return
+        key = b""
+    elif not hasattr(message, "key"):  # the name of a lock or an election stands for the keys under it
+        key += b"/"
+        end = _prefix_end(key)
+
+    yield _key_access(kind, key, end)
+    returns_value = message.DESCRIPTOR.name == "IncrementRequest" or getattr(message, "prev_kv", False)
+    if returns_value:
+        yield _key_access("read", key, end)
+
+
+def _implied_by_type(message: Any, kind: str) -> Iterator[Access]:
+    match message.DESCRIPTOR.name:
+        case "PutManyRequest":
+            for key in message.keys[:MESSAGES_MAX]:
+                yield _key_access(kind, key)
+        case "LeaseRevokeRequest":
+            yield any_key(kind)  # the keys of a lease may be anywhere
+        case "LeaseTimeToLiveRequest" if message.keys:
+            yield any_key(kind)
+        case "TaskSetQueueRequest":
+            yield queue_access(kind, message.name)
+        case "TaskQueuesRequest" if message.names:
+            for queue in message.names[:MESSAGES_MAX]:
+                yield queue_access(kind, queue)
+        case name if name in _WHOLE_PREFIX:
+            yield _prefix_access(kind, _WHOLE_PREFIX[name])
+        case name if name in _NAME_A_SUBSCRIPTION:
+            yield _key_access(kind, SUBSCRIPTION_KEYS + message.name.encode())
+
+
+def _named_queues(message: Any, kind: str) -> Iterator[Access]:
+    queues = [getattr(message, "queue", None)]
+    queues += getattr(message, "queues", ())[:MESSAGES_MAX]
+    for queue in queues:
+        if queue == "":  # without a name, a task goes to the default queue and a list covers all queues
+            yield _key_access(kind, permission_key(""), _prefix_end(QUEUE_KEYS))
+        elif isinstance(queue, str):
+            yield queue_access(kind, queue)
+
+
+def _key_access(kind: str, key: bytes, range_end: bytes = b"") -> Access:
+    return Access(kind, *range_bounds(key, range_end))
+
+
+def _prefix_access(kind: str, prefix: bytes) -> Access:
+    return Access(kind, prefix, _prefix_end(prefix))
+
+
+def _prefix_end(prefix: bytes) -> bytes:
+    return prefix[:-1] + bytes([prefix[-1] + 1])
