@@ -67,7 +67,8 @@ class Scan:
         self, client: Client, prefix: bytes, *, start: bytes = b"", expected: int | None = None, keys_only: bool = False
     ) -> None:
         self._client = client
-        self._next, self._end = max(prefix, start), prefix_end(prefix)
+        self._next = max(prefix, start)
+        self._end = prefix_end(prefix)
         self._keys_only = keys_only
         self._limit_max = PAGE_KEYS_WITHOUT_VALUES if keys_only else PAGE_KEYS
         self._limit = self._limit_max if expected is None else max(1, min(expected, self._limit_max))

@@ -166,7 +166,8 @@ class KvstoreStore(
 
     @_library_errors
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
-        prefix, wanted = self._prefix + folder(collection), limit or LIST_LIMIT + 1
+        prefix = self._prefix + folder(collection)
+        wanted = limit or LIST_LIMIT + 1
         scan = Scan(self._client, prefix, expected=wanted, keys_only=True)
         keys: list[str] = []
         while len(keys) < wanted and (kv := await anext(scan, None)):

@@ -99,7 +99,8 @@ class _Steps(durable.JournalCallableOperationBackend[Any]):
         ctx = _context.get()
 
         async def unit() -> Any:
-            before, result = _state(ctx.deps), await body()
+            before = _state(ctx.deps)
+            result = await body()
             if _state(ctx.deps) != before:
                 log_once(log, "a step has changed deps, which a replay will not do; return the data", step=name)
             is_retry = isinstance(result, dict) and result.get("kind") == "model_retry"

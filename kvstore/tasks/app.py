@@ -286,7 +286,8 @@ class App:
         The group is submitted whole or not at all, even if this program dies during the call. A task keeps an id that
         was given with `using`.
         """
-        tasks, function = given("tasks", tasks, kwargs), given_function(function, kwargs)
+        tasks = given("tasks", tasks, kwargs)
+        function = given_function(function, kwargs)
         last = function.task(*args, **kwargs)
         members = enroll(tasks, last)
         id_, duplicate = await self.client.tasks._submit_group(members, last, GROUP_TASKS, None)

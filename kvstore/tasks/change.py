@@ -111,7 +111,8 @@ class Change:
         Increments of one key with the same options are added up. The bounds apply after each of the increments.
         """
         increment = ops.increment(key, by, minimum=minimum, maximum=maximum, ttl=ttl)
-        earlier, options = self._writes.get(increment.key), (minimum, maximum, increment.ttl_ms)
+        earlier = self._writes.get(increment.key)
+        options = (minimum, maximum, increment.ttl_ms)
         if isinstance(earlier, IncrementRequest) and self._increment_options[increment.key] == options:
             increment = _sum(earlier, increment)
         else:
@@ -180,7 +181,8 @@ class Change:
         """Add a write, or replace an earlier write of its key. Return the `expire` operations that then follow it."""
         for delete in self._ranges:
             _check_outside(delete, write)
-        earlier, expires = self._writes.get(write.key), []
+        earlier = self._writes.get(write.key)
+        expires = []
         # A program may have removed the earlier write from `operations`.
         position = (
             None if earlier is None else next((at for at, one in enumerate(self.operations) if one is earlier), None)

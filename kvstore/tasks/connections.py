@@ -89,7 +89,8 @@ class Connections:
                 await client.close()
 
     def _loop_client(self, running: asyncio.AbstractEventLoop | None = None) -> _LoopClient:
-        key, endpoints = (os.getpid(), running or asyncio.get_running_loop()), self._endpoints()
+        key = (os.getpid(), running or asyncio.get_running_loop())
+        endpoints = self._endpoints()
         client = self._clients.get(key)
         if client is None or client.given_endpoints != endpoints:
             for pid, loop in self._clients.copy():  # other threads may change the dictionary

@@ -159,7 +159,8 @@ def _load_arguments(name: str, payload: bytes) -> tuple[list[Any], dict[str, Any
     try:
         call = json.loads(payload or b"[[], {}]")
     except (ValueError, RecursionError) as error:  # deeply nested JSON raises RecursionError
-        call, reason = None, f" ({error})"
+        call = None
+        reason = f" ({error})"
     # A third element holds the ids of a group's tasks (client/tasks/group_ids.py).
     if isinstance(call, list) and len(call) in (2, 3) and all(isinstance(one, dict) for one in call[1:]):
         if isinstance(call[0], list):

@@ -153,7 +153,8 @@ class KvstoreBackend(BaseTaskBackend):
         self, task: "base.Task[..., Any]", args: Sequence[Any], kwargs: Mapping[str, Any], enqueued_at: float | None
     ) -> Task:
         self.validate_task(task)
-        options, priority = self.settings.task.copy(), int(task.priority)
+        options = self.settings.task.copy()
+        priority = int(task.priority)
         options["queue"], options["priority"] = task.queue_name, priority - base.TASK_MIN_PRIORITY
         run_after = None if task.run_after is None else task.run_after.timestamp()
         if run_after is not None and run_after > DURATION_SECONDS_MAX:
@@ -182,7 +183,8 @@ class KvstoreBackend(BaseTaskBackend):
             raise also_as(InvalidTask, error) from None
 
     async def _read(self, id_: str) -> tuple[TaskInfo, list[Run]]:
-        client, runs = self.settings.client, []
+        client = self.settings.client
+        runs = []
         try:
             info = await client.tasks.get(id_)
             if info.state != "done":
@@ -205,7 +207,8 @@ class KvstoreBackend(BaseTaskBackend):
         value = None
         if info.state == "done":
             stored = json.loads(info.result)
-            value, runs = stored["value"], [Run(**run) for run in stored["runs"]]
+            value = stored["value"]
+            runs = [Run(**run) for run in stored["runs"]]
         # A task that is assigned to a worker counts as READY until its function starts.
         status = FINISHED.get(info.state, "RUNNING" if info.state == "running" and runs else "READY")
         finished = info.time_ms / 1000 if info.state in FINISHED else None

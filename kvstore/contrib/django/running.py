@@ -106,7 +106,8 @@ class _Function:
         self._task = task
 
     def run(self, /, *args: Any, **keywords: Any) -> Any:
-        attempt, sender = current(), type(self._backend)
+        attempt = current()
+        sender = type(self._backend)
         enqueued, kwargs = records.split(self._backend.alias, keywords)
         if enqueued.time is None and enqueued.queue is None:  # submitted without Django's settings, as by kvctl
             enqueued = replace(enqueued, retries=self._check_options(attempt._task))

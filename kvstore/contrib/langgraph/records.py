@@ -88,7 +88,8 @@ class Records:
     async def _write(
         self, path: bytes, value: bytes, size: int, revision: int | None, also: Sequence[txn.Request]
     ) -> bool:
-        key, parts = self._records + path, self._parts + path
+        key = self._records + path
+        parts = self._parts + path
         when = [] if revision is None else [txn.mod_revision(key).equals(revision)]
         if len(value) <= size:
             then: list[txn.AnyRequest] = [txn.put(key, _WHOLE + value), txn.delete(parts, prefix=True), *also]

@@ -74,7 +74,8 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        address, state = _address(config, checkpoint["id"]), self._encode(config, checkpoint, metadata)
+        address = _address(config, checkpoint["id"])
+        state = self._encode(config, checkpoint, metadata)
         self._connection.run(lambda threads: threads.put(address, state))
         return _config(address)
 
@@ -85,7 +86,8 @@ class KvstoreSaver(BaseCheckpointSaver[str]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        address, state = _address(config, checkpoint["id"]), self._encode(config, checkpoint, metadata)
+        address = _address(config, checkpoint["id"])
+        state = self._encode(config, checkpoint, metadata)
         await self._connection.arun(lambda threads: threads.put(address, state))
         return _config(address)
 

@@ -116,11 +116,14 @@ class _Items:
 
     async def _search(self, op: SearchOp) -> list[Found]:
         accepts = value_filter(op.filter or {})
-        prefix, start, offset = self._prefix + folder(*op.namespace_prefix), b"", op.offset
+        prefix = self._prefix + folder(*op.namespace_prefix)
+        start = b""
+        offset = op.offset
         if offset > 0 and not op.filter:  # the skipped values are not needed
             keys = Scan(self._client, prefix, expected=offset, keys_only=True)
             while offset and (skipped := await anext(keys, None)):
-                start, offset = skipped.key + b"\0", offset - 1
+                start = skipped.key + b"\0"
+                offset = offset - 1
         scan = Scan(self._client, prefix, start=start, expected=op.limit)
         found: list[Found] = []
         while len(found) < op.limit and (kv := await anext(scan, None)):

@@ -176,7 +176,9 @@ class Threads:
         await self._client.txn(then=[*entries, *self._records.deletion(address.path)])
 
     def _index_keys(self, address: Address) -> tuple[bytes, bytes]:
-        thread, namespace, id_ = segment(address.thread), segment(address.namespace), _descending(address.id)
+        thread = segment(address.thread)
+        namespace = segment(address.namespace)
+        id_ = _descending(address.id)
         return (
             b"%b%b/%b/%b" % (self._by_namespace, thread, namespace, id_),
             b"%b%b/%b/%b" % (self._by_thread, thread, id_, namespace),
@@ -184,12 +186,15 @@ class Threads:
 
     async def _summaries(self, query: Query) -> AsyncIterator[tuple[Address, Summary]]:
         """Yield the index entries that match the query's thread, namespace, id and `before`."""
-        index, prefix, start = self._by_thread, self._by_thread, b""
+        index = self._by_thread
+        prefix = self._by_thread
+        start = b""
         if query.thread is not None:
             if query.namespace is None:
                 prefix += folder(query.thread)
             else:
-                index, prefix = self._by_namespace, self._by_namespace + folder(query.thread, query.namespace)
+                index = self._by_namespace
+                prefix = self._by_namespace + folder(query.thread, query.namespace)
             if query.before is not None:
                 start = prefix_end(prefix + _descending(query.before))
             if query.id is not None:

@@ -45,7 +45,8 @@ class Call:
 
     async def run_async(self) -> Outcome:
         """Call a coroutine function."""
-        attempt, self.attempt._payload = self.attempt, self.payload
+        attempt = self.attempt
+        self.attempt._payload = self.payload
         running.set(self.attempt)
         on_rate_limit.set(self.attempt._on_outage)
         hooks = self.app.hooks.for_attempt()

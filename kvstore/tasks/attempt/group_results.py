@@ -22,7 +22,8 @@ async def group_results(tasks: TaskCalls, last: Task) -> list[GroupResult]:
     """Return the result of each task that `last` has waited for, in submission order."""
     chosen = chosen_ids(last)
     ids = member_ids(last, chosen)
-    prefix_of_derived, wanted = f"{asked_id(last.id)}/", set(chosen.values())
+    prefix_of_derived = f"{asked_id(last.id)}/"
+    wanted = set(chosen.values())
     found: dict[str, GroupResult] = {}
 
     def take(page: list[TaskInfo]) -> None:

@@ -16,7 +16,8 @@ def label_records() -> None:
     make = logging.getLogRecordFactory()
 
     def labelled(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        record, attempt = make(*args, **kwargs), running.get(None)
+        record = make(*args, **kwargs)
+        attempt = running.get(None)
         values = ("", "", 0) if attempt is None else (attempt.id, attempt.name, attempt.number)
         record.kvstore_task_id, record.kvstore_task_name, record.kvstore_task_attempt = values
         return record

@@ -69,7 +69,8 @@ STOPPED: Final = Failure("the attempt was stopped")
 
 def leaves(error: BaseException) -> list[BaseException]:
     """Return the exception itself, or the members of an exception group such as `asyncio.TaskGroup` raises."""
-    found, left = [], [error]
+    found = []
+    left = [error]
     while left:
         one = left.pop()
         if isinstance(one, BaseExceptionGroup) and not isinstance(one, NonRetryable | Retry):

@@ -16,7 +16,8 @@ def on_stop_signals(handler: Callable[[], object]) -> None:
     A process that a task forks gets the default handlers back, because `multiprocessing` stops its processes with
     SIGTERM.
     """
-    ours, forking = os.getpid(), threading.local()
+    ours = os.getpid()
+    forking = threading.local()
 
     # Block the signals during a fork, because Python would discard one that arrives right after it.
     def block() -> None:

@@ -75,7 +75,8 @@ class Child:
             with suppress(OSError):
                 await self._send(Stopping())
 
-        attempt, telling = call.attempt, None
+        attempt = call.attempt
+        telling = None
         try:
             await self._send(
                 Run(
@@ -148,7 +149,9 @@ class Child:
         return Failure(f"the task's child process exited unexpectedly, with {cause}", kind="crashed")
 
     async def _send(self, message: object) -> None:
-        data, self._unsent, self.is_ready = self._unsent + encode(message), b"", False
+        data = self._unsent + encode(message)
+        self._unsent = b""
+        self.is_ready = False
         await asyncio.get_running_loop().sock_sendall(self._socket, data)
 
     async def _receive(self) -> Any:

@@ -51,7 +51,8 @@ class Keeper:
             self.pulse(min(deadline, self._deadline))
 
     def close(self) -> None:
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is not None:
             with process:
                 process.kill()

@@ -60,7 +60,8 @@ async def _send_heartbeats(stream: WorkStream, worker: Watched) -> None:
                 for token in message.cancelled:
                     held.pop(token, None)
 
-    reading, polls_left = asyncio.create_task(read()), HANDOVER_POLLS
+    reading = asyncio.create_task(read())
+    polls_left = HANDOVER_POLLS
     while polls_left and not reading.done():
         worker.interrupt_overdue()
         if held:

@@ -274,7 +274,8 @@ class Worker:
     def _beat(self, stream: WorkStream) -> None:
         progress = {}
         for token, job in self._jobs.items():
-            progress[token], job.progress = job.progress, ""
+            progress[token] = job.progress
+            job.progress = ""
         timed = [(token, job) for token, job in self._jobs.items() if job.deadline < math.inf]
         stream.beat(progress, [token for token, job in timed if job.is_reporting or job.has_met_outage])
         self._beaten_at = time.monotonic()
@@ -331,8 +332,10 @@ class Worker:
             self._dispatch(session, stream, message)
 
     def _dispatch(self, session: Session, stream: WorkStream, message: TaskWorkResponse) -> None:
-        create_task, stopped = asyncio.get_running_loop().create_task, GIVEN_BACK if self.is_stopping else None
-        linger, client = ReportLinger(), self._app.client
+        create_task = asyncio.get_running_loop().create_task
+        stopped = GIVEN_BACK if self.is_stopping else None
+        linger = ReportLinger()
+        client = self._app.client
         # A program may set a tracer provider or add a hook at any time. Looking once per batch keeps short tasks cheap.
         self._runner.is_tracing = tracing.tracer() is not None
         self._outcome_hooks = [*self._app.hooks.outcome, *([self._metrics.observe] if self._metrics else [])]
@@ -380,7 +383,8 @@ class Worker:
             job.call = None  # it refers back to the job, and the cycle would keep the payload until a collection
 
     async def _execute(self, session: Session, stream: WorkStream, job: Job) -> Outcome:
-        name, functions = job.task.name, self._app.functions
+        name = job.task.name
+        functions = self._app.functions
         if name not in functions:
             known = ", ".join(sorted(functions))
             return put_back(job, f"this worker has no task named {name!r}; registered tasks: {known}")

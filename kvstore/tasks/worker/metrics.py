@@ -45,7 +45,8 @@ class Metrics:
         self._address = address
         self._functions = functions
         self._problem = problem
-        registry, labels = prometheus.CollectorRegistry(), ["queue", "name"]
+        registry = prometheus.CollectorRegistry()
+        labels = ["queue", "name"]
         self._attempts = prometheus.Counter(
             "kvstore_worker_attempts", "Attempts by their outcome.", [*labels, "outcome"], registry=registry
         )
@@ -81,7 +82,9 @@ class Metrics:
     @contextmanager
     def serving(self) -> Iterator[None]:
         """Serve during the block. Raises `InvalidOption` if the address cannot be used."""
-        respond, loop, address = self._respond, asyncio.get_running_loop(), self._address
+        respond = self._respond
+        loop = asyncio.get_running_loop()
+        address = self._address
         if not re.fullmatch(r"[^/]*:[0-9]{1,5}", str(address)) or split(address)[1] >= 2**16:
             raise InvalidOption(f"the metrics address must be HOST:PORT, such as 127.0.0.1:9464, not {address!r:.200}")
         host, port = split(address)

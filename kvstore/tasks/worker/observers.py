@@ -26,7 +26,8 @@ def start_span(job: Job) -> None:
 
 
 def notify(hooks: Sequence[Hook], job: Job) -> None:
-    task, failure = job.task, job.failure
+    task = job.task
+    failure = job.failure
     if failure is LEASE_LOST and not job.started_at:
         failure = NOT_STARTED
     outcome = AttemptOutcome(

@@ -72,7 +72,8 @@ class Reporter:
             self._log.dead_lettered(job)
 
     async def _complete(self, session: Session, job: Job, success: Success) -> Failure | None:
-        id_, tasks = job.task.id, job.client.tasks
+        id_ = job.task.id
+        tasks = job.client.tasks
         call = partial(
             tasks.complete,
             id_,

@@ -97,7 +97,8 @@ class Runner:
     async def _prepare_and_run(
         self, job: Job, function: TaskFunction[..., Any], session: Session, stream: WorkStream
     ) -> Outcome:
-        assigned, task = job.assigned, job.task
+        assigned = job.assigned
+        task = job.task
         attempt = Attempt(
             task.id, assigned.number, job.set_progress, token=assigned.token, app=self._app, on_outage=job.note_outage
         )
@@ -125,7 +126,8 @@ class Runner:
                 self._children.give_back(child)
 
     async def _run_timed(self, job: Job, call: Call, child: Child | None) -> Outcome:
-        task, timer = job.task, None
+        task = job.task
+        timer = None
         if self.is_tracing:
             start_span(job)
         self._log.started(job)
@@ -186,7 +188,9 @@ class Runner:
             return found if isinstance(found, Success) else replace(job.stopped, traceback=found.traceback)
 
     async def _run_in_thread(self, job: Job, call: Call) -> Outcome:
-        loop, attempt, context = asyncio.get_running_loop(), call.attempt, copy_context()
+        loop = asyncio.get_running_loop()
+        attempt = call.attempt
+        context = copy_context()
         outcome: asyncio.Future[Outcome] = loop.create_future()
         limit = attempt._time_limit = TimeLimit() if job.task.run_timeout_ms else None
 

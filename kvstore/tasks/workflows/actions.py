@@ -79,7 +79,8 @@ class Actions:
             for want in chosen:
                 del ready[want]
                 if want.action is not None and not want.done():
-                    context, branches = want.context.copy(), want.operation.branch.branches
+                    context = want.context.copy()
+                    branches = want.operation.branch.branches
                     context.run(follow_attempt, want.attempt_context, branches.attempt_context)
                     want.task = self.start(want.action, running, context)
 

@@ -207,7 +207,8 @@ class _Watched(Coroutine[Any, Any, Any]):
         if self.to_throw is None:
             self._branch.was_thrown_into = False
             return self._resume(self._coroutine.send, value)
-        error, self.to_throw = self.to_throw, None
+        error = self.to_throw
+        self.to_throw = None
         return self.throw(error)
 
     def throw(self, error: Any, *_: Any) -> Any:
@@ -225,7 +226,8 @@ class _Watched(Coroutine[Any, Any, Any]):
         return getattr(self._coroutine, name)
 
     def _resume(self, resume: Callable[[Any], Any], value: object) -> Any:
-        branch, branches = self._branch, self._branch.branches
+        branch = self._branch
+        branches = self._branch.branches
         if self._error is not None:
             raise self._error
         if branch.attempt_context is not branches.attempt_context:

@@ -28,7 +28,8 @@ class RunCache:
 
     async def keep(self, run: Run) -> None:
         """Keep the run or close it. Closes the runs for which there is no more room."""
-        journal, branch_bytes = run.journal, BRANCH_BYTES if run.function.is_async else THREAD_BYTES
+        journal = run.journal
+        branch_bytes = BRANCH_BYTES if run.function.is_async else THREAD_BYTES
         size = journal.size + ENTRY_BYTES * len(journal.entries) + branch_bytes * len(run.loop.branches.live)
         if len(journal.entries) < ENTRIES_MIN or size > BYTES_MAX or journal.store.id in self._runs:
             await run.close()

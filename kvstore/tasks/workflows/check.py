@@ -48,7 +48,8 @@ async def _check(app: App, run: TaskInfo) -> Checked:
         return Checked(run.id, run.name, "astray", "the app has no workflow with this name")
     journal = TaskJournalResponse(more=True)
     while journal.more:
-        after, journal.more = journal.entries[-1].number if journal.entries else 0, False
+        after = journal.entries[-1].number if journal.entries else 0
+        journal.more = False
         journal.MergeFrom(await app.client.tasks._journal_page(run.id, after))
     task = await app.client.tasks._definition(run.id)
     attempt = Attempt(run.id, 1, lambda _: None, app=app)

@@ -43,7 +43,8 @@ class Child(Generic[R]):
 
         timeout: raise `TimeoutError` if the child has not finished in this time. The child goes on.
         """
-        run, started = self._run, self._operation
+        run = self._run
+        started = self._operation
         if self._unknown is not None:
             return cast(R, self._unknown)
         branch = run.loop.branches.current()

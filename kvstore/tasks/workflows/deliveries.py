@@ -42,9 +42,14 @@ class Want(asyncio.Future[JournalEntry]):
         is_wait: bool = False,
     ) -> None:
         super().__init__()
-        self.operation, self.action, self.signal = operation, action, signal
-        self.due_ms, self.reason, self.is_wait = due_ms, reason, is_wait
-        self.context, self.attempt_context = copy_context(), operation.branch.attempt_context
+        self.operation = operation
+        self.action = action
+        self.signal = signal
+        self.due_ms = due_ms
+        self.reason = reason
+        self.is_wait = is_wait
+        self.context = copy_context()
+        self.attempt_context = operation.branch.attempt_context
         self.task: asyncio.Task[object] | None = None  # runs the action
         # For a step: called instead of cancelling. The want is then cancelled by its next entry.
         self.interrupt: Callable[[Want], None] | None = None
@@ -64,7 +69,8 @@ class Want(asyncio.Future[JournalEntry]):
         if self.interrupt is None or self.done():
             return super().cancel(msg)
         if not self.is_interrupted:
-            self.is_interrupted, self._message = True, msg
+            self.is_interrupted = True
+            self._message = msg
             self.interrupt(self)
         return True
 
@@ -107,7 +113,8 @@ class Deliveries:
         for slot in want.slots:
             discard(self._listeners, slot, want)
         if want.operation.kind == "timer":
-            postponed, self._postponed = self._postponed, {}
+            postponed = self._postponed
+            self._postponed = {}
             for slot in postponed:
                 self.offer(slot)
 

@@ -154,7 +154,8 @@ async def _finish(run: Run, attempt: Attempt) -> Any:
 
 async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> None:
     """Write the last entry of a function that has raised, and decide what the worker reports."""
-    journal, errors = run.journal, leaves(error)
+    journal = run.journal
+    errors = leaves(error)
     if all(isinstance(one, ContinueAsNew) for one in errors):
         if attempt.operations or attempt.tasks:
             text = "continue_as_new discards what was written or submitted outside steps; do that in a step"
@@ -170,7 +171,8 @@ async def _close_journal(run: Run, attempt: Attempt, error: BaseException) -> No
         )
         raise RunStopped(Failure("", is_released=True, suspension=Suspension(seen=0)))  # due at once
     kinds = Cancelled | asyncio.CancelledError if run.is_root_cancelled else Cancelled
-    found, is_cancelled = Failure.of(error), all(isinstance(one, kinds) for one in errors)
+    found = Failure.of(error)
+    is_cancelled = all(isinstance(one, kinds) for one in errors)
     summary = "" if is_cancelled else found.error.rstrip().rpartition("\n")[2]
     numbers = sorted(run.causes.entries(error))
     if is_cancelled and not numbers:

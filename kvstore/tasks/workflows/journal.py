@@ -113,7 +113,10 @@ class Journal:
 
     async def load_more(self, store: Store) -> bool:
         """Go on with this copy in a new attempt. Returns False if the run needs a replay from its start instead."""
-        serial, last, self.store, self._clock_ms = self.serial, self.entries[-1], store, float("-inf")
+        serial = self.serial
+        last = self.entries[-1]
+        self.store = store
+        self._clock_ms = float("-inf")
         entries = await self._read(last.number - 1)
         # After a restore of the cluster, the same numbers may stand for other entries.
         if (
@@ -194,12 +197,14 @@ class Journal:
             size += entry.ByteSize()
             if len(numbers) == DROPPED_MAX or size >= DROPPED_BYTES_MAX or entry is entries[-1]:
                 await self.store.write(Checkpoint(drop=numbers), None, ())
-                numbers, size = [], 0
+                numbers = []
+                size = 0
 
     def _add(self, entry: JournalEntry) -> None:
         if entry.number <= self.seen:
             return
-        key, self.seen = entry.key, entry.number
+        key = entry.key
+        self.seen = entry.number
         self.entries.append(entry)
         self.size += entry.ByteSize()
         self._note_time(entry.time_ms)
@@ -220,7 +225,8 @@ class Journal:
         self._index(entry)
 
     def _index(self, entry: JournalEntry) -> None:
-        kind, key = entry.kind, entry.key
+        kind = entry.kind
+        key = entry.key
         if entry.call:
             self.owners[key] = entry.branch
         if kind in BEGINNINGS and key not in self.first:

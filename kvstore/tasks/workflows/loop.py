@@ -70,7 +70,9 @@ class RunLoop(OrderedLoop):
         """Run callbacks until none is left, or for TURNS_MAX turns. Call this from a task of the host."""
         if not self._ready:
             return
-        ready, task, hooks = self._ready, asyncio.current_task(self.host), sys.get_asyncgen_hooks()
+        ready = self._ready
+        task = asyncio.current_task(self.host)
+        hooks = sys.get_asyncgen_hooks()
         assert task is not None
         self.branches.outer_error = sys.exception()
         asyncio._leave_task(self.host, task)
@@ -226,7 +228,8 @@ class _Borrowed:
         self._target = target
 
     def __getattr__(self, name: str) -> Any:
-        loop, found = self._loop, getattr(self._target, name)
+        loop = self._loop
+        found = getattr(self._target, name)
         if asyncio._get_running_loop() is not loop:  # the function has passed it to a step
             return found
         if not callable(found):

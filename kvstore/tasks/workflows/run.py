@@ -248,7 +248,8 @@ class Run(ABC):
     def stop(self, reason: Failure | BaseException) -> BaseException:
         """End the attempt without the function's noticing why. The caller raises the returned exception."""
         if not self.is_closed:
-            self._error, self.is_closed = RunStopped(reason) if isinstance(reason, Failure) else reason, True
+            self._error = RunStopped(reason) if isinstance(reason, Failure) else reason
+            self.is_closed = True
         self._changed.set()
         return asyncio.CancelledError()
 

@@ -82,7 +82,8 @@ class StepDefaults:
             identity = self._identity(run, name, function, signature.normalise(args, kwargs))
         except TypeError as error:
             raise InvalidOption(f"cannot identify the step {name}, because {error}; use step.using(key=...)") from None
-        operation, call = run.operation("step", name, name, identity), partial(function, *args, **kwargs)
+        operation = run.operation("step", name, name, identity)
+        call = partial(function, *args, **kwargs)
         return await _Step(run, operation, call, signature, self._template, self._options).outcome()
 
     def _identity(self, run: Run, name: str, function: Any, arguments: object) -> str:
@@ -160,7 +161,8 @@ class _Step:
     options: StepOptions
 
     async def outcome(self) -> Any:
-        run, operation = self.run, self.operation
+        run = self.run
+        operation = self.operation
         failures: list[int] = []  # the numbers of the RETRY entries
         want = Want(operation, partial(self._try, 1))
         while (entry := await run.receive(want)).kind == Kind.RETRY:
@@ -183,7 +185,9 @@ class _Step:
 
     async def _try(self, number: int) -> None:
         """Call the function, and write an entry for its result or its exception."""
-        run, journal, loop = self.run, self.run.journal, asyncio.get_running_loop()
+        run = self.run
+        journal = self.run.journal
+        loop = asyncio.get_running_loop()
         if journal.store.is_dry:
             await journal.write(run.entry(self.operation, Kind.STEP))
             return
@@ -206,7 +210,9 @@ class _Step:
                 log_once(log, "a step's exception arrives without some of its parts", step=entry.name, lost=lost)
         entry.took_ms = round(1000 * (loop.time() - started))
         if wait_ms is not None:
-            entry.kind, entry.data, entry.wait_ms = Kind.RETRY, b"", wait_ms
+            entry.kind = Kind.RETRY
+            entry.data = b""
+            entry.wait_ms = wait_ms
             if not failure.is_requested:
                 run.step_failures[self.operation.key] = failure
             if "retries" not in self.options and run.function._options.get("retries") == 0:
@@ -228,7 +234,9 @@ class _Step:
         return backoff_ms(options, number) if delay is None else duration_ms("after", delay)
 
     async def _call_and_commit(self, number: int) -> None:
-        journal, loop, before = self.run.journal, asyncio.get_running_loop(), None
+        journal = self.run.journal
+        loop = asyncio.get_running_loop()
+        before = None
         for conflicts in range(1, CONFLICTS_MAX + 1):
             started = loop.time()
             attempt = journal.store.new_attempt(self.operation.name, number)

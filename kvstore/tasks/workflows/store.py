@@ -47,7 +47,8 @@ class Store:
         return made
 
     async def read(self, after: int) -> TaskJournalResponse:
-        assigned, self._attempt._journal = self._attempt._journal, None
+        assigned = self._attempt._journal
+        self._attempt._journal = None
         if assigned is not None:
             return assigned
         return await self._retry(lambda: self._tasks._journal_page(self.id, after))
@@ -71,7 +72,9 @@ class Store:
         await self._retry(lambda: self._tasks.retry(id_, confirmed=True, exact=True))
 
     async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
-        reason, logged_at, is_held_back = "", 0.0, False
+        reason = ""
+        logged_at = 0.0
+        is_held_back = False
         while True:
             try:
                 result = await call()

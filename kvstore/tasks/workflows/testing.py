@@ -63,7 +63,8 @@ class InlineRun:
 
     async def arun(self, function: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `run`, for tests that are coroutines."""
-        task, start_ms = function.task(*args, **kwargs), int(1000 * time.time())
+        task = function.task(*args, **kwargs)
+        start_ms = int(1000 * time.time())
         calm = _Cluster(function.app, self._keys, start_ms, {})
         expected = await calm.run(task, self._events)
         self.keys, self.elapsed = expected["keys"], (calm.now_ms - start_ms) / 1000
@@ -88,7 +89,10 @@ class _Cluster:
     """Stands in for the app, its client and the client's `tasks`. It runs one attempt at a time."""
 
     def __init__(self, app: Any, keys: dict[bytes, bytes], now_ms: int, values: Any, crash_point: int = 0) -> None:
-        self.app, self.keys, self.now_ms, self.crash_point = app, keys, now_ms, crash_point
+        self.app = app
+        self.keys = keys
+        self.now_ms = now_ms
+        self.crash_point = crash_point
         self.client = self.tasks = self
         self.values = values  # the random values and child ids of the first run, which each repetition uses again
         self.expiries: dict[bytes, float] = {}  # by key
@@ -103,7 +107,8 @@ class _Cluster:
 
     async def run(self, task: pb.Task, events: Sequence[pb.JournalEntry]) -> dict[str, Any]:
         """Run until the task has finished or is stuck, and return what a crash must not change."""
-        start_ms, left = self.now_ms, sorted(events, key=lambda event: event.time_ms)
+        start_ms = self.now_ms
+        left = sorted(events, key=lambda event: event.time_ms)
         self._commit(None, [task])
         while self.due:
             id_ = min(self.due, key=self.due.__getitem__)
@@ -162,7 +167,8 @@ class _Cluster:
     def _commit(self, request: Any, tasks: Sequence[pb.Task]) -> bool:
         if request is not None and not all(map(self._holds, request.compare)):
             return False
-        keys, operations = dict(self.keys), [op.ListFields()[0] for op in request.success] if request else []
+        keys = dict(self.keys)
+        operations = [op.ListFields()[0] for op in request.success] if request else []
         expiries = {key: self.expiries[key] for key in self.expiries.keys() & keys}
         for field, op in operations:
             keeps = getattr(op, "keep_ttl", field.name == "request_increment") and op.key in keys
@@ -179,7 +185,8 @@ class _Cluster:
                 keys = {key: keys[key] for key in keys if not contains(*range_bounds(op.key, op.range_end), key)}
             elif field.name == "request_txn":
                 raise NotImplementedError("InlineRun has no nested transactions")
-        self.keys, self.expiries = keys, expiries
+        self.keys = keys
+        self.expiries = expiries
         ends = [self.ends[task.id].state for task in tasks if task.id in self.ends]
         _ignores("the reuse of a cancelled task's id", pb.CANCELLED in ends)
         for task in [task for task in tasks if task.id not in self.known]:
@@ -224,7 +231,8 @@ class _Cluster:
         return pb.TaskJournalResponse(entries=self.journals[id_][after:], now_ms=self.now_ms)
 
     async def _append_entry(self, request: pb.TaskCompleteRequest) -> pb.TaskCompleteResponse:
-        id_, entry = request.id, request.checkpoint.entry
+        id_ = request.id
+        entry = request.checkpoint.entry
         what = f"the {Kind.Kind.Name(entry.kind).lower()} {entry.name}".rstrip()
         self._may_crash(f"before the commit of {what}", request.token)
         if entry.kind in (Kind.VALUE, Kind.CHILD):

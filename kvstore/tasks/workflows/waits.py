@@ -25,7 +25,8 @@ async def sleep(duration: Duration | datetime, *, name: str = "") -> None:
     name: identifies the sleep in place of its duration, so that new code may change that for new runs only.
         A sleep until a `datetime` must have a name.
     """
-    run, wait_ms = current_run(), _limit("duration", duration)
+    run = current_run()
+    wait_ms = _limit("duration", duration)
     if name or isinstance(duration, datetime):  # a time that is computed anew in each replay would never come
         check_name("a sleep until a time" if isinstance(duration, datetime) else "a sleep", name)
     operation = run.operation("sleep", name, name or wait_ms)

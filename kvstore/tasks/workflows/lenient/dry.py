@@ -52,7 +52,8 @@ class Guesses:
         self._replay, replay.guess = replay, self._guess
 
     def _guess(self, operation: LenientOperation) -> str | None:
-        effects, position = self._replay.effects, self._replay.position
+        effects = self._replay.effects
+        position = self._replay.position
         self.is_refuted |= operation.identity in self.made
         if self.is_refuted or not operation.has_effect or any(key.startswith(operation.identity) for key in effects):
             return None
