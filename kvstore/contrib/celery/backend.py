@@ -39,7 +39,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     is_async = True  # lets a group call its `then` callbacks
 
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
-        super().__init__(app, url=urls.check_url(url or app.conf.result_backend, "result_backend"), **kwargs)
+        configured = urls.without_backend_name(app.conf.result_backend or "")
+        if not url or url == urls.without_login(configured):  # an unpickled backend gets its login back here
+            url = configured
+        super().__init__(app, url=urls.check_url(url, "result_backend"), **kwargs)
         settings = app.conf.result_backend_transport_options
         self._retry_policy = self.retry_policy | settings.get("retry_policy", {})
         self._prefix = Options.of(settings).key_prefix
@@ -48,8 +51,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def __reduce__(self) -> Any:
         # A pickled result includes its backend, and may end up in a cache or a message. The URL may have a password.
-        url = None if self.url == self.app.conf.result_backend else self.url
-        return super().__reduce__((), {"url": url, "expires": self.expires})
+        return super().__reduce__((), {"url": urls.without_login(self.url), "expires": self.expires})
 
     def as_uri(self, include_password: bool = False) -> str:
         return str(self.url) if include_password else urls.masked(self.url)

@@ -18,6 +18,11 @@ def check_url(url: str | None, setting: str) -> str:
     return url
 
 
+def without_backend_name(setting: object) -> str:
+    """Return the URL in a `result_backend`, which Celery also accepts in the form BACKEND+URL."""
+    return re.sub(r"^[^/+]*\+", "", str(setting))
+
+
 def without_login(url: str) -> str:
     return _LOGIN.sub("", url, count=1)
 

@@ -351,12 +351,26 @@ def test_password_is_not_shown(kvstore):
     assert connection.as_uri(include_password=True) == app.conf.broker_url
 
 
-def test_pickled_result_has_no_password(monkeypatch):
-    app = make_app(f"kvstore://ann:s3cret@127.0.0.1:{free_ports(1)[0]}")
+@pytest.mark.parametrize("backend", ["", "kvstore.contrib.celery:Backend+"])
+def test_pickled_result_has_no_password(monkeypatch, backend):
+    url = f"kvstore://ann:s3cret@127.0.0.1:{free_ports(1)[0]}"
+    app = make_app(url)
+    app.conf.result_backend = backend + url
     monkeypatch.setattr("celery._state._tls.current_app", app)
     pickled = pickle.dumps(app.AsyncResult("job"))
     assert b"s3cret" not in pickled
-    assert pickle.loads(pickled).backend.url == app.backend.url
+    assert pickle.loads(pickled).backend.url == url
+
+
+@pytest.mark.parametrize("has_backend", [False, True])
+def test_pickled_result_keeps_its_cluster_under_another_app(monkeypatch, has_backend):
+    port, other_port = free_ports(2)
+    app = make_app(f"kvstore://127.0.0.1:{port}")
+    other = make_app(f"kvstore://ann:s3cret@127.0.0.1:{other_port}")
+    if not has_backend:
+        other.conf.result_backend = None
+    monkeypatch.setattr("celery._state._tls.current_app", other)
+    assert pickle.loads(pickle.dumps(app.AsyncResult("job"))).backend.url == app.backend.url
 
 
 def test_settings_of_the_guide_can_be_printed_in_a_new_process():
