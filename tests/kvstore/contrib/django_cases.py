@@ -19,7 +19,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
-from django.core.management import CommandError, call_command, load_command_class
+from django.core.management import BaseCommand, CommandError, call_command, load_command_class
 from django.db import ConnectionHandler, connections, transaction
 from django.test import override_settings
 from django.utils import timezone
@@ -505,6 +505,22 @@ def test_command_has_the_flags_of_kvstore_worker_except_those_that_are_settings(
     flags = vars(parser.parse_args(["--grace=2m"]))
     assert inspect.signature(worker).parameters.keys() - flags.keys() == {"app", "endpoints", "log_level"}
     assert flags["grace"] == 120
+
+
+def test_abbreviated_flags_of_version_0_3_keep_their_meaning():
+    released = BaseCommand().create_parser("", "")
+    for flag in ("--backend", "--queues", "--concurrency", "--grace", "--metrics-address"):
+        released.add_argument(flag)
+    released.add_argument("--batch", action="store_true")
+    actions = released._option_string_actions
+    parse = load_command_class("kvstore.contrib.django", "kvstore_worker").create_parser("", "").parse_args
+
+    for flag in actions.keys() - {"--help", "--version"}:
+        value = "" if actions[flag].nargs == 0 else "=2"
+        for length in range(3, len(flag)):
+            abbreviation = flag[:length]
+            if [other for other in actions if other.startswith(abbreviation)] == [flag]:
+                assert parse([abbreviation + value]) == parse([flag + value])
 
 
 def test_isolated_task_has_django_its_hooks_and_its_options_in_a_child(kvstore, store, tmp_path):

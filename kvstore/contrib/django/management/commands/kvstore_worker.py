@@ -3,7 +3,7 @@
 import asyncio
 import os
 import sys
-from argparse import ArgumentParser
+from argparse import SUPPRESS, ArgumentParser
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -64,6 +64,12 @@ class Command(BaseCommand):  # type: ignore[misc]
         mode("--batch", action="store_true", help="Exit when the queues have no task that is due or running.")
         mode("--until-empty", action="store_true", help="Exit when they have no delayed task either.")
         mode("--reload", action="store_true", help="Restart when a Python file under the current directory changes.")
+
+        # Version 0.3 accepted these abbreviations, which newer flags would make ambiguous.
+        add_hidden = partial(add, default=SUPPRESS, help=SUPPRESS)
+        add_hidden("--m", dest="metrics_address")
+        add_hidden("--p", dest="pythonpath")
+        add_hidden("--n", "--no", "--no-", dest="no_color", action="store_true")
 
     def execute(self, *args: Any, **options: Any) -> Any:
         if options.get("reload"):
